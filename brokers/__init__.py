@@ -36,7 +36,6 @@ Files (P = pure state machine, S = does I/O):
     draining.py        S  drains a node, so that it can leave without any loss
     restart.py         S  restarts a node that was declared dead, under a new id
     node_process.py    S  opens the node's sockets and files, reports readiness, cleans up
-    interfaces.py         the protocols through which handlers see Node and Cluster
     io_ports.py           the I/O resources that are injected into Node and Cluster
     __main__.py        S  the entry point of the node process and the GCS process
 """

@@ -62,8 +62,8 @@ if TYPE_CHECKING:
 
     from .gcs_client.connection import GcsConnection
     from .gcs_client.proxy import GcsProxy
-    from .interfaces import NodeInterface
     from .io_ports import ClusterIO
+    from .node import Node
 
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
@@ -97,7 +97,7 @@ class Cluster:
 
     def __init__(
         self,
-        node: NodeInterface,
+        node: Node,
         io: ClusterIO,
         leases: LeaseTable,
         *,

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from zray.net.peer_router import Sender
     from zray.net.tcp_probe import Prober
 
+    from .cluster import Cluster
     from .gcs_client.process import GcsProcess
-    from .interfaces import ClusterInterface
 
 
 _LIST_LEARNERS_S = 2.0
@@ -63,7 +63,7 @@ class GcsService:
         cluster: the cluster, whose ``gcs_proxy`` this class sets.
     """
 
-    def __init__(self, cluster: ClusterInterface) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.leader_tracker = LeaderTracker(cluster.inbox.address)
         self.registration: MemberRegistration | None = None

@@ -62,7 +62,6 @@ from zray.protocol.roles import Role
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
 from .failover.disk_jobs import DiskJobs
-from .failover.journal_backup import list_journals, read_local_part
 from .failover.journaled_names import JournaledNames
 from .failover.lost_jobs import LostJobs
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
@@ -95,13 +94,13 @@ from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
 from .state_api.autoscaler_status import AutoscalerStatus
 from .state_api.deadlock_monitor import DeadlockMonitor
-from .state_api.interfaces import ClusterComponents, NodeComponents, RetainedJournals
 from .state_api.peer_queries import PeerQueries, QueryHandler
 from .state_api.process_queries import ProcessQueries
 
 if TYPE_CHECKING:
     from .cluster import Cluster
     from .io_ports import NodeIO
+    from .lineage.local_tables import LocalTables
 
 _TICK_S = 0.01
 _TICK_MIN_S = 0.002
@@ -166,8 +165,8 @@ class Node:
             random_bytes=self.random_bytes,
         )
         self._set_up_revival(io)
-        self.parts = self._state_api_parts()
-        self.deadlock_detector = DeadlockMonitor(self.parts)
+        self.autoscaler = AutoscalerStatus()
+        self.deadlock_detector = DeadlockMonitor(self)
         self.notification_handlers = notification_handlers(self)
         self.request_handlers = request_handlers(self)
         self.cluster: Cluster | None = None
@@ -228,7 +227,7 @@ class Node:
             wake=self.loop.wakeup.set,
         )
         self.scheduler.feasibility.admission.awaits_memory = self.store.is_waiting_for_space
-        self.local_tables = io.local_tables
+        self.local_tables: LocalTables = io.local_tables
 
     def _set_up_processes(self, io: NodeIO) -> None:
         self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
@@ -291,46 +290,12 @@ class Node:
         self.journaled_names: JournaledNames = JournaledNames(self, self.revival)
         self.lost_jobs = LostJobs(io.restart_jobs)
 
-    def _state_api_parts(self) -> NodeComponents:
-        return NodeComponents(
-            process=self.node_id,
-            directory=self.directory,
-            role=self.role,
-            settings=self.settings,
-            started_at=self.started_at,
-            embedded=self.embedded,
-            loop=self.loop,
-            sender=self.sender,
-            processes=self.processes,
-            workers=self.workers,
-            log_forwarder=self.log_forwarder,
-            scheduler=self.scheduler,
-            actor_manager=self.actor_manager,
-            objects=self.objects,
-            store=self.store,
-            tables=self.local_tables,
-            resources=self.resources,
-            placement_groups=self.placement_groups,
-            process_queries=self.process_queries,
-            queries=self.queries,
-            job_of=self.job_of,
-            malformed=self.malformed,
-            autoscaler=AutoscalerStatus(),
-            shared_tables=lambda: self.shared_tables,
-            retained_journals=RetainedJournals(
-                problems=self.revival.problems,
-                why_missing=self.journaled_names.why_missing,
-                list_durable=partial(list_journals, self.revival),
-                read_part=partial(read_local_part, self.revival),
-            ),
-        )
-
     def _query_handler(self, query: str) -> QueryHandler | None:
         # Imported lazily, because every import at startup delays the node's readiness.
         from .state_api.local_handlers import LOCAL_HANDLERS
 
         handler = LOCAL_HANDLERS.get(query)
-        return None if handler is None else partial(handler, self.parts)
+        return None if handler is None else partial(handler, self)
 
     def join(self, cluster: Cluster) -> None:
         """Complete a cluster node, before its event loop runs."""
@@ -341,28 +306,7 @@ class Node:
         self.fate_sharing.subscriptions = cluster.actor_subscriptions
         self.placement_groups.join(cluster.members, cluster.membership, cluster.gcs.session)
         self.revival.join(cluster.gcs.session)
-        self.placement_groups.is_adding_node = self.parts.autoscaler.is_adding_node
-        self.parts.cluster = ClusterComponents(
-            members=cluster.members,
-            lost_nodes=cluster.lost_nodes,
-            stopped_nodes=cluster.draining.stopped,
-            membership=cluster.membership,
-            router=cluster.inbox,
-            keys=cluster.keys,
-            acl_sync=cluster.key_list_sharing,
-            rejections=cluster.rejections,
-            remote_objects=cluster.remote_objects,
-            lineage=cluster.lineage,
-            journals=cluster.journals,
-            journal_copies=cluster.journal_copies,
-            gcs=lambda: cluster.gcs,
-            acl=lambda: cluster.gcs_service.key_list,
-            gcs_proxy=lambda: cluster.gcs_proxy,
-            is_settled=lambda: cluster.is_settled,
-            rejected_messages=lambda: cluster.refused,
-            drain_blockers=lambda: cluster.draining.waits_for,
-            draining_nodes=cluster.draining.others,
-        )
+        self.placement_groups.is_adding_node = self.autoscaler.is_adding_node
 
     # -- polling ---------------------------------------------------------------------------------
 

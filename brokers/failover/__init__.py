@@ -12,7 +12,6 @@ Files (P = pure state machine, S = does I/O):
     journal_catalog.py  S  the records of those actors, in the GCS or on a standalone node
     journal_claims.py   S  starts a new actor on the journal of an earlier one
     journaled_names.py  S  creations, lookups and deletions of names that have a journal
-    journal_backup.py   S  reads the journals of durable actors for a backup
     lost_jobs.py        S  restarts the detached jobs that no live node knows any more
     disk_jobs.py        S  runs syncs and repairs outside the event loop
 """

@@ -21,7 +21,7 @@ from ..peers.membership import Membership
 from ..scheduling.orphans import Orphans
 
 if TYPE_CHECKING:
-    from ..interfaces import ClusterInterface
+    from ..cluster import Cluster
 
 _ALREADY_DEAD = "it had ended when its actor's owner node was lost"
 
@@ -29,7 +29,7 @@ _ALREADY_DEAD = "it had ended when its actor's owner node was lost"
 class WorkerFailover:
     """The executing node's and the successor's side of taking over living actors."""
 
-    def __init__(self, cluster: ClusterInterface, members: Members, membership: Membership) -> None:
+    def __init__(self, cluster: Cluster, members: Members, membership: Membership) -> None:
         self._cluster = cluster
         self._node = cluster.node
         self._members = members

@@ -19,7 +19,7 @@ from ..processes.jobs import JOB_VARIABLE, is_actor_id
 from .actor_adoption import WorkerFailover
 
 if TYPE_CHECKING:
-    from ..interfaces import ClusterInterface
+    from ..cluster import Cluster
     from ..peers.members import Members
     from ..peers.membership import Membership
 
@@ -31,7 +31,7 @@ _MARGIN_S = 1.0
 class ActorFailover:
     """The owner node's and the successor's side of actor failover."""
 
-    def __init__(self, cluster: ClusterInterface, members: Members, membership: Membership) -> None:
+    def __init__(self, cluster: Cluster, members: Members, membership: Membership) -> None:
         self._cluster = cluster
         self._node = cluster.node
         self._members = members

@@ -30,7 +30,7 @@ from .journal_catalog import Catalog, Snapshot
 from .revival_policy import may_lack_journal
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
 
 _MISSING = "the file is missing"
 
@@ -53,9 +53,7 @@ class Claim:
 class JournalClaims:
     """The claims of one node, and its part in the claims of other nodes."""
 
-    def __init__(
-        self, node: NodeInterface, store: JournalStore, catalog: Callable[[], Catalog]
-    ) -> None:
+    def __init__(self, node: Node, store: JournalStore, catalog: Callable[[], Catalog]) -> None:
         self._node, self._store, self._catalog = node, store, catalog
         self.repairs = DiskJobs(node.loop.wakeup.set)
         self.busy: set[bytes] = set()

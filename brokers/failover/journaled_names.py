@@ -33,7 +33,7 @@ from .revival_policy import Creation
 from .revival_texts import delete_advice, why_away, why_foreign
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
 
 REVIVAL_WAIT_S = 10.0
 """After a restart of all nodes, the leases of their previous incarnations must expire first."""
@@ -55,7 +55,7 @@ class _Request:
 class JournaledNames:
     """The creations, lookups and deletions of one node's processes."""
 
-    def __init__(self, node: NodeInterface, revival: Revival) -> None:
+    def __init__(self, node: Node, revival: Revival) -> None:
         self._node, self._revival = node, revival
         self._waiting: list[Callable[[], None]] = []
         revival.on_change = self.retry

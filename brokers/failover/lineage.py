@@ -32,7 +32,7 @@ from ..scheduling.types import Range, TaskClass
 from .object_recovery import batch_of
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
 
 _STEPS_PER_ITERATION = 4
 """The steps per event loop iteration. Each takes a millisecond or two."""
@@ -50,7 +50,7 @@ class LineageFailover:
 
     def __init__(
         self,
-        node: NodeInterface,
+        node: Node,
         replicas: LineageReplicas,
         on_done: Callable[[list[NodeId]], None],
     ) -> None:

@@ -33,7 +33,7 @@ from ..processes.outcomes import error_outcome
 from ..scheduling.types import Range, WorkerState
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
 
 _REAPPEND_BYTES = 16 << 20
 """The bytes of records to reappend in one call, which takes about 20 ms."""
@@ -47,7 +47,7 @@ def lost_object_outcome(reason: str) -> bytes:
     )
 
 
-def on_local_object_created(node: NodeInterface, process: ProcessId, object_id: ObjectId) -> None:
+def on_local_object_created(node: Node, process: ProcessId, object_id: ObjectId) -> None:
     """Record the task that created a large object on a local worker (REGISTER)."""
     if process != owner_of(object_id) and _may_need_lineage(node, object_id):
         worker = node.scheduler.workers.get(process)
@@ -55,7 +55,7 @@ def on_local_object_created(node: NodeInterface, process: ProcessId, object_id: 
             _record_creator(node, object_id, (worker,))
 
 
-def on_remote_object_created(node: NodeInterface, peer: bytes, object_id: ObjectId) -> None:
+def on_remote_object_created(node: Node, peer: bytes, object_id: ObjectId) -> None:
     """Record the task that created a large object on a remote worker (STORED_AT)."""
     if _may_need_lineage(node, object_id):
         remote_workers = node.scheduler.spillback.remote_workers
@@ -65,7 +65,7 @@ def on_remote_object_created(node: NodeInterface, peer: bytes, object_id: Object
 
 
 def on_refs_shared(
-    node: NodeInterface,
+    node: Node,
     process: ProcessId,
     object_id: ObjectId = b"",
     packed_outcome: bytes | None = None,
@@ -92,7 +92,7 @@ def on_refs_shared(
         node.cluster.lineage.on_ref_shared(process, number)
 
 
-def is_redundant_result(node: NodeInterface, object_id: ObjectId, peer: bytes = b"") -> bool:
+def is_redundant_result(node: Node, object_id: ObjectId, peer: bytes = b"") -> bool:
     """Return whether a reconstructed result is redundant, because only a sibling result was lost.
 
     Args:
@@ -106,15 +106,13 @@ def is_redundant_result(node: NodeInterface, object_id: ObjectId, peer: bytes = 
     return not is_lost and peer not in entry.primary_nodes
 
 
-def _may_need_lineage(node: NodeInterface, object_id: ObjectId) -> bool:
+def _may_need_lineage(node: Node, object_id: ObjectId) -> bool:
     """Return whether this node owns an object that could be lost with another node."""
     cluster = node.cluster
     return cluster is not None and bool(cluster.members) and not node.objects.is_foreign(object_id)
 
 
-def _record_creator(
-    node: NodeInterface, result_id: ObjectId, workers: Iterable[WorkerState]
-) -> None:
+def _record_creator(node: Node, result_id: ObjectId, workers: Iterable[WorkerState]) -> None:
     reconstruction = node.objects.reconstruction
     if result_id in reconstruction.producers:
         return
@@ -148,7 +146,7 @@ def _inputs(work: Range) -> list[tuple[ObjectId, ...]]:
 
 
 def handle_leased_task(
-    node: NodeInterface,
+    node: Node,
     process: ProcessId,
     object_id: ObjectId,
     class_number: int,
@@ -177,7 +175,7 @@ def handle_leased_task(
     node.objects.reconstruction.record_output(object_id, batch, 0)
 
 
-def resubmit(node: NodeInterface, command: Resubmit) -> None:
+def resubmit(node: Node, command: Resubmit) -> None:
     """Queue lost tasks for reconstruction. They wait for capacity like any task."""
     batch: LineageBatch = command.batch
     task_class, first = batch.task_class, batch.first
@@ -195,7 +193,7 @@ def resubmit(node: NodeInterface, command: Resubmit) -> None:
     node.scheduler.resubmit(work)
 
 
-def maintain_lineage(node: NodeInterface) -> None:
+def maintain_lineage(node: Node) -> None:
     """Keep the needed lineage within its limits. Call this a few times a second.
 
     Needed records that the log is about to drop are appended again. If they exceed half of the
@@ -222,7 +220,7 @@ def maintain_lineage(node: NodeInterface) -> None:
         _reappend(node, job, old)
 
 
-def _reappend(node: NodeInterface, job: str, old: dict[int, LineageBatch]) -> None:
+def _reappend(node: Node, job: str, old: dict[int, LineageBatch]) -> None:
     """Append records again at the end of their log."""
     nbytes = 0
     while old and nbytes < _REAPPEND_BYTES:

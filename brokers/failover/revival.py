@@ -36,7 +36,7 @@ from .journal_claims import Claim, JournalClaims
 from .revival_texts import delete_advice, why_away, why_foreign
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
 
 _RETRY_S = 0.5
 _RETRY_MAX_S = 16.0
@@ -59,7 +59,7 @@ class Revival:
         store: None if the node's files end with the node. It then revives nothing.
     """
 
-    def __init__(self, node: NodeInterface, store: JournalStore | None) -> None:
+    def __init__(self, node: Node, store: JournalStore | None) -> None:
         self._node, self.store = node, store
         self.catalog = Catalog()
         self.on_change: Callable[[], None] = lambda: None

@@ -1,7 +1,6 @@
 """The dispatch tables between a node's messages, its state machines and their commands.
 
-These modules hold the logic that spans several packages. They see the node through the protocols in
-brokers/interfaces.py.
+These modules hold the logic that spans several packages.
 
 Files (P = pure state machine, S = does I/O):
     process_rpc.py       S  handles the RPCs that processes send on their unix streams

@@ -26,14 +26,14 @@ from ..processes.registry import Process
 from ..scheduling import types as scheduling
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
     from ..scheduling.spillback_handlers import SpillbackHandlers
 
 _EVENTS_MAX = 1000
 """The limit on events for tasks that fail together. A whole queue may fail when a node is lost."""
 
 
-def perform_all(node: NodeInterface) -> None:
+def perform_all(node: Node) -> None:
     """Carry out all pending commands, send the replies that waited for them, and commit."""
     _perform_commands(node)
     while node.actor_terminations.serve():
@@ -41,7 +41,7 @@ def perform_all(node: NodeInterface) -> None:
     node.local_tables.commit()
 
 
-def _perform_commands(node: NodeInterface) -> None:
+def _perform_commands(node: Node) -> None:
     scheduler, actors, objects = node.scheduler, node.actor_manager, node.objects
     while scheduler.commands or actors.commands or objects.commands:
         for machine in (scheduler, actors):
@@ -62,7 +62,7 @@ def _perform_commands(node: NodeInterface) -> None:
             perform_objects(node)
 
 
-def perform_objects(node: NodeInterface) -> None:
+def perform_objects(node: Node) -> None:
     """Carry out the object directory's pending commands."""
     commands, node.objects.commands = node.objects.commands, []
     located: dict[bytes, list[Any]] = {}
@@ -94,7 +94,7 @@ def perform_objects(node: NodeInterface) -> None:
 
 
 def _send_gathered(
-    node: NodeInterface,
+    node: Node,
     states: dict[bytes, list[Any]],
     starts: dict[bytes, list[Any]],
 ) -> None:
@@ -104,18 +104,18 @@ def _send_gathered(
         death_notices.send_states(node.sender, process, rows)
 
 
-def _notify(node: NodeInterface, message: outbox.Notify) -> None:
+def _notify(node: Node, message: outbox.Notify) -> None:
     node.sender.notify(message.peer, message.kind, *message.fields)
 
 
-def _send(node: NodeInterface, message: outbox.Send) -> None:
+def _send(node: Node, message: outbox.Send) -> None:
     node.sender.send(message.peer, message.kind, *message.fields, payloads=message.payloads)
 
 
 # -- scheduler -------------------------------------------------------------------------------------
 
 
-def _run(node: NodeInterface, command: scheduling.Run) -> None:
+def _run(node: Node, command: scheduling.Run) -> None:
     work = command.work
     task_class = work.task_class
     process = node.sender.process_of(command.worker)
@@ -143,18 +143,18 @@ def _run(node: NodeInterface, command: scheduling.Run) -> None:
             worker.label = task_class.spec.name  # The plain name, even for a speculative attempt.
 
 
-def _sample_cpu_time(node: NodeInterface, command: scheduling.SampleCpuTime) -> None:
+def _sample_cpu_time(node: Node, command: scheduling.SampleCpuTime) -> None:
     node.scheduler.durations.on_cpu_sample(command.worker, node.workers.cpu_s(command.worker))
 
 
-def _probe_worker(node: NodeInterface, command: scheduling.ProbeWorker) -> None:
+def _probe_worker(node: Node, command: scheduling.ProbeWorker) -> None:
     if node.cluster is not None and command.worker in node.cluster.remote_workers:
         node.cluster.spillback_handlers.probe_worker(command.worker)
     elif node.workers.is_stopped(command.worker):
         node.scheduler.steal_from_stopped(command.worker)
 
 
-def _lease_reply(node: NodeInterface, command: scheduling.LeaseReply) -> None:
+def _lease_reply(node: Node, command: scheduling.LeaseReply) -> None:
     endpoint = None
     process = node.processes.by_id.get(command.worker or b"")
     if process is None:
@@ -172,7 +172,7 @@ def _lease_reply(node: NodeInterface, command: scheduling.LeaseReply) -> None:
     )
 
 
-def _fork(node: NodeInterface, command: scheduling.Fork) -> None:
+def _fork(node: Node, command: scheduling.Fork) -> None:
     for done in range(command.count):
         try:
             starting = len(node.processes.starting)
@@ -187,7 +187,7 @@ def _fork(node: NodeInterface, command: scheduling.Fork) -> None:
         node.scheduler.worker_forked(worker.process, command.env, has_task_log=has_task_log)
 
 
-def kill_worker(node: NodeInterface, worker: bytes) -> None:
+def kill_worker(node: Node, worker: bytes) -> None:
     """Kill a local worker, or ask a remote worker's node to kill it."""
     if node.cluster is not None and node_of(worker) != node.node_id:
         node.cluster.members.send(node_of(worker), peer_messages.KILL_WORKER, worker)
@@ -195,12 +195,12 @@ def kill_worker(node: NodeInterface, worker: bytes) -> None:
         node.workers.kill(worker)
 
 
-def _kill(node: NodeInterface, command: scheduling.Kill) -> None:
+def _kill(node: Node, command: scheduling.Kill) -> None:
     kill_worker(node, command.worker)
 
 
 def _tasks_failed(
-    node: NodeInterface,
+    node: Node,
     client: bytes,
     first: int,
     items: list[int],
@@ -216,7 +216,7 @@ def _tasks_failed(
 
 
 def _end_tasks(
-    node: NodeInterface,
+    node: Node,
     command: scheduling.Fail | scheduling.Unschedulable,
     error: Exception,
     failure: bytes = b"",
@@ -234,7 +234,7 @@ def _end_tasks(
         _tasks_failed(node, client, first, items, command.name, error, failure)
 
 
-def _fail(node: NodeInterface, command: scheduling.Fail) -> None:
+def _fail(node: Node, command: scheduling.Fail) -> None:
     if command.load_error:
         _end_tasks(node, command, errors.SerializationError(command.reason), command.load_error)
         return
@@ -247,23 +247,23 @@ def _fail(node: NodeInterface, command: scheduling.Fail) -> None:
 
 def _in_cluster(
     perform: Callable[[SpillbackHandlers, Any], None],
-) -> Callable[[NodeInterface, Any], None]:
+) -> Callable[[Node, Any], None]:
     """Wrap the handler of a spillback command, which only occurs in a cluster."""
 
-    def handler(node: NodeInterface, command: Any) -> None:
+    def handler(node: Node, command: Any) -> None:
         if node.cluster is not None:
             perform(node.cluster.spillback_handlers, command)
 
     return handler
 
 
-def _unschedulable(node: NodeInterface, command: scheduling.Unschedulable) -> None:
+def _unschedulable(node: Node, command: scheduling.Unschedulable) -> None:
     kind = errors.TaskPlacementGroupRemovedError if command.group else errors.TaskUnschedulableError
     error = kind(f"task {command.name} can't run: {command.reason}")
     _end_tasks(node, command, error)
 
 
-def _worker_request_refused(node: NodeInterface, command: scheduling.WorkerRequestRefused) -> None:
+def _worker_request_refused(node: Node, command: scheduling.WorkerRequestRefused) -> None:
     kind = (
         errors.ActorPlacementGroupRemovedError if command.group else errors.ActorUnschedulableError
     )
@@ -276,14 +276,14 @@ def _worker_request_refused(node: NodeInterface, command: scheduling.WorkerReque
     node.actor_manager.request_refused(command.actor, cause, lost=is_lost)
 
 
-def _cancelled_early(node: NodeInterface, command: scheduling.Cancelled) -> None:
+def _cancelled_early(node: Node, command: scheduling.Cancelled) -> None:
     work = command.work
     for name, items in work.by_name(command.items):
         for item in items:
             _cancelled(node, work.task_class.client, work.first, item, name)
 
 
-def _worker_assigned(node: NodeInterface, command: scheduling.WorkerAssigned) -> None:
+def _worker_assigned(node: Node, command: scheduling.WorkerAssigned) -> None:
     if command.worker not in node.scheduler.workers:
         # The worker has died in this iteration. That freed its resources, except a grant in a
         # shared worker.
@@ -299,7 +299,7 @@ def _worker_assigned(node: NodeInterface, command: scheduling.WorkerAssigned) ->
 # -- actor manager -------------------------------------------------------------------------------
 
 
-def _state_row(node: NodeInterface, command: manager.PublishActorState) -> list[Any]:
+def _state_row(node: Node, command: manager.PublishActorState) -> list[Any]:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None:
         return death_notices.death_row(command.actor, node.actor_manager.dead.get(command.actor))
@@ -335,9 +335,7 @@ def _started_calls_of(receiver: bytes, actor: manager.Actor) -> Any:
     return started_calls.get(receiver, 0)
 
 
-def _gather_start(
-    node: NodeInterface, command: manager.Start, starts: dict[bytes, list[Any]]
-) -> None:
+def _gather_start(node: Node, command: manager.Start, starts: dict[bytes, list[Any]]) -> None:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None or actor.worker is None or not node.revival.may_start(actor):
         return
@@ -360,7 +358,7 @@ def _gather_start(
         worker.label = actor.details["class"]
 
 
-def _gpus(node: NodeInterface, actor: manager.Actor) -> tuple[str, ...]:
+def _gpus(node: Node, actor: manager.Actor) -> tuple[str, ...]:
     if actor.grant is not None:
         return actor.grant.gpu_ids
     state = node.scheduler.workers.get(actor.worker or b"")
@@ -369,16 +367,16 @@ def _gpus(node: NodeInterface, actor: manager.Actor) -> tuple[str, ...]:
     return state.grant.gpu_ids if state.grant is not None else state.gpu_ids
 
 
-def _move_actors(node: NodeInterface, command: scheduling.MoveActors) -> None:
+def _move_actors(node: Node, command: scheduling.MoveActors) -> None:
     node.actor_manager.migrate(command.worker)
 
 
-def _release_grant(node: NodeInterface, command: manager.ReleaseGrant) -> None:
+def _release_grant(node: Node, command: manager.ReleaseGrant) -> None:
     node.resources.release(command.grant)
     node.scheduler.schedule()
 
 
-def _record_actor_state(node: NodeInterface, command: manager.RecordActorState) -> None:
+def _record_actor_state(node: Node, command: manager.RecordActorState) -> None:
     actor = node.actor_manager.actors.get(command.actor)
     node.revival.actor_changed(command.actor)
     if node.cluster is not None:
@@ -404,7 +402,7 @@ def _record_actor_state(node: NodeInterface, command: manager.RecordActorState) 
         node.actor_terminations.actor_changed(actor.actor)
 
 
-def _forget_journal(node: NodeInterface, actor: bytes) -> None:
+def _forget_journal(node: Node, actor: bytes) -> None:
     death = node.actor_manager.dead.get(actor)
     if death is None or not death.journal_node:
         return
@@ -413,7 +411,7 @@ def _forget_journal(node: NodeInterface, actor: bytes) -> None:
         node.cluster.members.send(death.journal_node, peer_messages.JOURNAL_DELETE, actor)
 
 
-def _request_worker(node: NodeInterface, command: scheduling.WorkerRequest) -> None:
+def _request_worker(node: Node, command: scheduling.WorkerRequest) -> None:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is not None:
         node.scheduler.auto_resources.size_actor(command, actor.details)
@@ -422,11 +420,11 @@ def _request_worker(node: NodeInterface, command: scheduling.WorkerRequest) -> N
     node.scheduler.schedule()
 
 
-def _cancel_worker_request(node: NodeInterface, command: manager.CancelWorkerRequest) -> None:
+def _cancel_worker_request(node: Node, command: manager.CancelWorkerRequest) -> None:
     node.scheduler.cancel_request(command.actor)
 
 
-def _transfer_journal(node: NodeInterface, command: manager.TransferJournal) -> None:
+def _transfer_journal(node: Node, command: manager.TransferJournal) -> None:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None or node.cluster is None:
         return
@@ -444,7 +442,7 @@ def _transfer_journal(node: NodeInterface, command: manager.TransferJournal) -> 
     node.actor_manager.kill(command.actor, cause, no_restart=True, lost=True)
 
 
-def _granted_worker_died(node: NodeInterface, command: scheduling.GrantedWorkerDied) -> None:
+def _granted_worker_died(node: Node, command: scheduling.GrantedWorkerDied) -> None:
     # If the worker ends with this node, its actors must count as lost rather than as failed. The
     # requester learns of that when the link closes.
     if node.cluster is not None and not (node.loop.stopping and node.revival.has_retained_journals):
@@ -456,17 +454,17 @@ def _granted_worker_died(node: NodeInterface, command: scheduling.GrantedWorkerD
 # -- object directory ----------------------------------------------------------------------------
 
 
-def _free_extent(node: NodeInterface, command: types.FreeExtent) -> None:
+def _free_extent(node: Node, command: types.FreeExtent) -> None:
     node.store.free_extent(command.offset)
     if node.store.waiting:
         node.store.serve_waiting(node.loop.now)
 
 
-def _delete_spilled(node: NodeInterface, command: types.DeleteSpilled) -> None:
+def _delete_spilled(node: Node, command: types.DeleteSpilled) -> None:
     node.store.spill.delete(command.file)
 
 
-def _restore(node: NodeInterface, command: types.Restore) -> None:
+def _restore(node: Node, command: types.Restore) -> None:
     object_id = command.object
 
     def failed(error: Exception) -> None:
@@ -479,16 +477,16 @@ def _restore(node: NodeInterface, command: types.Restore) -> None:
     node.store.restore(object_id, node.loop.now, failed)
 
 
-def _notify_orphaned(node: NodeInterface, command: types.NotifyOrphaned) -> None:
+def _notify_orphaned(node: Node, command: types.NotifyOrphaned) -> None:
     node.sender.send(command.owner, messages.ORPHANED_RESULTS, command.objects)
 
 
-def _replicated(node: NodeInterface, command: types.Replicated) -> None:
+def _replicated(node: Node, command: types.Replicated) -> None:
     if node.cluster is not None:
         node.cluster.journals.objects_replicated(command.actor, command.request)
 
 
-def _unreferenced(node: NodeInterface, command: types.Unreferenced) -> None:
+def _unreferenced(node: Node, command: types.Unreferenced) -> None:
     node.actor_manager.unreferenced(command.actor)
 
 
@@ -534,7 +532,7 @@ _PERFORM: dict[type, Callable[[Any, Any], None]] = {
 
 
 def cancel(
-    node: NodeInterface,
+    node: Node,
     process: Process,
     worker: bytes | None,
     first: int,
@@ -564,6 +562,6 @@ def cancel(
         node.sender.notify(worker, messages.INTERRUPT, client, first, item, recursive)
 
 
-def _cancelled(node: NodeInterface, client: bytes, first: int, item: int, name: str) -> None:
+def _cancelled(node: Node, client: bytes, first: int, item: int, name: str) -> None:
     error = task_cancelled(f"task {name} was cancelled", client, first + item)
     _tasks_failed(node, client, first, [item], name, error)

@@ -37,7 +37,8 @@ from .process_messages import MESSAGE_HANDLERS
 from .process_rpc import KILLED
 
 if TYPE_CHECKING:
-    from ..interfaces import ClusterInterface, Handlers, NodeInterface
+    from ..cluster import Cluster
+    from ..node import Node
 
 _RELAY = link.PEER_ROWS[link.RELAY]
 _RELAYED = frozenset((link.RELAY, link.GCS_RAFT))
@@ -54,9 +55,7 @@ _NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part", 
 to call actors."""
 
 
-def handle(
-    cluster: ClusterInterface, sender: Sender, header: bytes, payloads: list[Payload]
-) -> None:
+def handle(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:
     """Validate and dispatch one message. An invalid message is counted and is never fatal.
 
     A protocol breach ends the sender's link, because skipping one message would invalidate those
@@ -115,14 +114,14 @@ def handle(
                 traceback.print_exception(error)
 
 
-def _has_left(cluster: ClusterInterface, sender: Sender) -> bool:
+def _has_left(cluster: Cluster, sender: Sender) -> bool:
     """Return whether the sender was a member. The end of a link may overtake its last messages."""
     peer = sender.peer
     was_member = peer in cluster.losses or cluster.membership.is_dead(peer)
     return was_member and peer not in cluster.members
 
 
-def _defer_if_early(cluster: ClusterInterface, message: LinkMessage) -> bool:
+def _defer_if_early(cluster: Cluster, message: LinkMessage) -> bool:
     """Defer a message that may come from a successor. Return whether the caller must skip it.
 
     A message from a lost node is dropped instead, like everything that it sends until it notices
@@ -140,7 +139,7 @@ def _defer_if_early(cluster: ClusterInterface, message: LinkMessage) -> bool:
     return member.role is Role.NODE and cluster.deferred_messages.defer(message)
 
 
-def _defer_in_order(cluster: ClusterInterface, message: LinkMessage) -> bool:
+def _defer_in_order(cluster: Cluster, message: LinkMessage) -> bool:
     """Defer a message if earlier ones of its sender are deferred. Return whether it was.
 
     GCS messages are never deferred: they may come from the same node, and the deferred messages
@@ -156,7 +155,7 @@ def _defer_in_order(cluster: ClusterInterface, message: LinkMessage) -> bool:
     return is_deferred
 
 
-def _unpacked(cluster: ClusterInterface, sender: Sender, header: bytes) -> list[Any] | None:
+def _unpacked(cluster: Cluster, sender: Sender, header: bytes) -> list[Any] | None:
     """Unpack a header. Return None for a LINK_HELLO of another version, which is rejected here."""
     try:
         return frames.unpack(header)
@@ -169,7 +168,7 @@ def _unpacked(cluster: ClusterInterface, sender: Sender, header: bytes) -> list[
 # -- from any peer with a valid key --------------------------------------------------------------
 
 
-def open_handlers(cluster: ClusterInterface) -> Handlers:
+def open_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
     """Return the handlers for messages that need no membership. Each handler gets the Sender.
 
     The GCS decides membership, so its traffic must be possible before that. An update of the key
@@ -188,7 +187,7 @@ def open_handlers(cluster: ClusterInterface) -> Handlers:
 
 
 def _gcs_request(
-    cluster: ClusterInterface, sender: Sender, offset: int, nbytes: int, piece: Payload
+    cluster: Cluster, sender: Sender, offset: int, nbytes: int, piece: Payload
 ) -> None:
     if cluster.gcs_proxy is None:
         raise errors.RemoteProtocolError("GCS_REQUEST to a node without a GCS process")
@@ -200,7 +199,7 @@ def _gcs_request(
 
 
 def _gcs_raft(
-    cluster: ClusterInterface,
+    cluster: Cluster,
     sender: Sender,
     address: str,
     offset: int,
@@ -212,9 +211,7 @@ def _gcs_raft(
     cluster.gcs_proxy.raft_transport.on_fragment(sender, address, offset, nbytes, bytes(piece))
 
 
-def _gcs_reply(
-    cluster: ClusterInterface, sender: Sender, offset: int, nbytes: int, piece: Payload
-) -> None:
+def _gcs_reply(cluster: Cluster, sender: Sender, offset: int, nbytes: int, piece: Payload) -> None:
     if not cluster.gcs.is_located:
         raise errors.RemoteProtocolError("GCS_REPLY to a node that knows of no GCS")
     cluster.gcs.on_fragment(sender.peer, offset, nbytes, bytes(piece))
@@ -223,7 +220,7 @@ def _gcs_reply(
 # -- from members --------------------------------------------------------------------------------
 
 
-def member_handlers(cluster: ClusterInterface) -> Handlers:
+def member_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
     """Return the handlers for the messages of members. Each handler gets the sender's node id."""
     node = cluster.node
     groups, lineage, queries = node.placement_groups, cluster.lineage, node.queries
@@ -254,7 +251,7 @@ def member_handlers(cluster: ClusterInterface) -> Handlers:
     }
 
 
-def _failover_begin(cluster: ClusterInterface, successor: NodeId, dead_nodes: list[NodeId]) -> None:
+def _failover_begin(cluster: Cluster, successor: NodeId, dead_nodes: list[NodeId]) -> None:
     """Handle FAILOVER_BEGIN: direct requests for the dead nodes' objects and actors to the
     successor.
     """
@@ -263,7 +260,7 @@ def _failover_begin(cluster: ClusterInterface, successor: NodeId, dead_nodes: li
     cluster.actor_failover.refresh_owners()
 
 
-def _relay(cluster: ClusterInterface, member: Member, envelopes: list[Payload]) -> None:
+def _relay(cluster: Cluster, member: Member, envelopes: list[Payload]) -> None:
     """Handle RELAY: deliver a member's envelopes to local processes."""
     if member.role is not Role.NODE:
         authorization.check_sources(member.role, member.node, envelopes)
@@ -276,19 +273,19 @@ def _relay(cluster: ClusterInterface, member: Member, envelopes: list[Payload]) 
             raise BreachError(str(error)) from None
 
 
-def _owned_job(node: NodeInterface, _peer: bytes, owner: bytes | None, job: dict[str, Any]) -> None:
+def _owned_job(node: Node, _peer: bytes, owner: bytes | None, job: dict[str, Any]) -> None:
     node.processes.jobs.setdefault(job["job"], job)
     if owner is not None:
         node.fate_sharing.watch(owner.hex())
 
 
-def _output(node: NodeInterface, peer: bytes, job: str, lines: list[list[Any]]) -> None:
+def _output(node: Node, peer: bytes, job: str, lines: list[list[Any]]) -> None:
     suffix = f", node {peer.hex()[:8]}"
     node.log_forwarder.show(job, [(f"{label}{suffix}", *rest) for label, *rest in lines])
 
 
 def _query(
-    cluster: ClusterInterface, peer: bytes, request: int, query: str, arguments: dict[str, Any]
+    cluster: Cluster, peer: bytes, request: int, query: str, arguments: dict[str, Any]
 ) -> None:
     if query in _NOT_FOR_GATEWAYS and cluster.members[peer].role is Role.GATEWAY:
         raise errors.RemoteProtocolError(f"a gateway asks for {query!r}")
@@ -296,7 +293,7 @@ def _query(
 
 
 def _group_request(
-    node: NodeInterface,
+    node: Node,
     peer: bytes,
     op: str,
     group: bytes,
@@ -310,7 +307,7 @@ def _group_request(
 # -- objects ---------------------------------------------------------------------------------------
 
 
-def object_handlers(cluster: ClusterInterface) -> Handlers:
+def object_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
     directory, remote_objects = cluster.node.objects, cluster.remote_objects
     return {
         messages.ADD_REF: lambda peer, objects, _certain: remote_objects.on_add_ref(peer, objects),
@@ -331,9 +328,7 @@ def object_handlers(cluster: ClusterInterface) -> Handlers:
     }
 
 
-def _stored_at(
-    node: NodeInterface, peer: bytes, object_id: bytes, nbytes: int, holder: bytes
-) -> None:
+def _stored_at(node: Node, peer: bytes, object_id: bytes, nbytes: int, holder: bytes) -> None:
     if holder == node.node_id and object_recovery.is_redundant_result(node, object_id, peer):
         node.objects.commands.append(RemoveRemoteRef(peer, object_id))
         return
@@ -359,7 +354,7 @@ def _replicate_ack(remote_objects: RemoteObjects, peer: NodeId, objects: list[Ob
 # -- actors ----------------------------------------------------------------------------------------
 
 
-def actor_handlers(cluster: ClusterInterface) -> Handlers:
+def actor_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
     node, leases, subscriptions = (
         cluster.node,
         cluster.lease_enforcement,
@@ -390,17 +385,17 @@ def actor_handlers(cluster: ClusterInterface) -> Handlers:
     }
 
 
-def _watch_actor(node: NodeInterface, peer: bytes, actor: bytes) -> None:
+def _watch_actor(node: Node, peer: bytes, actor: bytes) -> None:
     node.shared_tables.after_registration(actor, lambda: node.actor_manager.watch(peer, actor))
 
 
-def _kill_actor(node: NodeInterface, _peer: bytes, actor: bytes, no_restart: bool) -> None:
+def _kill_actor(node: Node, _peer: bytes, actor: bytes, no_restart: bool) -> None:
     node.shared_tables.after_registration(
         actor, lambda: node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
     )
 
 
-def _journal_delete(cluster: ClusterInterface, owner_node: NodeId, actor: ActorId) -> None:
+def _journal_delete(cluster: Cluster, owner_node: NodeId, actor: ActorId) -> None:
     cluster.journals.on_actor_died(owner_node, actor)
     cluster.node.restart_pins.release(actor)
 
@@ -416,7 +411,7 @@ def _journal_part(
     take(peer, actor, part)
 
 
-def _actor_request(cluster: ClusterInterface, peer: bytes, request: int, actor: bytes) -> None:
+def _actor_request(cluster: Cluster, peer: bytes, request: int, actor: bytes) -> None:
     node = cluster.node
 
     def settled(incarnations: int, error: Exception | None) -> None:
@@ -431,7 +426,7 @@ def _actor_request(cluster: ClusterInterface, peer: bytes, request: int, actor: 
 # -- spillback -----------------------------------------------------------------------------------
 
 
-def spillback_handlers(cluster: ClusterInterface) -> Handlers:
+def spillback_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
     node, spillback = cluster.node, cluster.spillback_handlers
     scheduler = node.scheduler
     return {
@@ -455,21 +450,21 @@ def spillback_handlers(cluster: ClusterInterface) -> Handlers:
     }
 
 
-def _return_worker(cluster: ClusterInterface, peer: bytes, worker: bytes, spent: bool) -> None:
+def _return_worker(cluster: Cluster, peer: bytes, worker: bytes, spent: bool) -> None:
     grants = cluster.node.scheduler.remote_grants
     if grants.is_granted_to(peer, worker):
         cluster.lease_enforcement.worker_returned(worker)
         grants.worker_returned(peer, worker, spent=spent)
 
 
-def _to_worker(cluster: ClusterInterface, peer: bytes, worker: bytes, *payloads: Payload) -> None:
+def _to_worker(cluster: Cluster, peer: bytes, worker: bytes, *payloads: Payload) -> None:
     if cluster.node.scheduler.remote_grants.is_granted_to(peer, worker):
         header, *rest = map(bytes, payloads)
         if not cluster.lease_enforcement.buffer_message(worker, header, rest):
             cluster.node.peers.send(worker, header, rest)
 
 
-def _control_worker(node: NodeInterface, peer: bytes, worker: bytes, packed: bytes) -> None:
+def _control_worker(node: Node, peer: bytes, worker: bytes, packed: bytes) -> None:
     if node.scheduler.remote_grants.is_granted_to(peer, worker):
         message = _unpack_forwarded(packed)
         if message[frames.KIND] not in _CONTROL_MESSAGES:
@@ -477,7 +472,7 @@ def _control_worker(node: NodeInterface, peer: bytes, worker: bytes, packed: byt
         node.sender.notify(worker, message[frames.KIND], *message[frames.FIELDS])
 
 
-def _from_worker(cluster: ClusterInterface, _peer: bytes, worker: bytes, packed: bytes) -> None:
+def _from_worker(cluster: Cluster, _peer: bytes, worker: bytes, packed: bytes) -> None:
     process = cluster.remote_workers.get(worker)
     if process is None:
         return  # The worker was returned or reported dead while this was in transit.
@@ -501,7 +496,7 @@ def _unpack_forwarded(packed: bytes) -> list[Any]:
 
 
 def _worker_died(
-    cluster: ClusterInterface,
+    cluster: Cluster,
     _peer: bytes,
     worker: bytes,
     reason: str,
@@ -515,7 +510,7 @@ def _worker_died(
     cluster.lease_enforcement.remote_worker_died(worker)
 
 
-def _probe_worker(cluster: ClusterInterface, peer: bytes, worker: bytes) -> None:
+def _probe_worker(cluster: Cluster, peer: bytes, worker: bytes) -> None:
     node = cluster.node
     if node.scheduler.remote_grants.is_granted_to(peer, worker) and node.workers.is_stopped(worker):
         cluster.members.send(peer, link.STOPPED, worker)

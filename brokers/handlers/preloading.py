@@ -17,12 +17,12 @@ from zray.protocol.runtime_env import (
 from ..processes.jobs import with_job_and_owner
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
     from ..processes.registry import Process
     from ..processes.worker_pool import WorkerProcess
 
 
-def install(node: NodeInterface, node_env: dict[str, Any] | None) -> None:
+def install(node: Node, node_env: dict[str, Any] | None) -> None:
     """Connect the worker pool's reports, and start the node's own template if it has one."""
     node.workers.on_forked = partial(_worker_forked, node)
     node.workers.on_preloaded = partial(_imports_ended, node)
@@ -30,7 +30,7 @@ def install(node: NodeInterface, node_env: dict[str, Any] | None) -> None:
         node.workers.start_template(merge_runtime_env({}, node_env))
 
 
-def start_for_job(node: NodeInterface, process: Process, variables: dict[str, str]) -> None:
+def start_for_job(node: Node, process: Process, variables: dict[str, str]) -> None:
     """Handle PRELOAD."""
     job = node.job_of(process)
     # Only a worker can fetch the files of a runtime_env, so their template waits for the first.
@@ -39,13 +39,13 @@ def start_for_job(node: NodeInterface, process: Process, variables: dict[str, st
     node.sender.reply(process, True)
 
 
-def _worker_forked(node: NodeInterface, worker: WorkerProcess) -> None:
+def _worker_forked(node: Node, worker: WorkerProcess) -> None:
     """Start a worker's start timeout. It may have to install packages before it sends HELLO."""
     if worker.process in node.processes.starting:
         node.processes.forked(worker.process, node.loop.now + setup_timeout_s(dict(worker.env)))
 
 
-def _imports_ended(node: NodeInterface, job: str, warning: str) -> None:
+def _imports_ended(node: Node, job: str, warning: str) -> None:
     if warning:
         print(warning, flush=True)
         node.log_forwarder.warn(job, warning)

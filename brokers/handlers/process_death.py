@@ -33,12 +33,12 @@ from ..telemetry.task_stats import ACTOR_DIED, WORKER_DIED
 from .commands import perform_all
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
     from ..processes.registry import Process
     from ..processes.worker_pool import WorkerProcess
 
 
-def process_died(node: NodeInterface, process_id: bytes, reason: str) -> None:
+def process_died(node: Node, process_id: bytes, reason: str) -> None:
     """Handle the death of a local driver or worker."""
     process = node.processes.by_id.get(process_id)
     is_last = node.embedded and set(node.processes.drivers) == {process_id}
@@ -115,7 +115,7 @@ def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:
     return bool(worker.status or worker.fork_error or worker_state.outstanding)
 
 
-def _should_record_crash(node: NodeInterface, worker: bytes) -> bool:
+def _should_record_crash(node: Node, worker: bytes) -> bool:
     """Return whether to record the crash as a worker death. Otherwise its actors' deaths cover
     it."""
     manager = node.actor_manager
@@ -126,7 +126,7 @@ def _should_record_crash(node: NodeInterface, worker: bytes) -> bool:
 
 
 def _record_death(
-    node: NodeInterface,
+    node: Node,
     kind: str,
     function: str,
     reason: str,
@@ -140,13 +140,13 @@ def _record_death(
     )
 
 
-def _had_at_most_once_tasks(node: NodeInterface, worker: WorkerState) -> bool:
+def _had_at_most_once_tasks(node: Node, worker: WorkerState) -> bool:
     """Return whether a worker was given any task that must run at most once."""
     classes = node.scheduler.classes
     return any(key in classes and classes[key].runs_once for key in worker.known_classes)
 
 
-def _read_started_calls(node: NodeInterface, worker: WorkerProcess) -> StartedCalls | None:
+def _read_started_calls(node: Node, worker: WorkerProcess) -> StartedCalls | None:
     """Return the actor calls that had started in a dead worker, if its actors may restart."""
     is_granted = node.cluster is not None and node.cluster.spillback_handlers.runs_remote_actor(
         worker.process
@@ -159,7 +159,7 @@ def _read_started_calls(node: NodeInterface, worker: WorkerProcess) -> StartedCa
     return started_calls
 
 
-def _may_report(node: NodeInterface, process_id: bytes, other: bytes) -> bool:
+def _may_report(node: Node, process_id: bytes, other: bytes) -> bool:
     """Return whether this node may report a death to `other`.
 
     Other nodes trust a client only about its own processes. The callers of a client's actors learn
@@ -169,7 +169,7 @@ def _may_report(node: NodeInterface, process_id: bytes, other: bytes) -> bool:
     return not is_foreign or node.role is Role.NODE
 
 
-def _handle_last_rpcs(node: NodeInterface, process: Process, stream: Channel) -> None:
+def _handle_last_rpcs(node: Node, process: Process, stream: Channel) -> None:
     """Handle the RPCs that the kernel accepted before the process died, and close its stream."""
     process.rpc_stream = None
     node.loop.unwatch(stream.fileno())
@@ -185,7 +185,7 @@ def _handle_last_rpcs(node: NodeInterface, process: Process, stream: Channel) ->
 
 
 def announce_death(
-    node: NodeInterface,
+    node: Node,
     process_id: bytes,
     reason: str,
     process: Process | None,
@@ -255,7 +255,7 @@ def announce_death(
         _driver_ended(node, process)
 
 
-def _end_reason(node: NodeInterface, process: Process | None, reason: str) -> EndReason:
+def _end_reason(node: Node, process: Process | None, reason: str) -> EndReason:
     """Return the reason that zray.watch() reports for the actors of a dead process."""
     if node.loop.stopping or reason.startswith(NODE_STOPPED):
         return NODE_LOST
@@ -271,9 +271,7 @@ def _keeps_references(actor: Actor) -> bool:
     return actor.is_journaled or bool(actor.details.get("keeps_references"))
 
 
-def _journaled_remote_actors(
-    node: NodeInterface, started_calls: StartedCalls | None
-) -> list[ActorId]:
+def _journaled_remote_actors(node: Node, started_calls: StartedCalls | None) -> list[ActorId]:
     """Return the other nodes' actors that ran in a dead worker and have a journal on this node."""
     return [
         actor
@@ -283,7 +281,7 @@ def _journaled_remote_actors(
     ]
 
 
-def _drop_lineage_if_last(node: NodeInterface, job: str) -> None:
+def _drop_lineage_if_last(node: Node, job: str) -> None:
     """Drop an ended job's lineage with its last worker, which may have added to it since the
     end."""
     if job in node.scheduler.ended_jobs and not any(
@@ -292,19 +290,19 @@ def _drop_lineage_if_last(node: NodeInterface, job: str) -> None:
         _forget_job(node, job)
 
 
-def _driver_ended(node: NodeInterface, process: Process) -> None:
+def _driver_ended(node: Node, process: Process) -> None:
     node.driver_exits.when_exited(process.process_id, partial(_job_ended, node, process))
     _announce_end(node, process.process_id.hex())
 
 
-def _announce_end(node: NodeInterface, owner: str) -> None:
+def _announce_end(node: Node, owner: str) -> None:
     """End the work that a dead local process owned, on every node."""
     end_job(node, owner)
     if node.cluster is not None:  # It may have had workers on other nodes.
         node.cluster.job_ended(owner)
 
 
-def _job_ended(node: NodeInterface, driver: Process, code: int | None) -> None:
+def _job_ended(node: Node, driver: Process, code: int | None) -> None:
     state, now = "succeeded" if _has_exited(driver) and not code else "failed", node.clock()
     node.local_tables.job_ended(driver.process_id, state, now, code)
     node.shared_tables.job_ended(driver.process_id, state, now, code)
@@ -312,7 +310,7 @@ def _job_ended(node: NodeInterface, driver: Process, code: int | None) -> None:
         node.loop.stop("its driver has ended")
 
 
-def end_job(node: NodeInterface, job: str) -> None:
+def end_job(node: Node, job: str) -> None:
     """End the actors and workers of a job whose local or remote driver is gone."""
     end_owned_work(node, job)
     # Detached actors still write to their job's lineage, so it stays until their last worker ends.
@@ -321,7 +319,7 @@ def end_job(node: NodeInterface, job: str) -> None:
         _forget_job(node, job)
 
 
-def end_owned_work(node: NodeInterface, owner: str) -> None:
+def end_owned_work(node: Node, owner: str) -> None:
     """End the actors, placement groups and idle workers of a dead driver or other owner."""
     owner_text = "the actor that owns it" if is_actor_id(owner) else "its driver"
     for actor in [each for each in node.actor_manager.actors.values() if each.ends_with == owner]:
@@ -330,7 +328,7 @@ def end_owned_work(node: NodeInterface, owner: str) -> None:
     node.placement_groups.owner_died(bytes.fromhex(owner), f"{owner_text} has ended")
 
 
-def _forget_job(node: NodeInterface, job: str) -> None:
+def _forget_job(node: Node, job: str) -> None:
     node.workers.stop_templates(job)
     node.objects.reconstruction.job_ended(job)
     node.local_tables.drop_lineage(job)
@@ -338,7 +336,7 @@ def _forget_job(node: NodeInterface, job: str) -> None:
         node.cluster.lineage.job_ended(job)
 
 
-def end_jobs_of_node(node: NodeInterface, lost_node: bytes) -> None:
+def end_jobs_of_node(node: Node, lost_node: bytes) -> None:
     """End the jobs whose drivers were on a lost node."""
     jobs = {ends_with(worker.env) for worker in node.scheduler.workers.values()} - {SHARED_WORKER}
     jobs.update(job_of(worker.env) for worker in node.scheduler.workers.values())

@@ -16,14 +16,12 @@ from ..objects.locality import inputs_at
 from ..processes.registry import Process
 
 if TYPE_CHECKING:
-    from ..interfaces import NodeInterface
+    from ..node import Node
 
 Handler = Callable[..., None]
 
 
-def _submit(
-    node: NodeInterface, process: Process, payloads: list[bytes], batches: list[Any]
-) -> None:
+def _submit(node: Node, process: Process, payloads: list[bytes], batches: list[Any]) -> None:
     if len(batches) != len(payloads):
         raise RemoteProtocolError("SUBMIT needs one payload for each batch")
     job = node.job_of(process)
@@ -39,7 +37,7 @@ def _submit(
     node.scheduler.submit(process.process_id, batches, payloads, inputs, record=record)
 
 
-def _finished(node: NodeInterface, process: Process, _: list[bytes], reports: list[Any]) -> None:
+def _finished(node: Node, process: Process, _: list[bytes], reports: list[Any]) -> None:
     names = node.scheduler.state.function_names(process.process_id, reports)
     functions = [name for name in names if name is not None]
     if functions:
@@ -48,18 +46,16 @@ def _finished(node: NodeInterface, process: Process, _: list[bytes], reports: li
     node.scheduler.finished(process.process_id, reports, node.loop.now)
 
 
-def _reconstructed(node: NodeInterface, _process: Process, _: list[bytes], *fields: Any) -> None:
+def _reconstructed(node: Node, _process: Process, _: list[bytes], *fields: Any) -> None:
     node.objects.reconstruction.on_reconstructed(*fields)
 
 
-def _actor_started(
-    node: NodeInterface, process: Process, _: list[bytes], started: list[Any]
-) -> None:
+def _actor_started(node: Node, process: Process, _: list[bytes], started: list[Any]) -> None:
     for actor_id, incarnation, error in started:
         node.actor_manager.started(process.process_id, actor_id, incarnation, error)
 
 
-def _reconcile(node: NodeInterface, process: Process, _: list[bytes], tasks: list[Any]) -> None:
+def _reconcile(node: Node, process: Process, _: list[bytes], tasks: list[Any]) -> None:
     def answer() -> None:
         node.scheduler.reconcile(process.process_id, tasks)
 

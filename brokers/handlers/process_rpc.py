@@ -6,6 +6,7 @@ caller, and the fields in the order of zray/protocol/messages.py.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,12 +25,13 @@ from . import preloading
 from .commands import cancel
 
 if TYPE_CHECKING:
-    from ..interfaces import ClusterInterface, Handlers, NodeInterface
+    from ..cluster import Cluster
+    from ..node import Node
 
 KILLED = "zray.kill() ended it"
 
 
-def notification_handlers(node: NodeInterface) -> Handlers:
+def notification_handlers(node: Node) -> dict[int, Callable[..., None]]:
     """Return the handlers for one-way RPCs that need only the caller's process id."""
     scheduler, actor_manager = node.scheduler, node.actor_manager
     return {
@@ -56,7 +58,7 @@ def notification_handlers(node: NodeInterface) -> Handlers:
     }
 
 
-def request_handlers(node: NodeInterface) -> Handlers:
+def request_handlers(node: Node) -> dict[int, Callable[..., None]]:
     """Return the handlers for RPCs that may reply or be deferred. Each handler gets the Process."""
     return {
         messages.REGISTER_TASK_SPEC: partial(_register_task_spec, node),
@@ -93,14 +95,14 @@ def request_handlers(node: NodeInterface) -> Handlers:
     }
 
 
-def _actor_upgraded(node: NodeInterface, worker: ProcessId, actor_id: bytes, *fields: Any) -> None:
+def _actor_upgraded(node: Node, worker: ProcessId, actor_id: bytes, *fields: Any) -> None:
     actor = node.actor_manager.upgraded(worker, actor_id, *fields)
     if actor is not None:
         node.shared_tables.class_changed(actor_id, actor.class_id, actor.details)
 
 
 def _journaled(
-    node: NodeInterface, worker: ProcessId, actor: ActorId, request: int, objects: list[ObjectId]
+    node: Node, worker: ProcessId, actor: ActorId, request: int, objects: list[ObjectId]
 ) -> None:
     if node.cluster is not None:  # A standalone node replicates no journals.
         if objects:
@@ -111,9 +113,7 @@ def _journaled(
 # -- code ------------------------------------------------------------------------------------------
 
 
-def _register_task_spec(
-    node: NodeInterface, process: Process, class_number: int, row: list[Any]
-) -> None:
+def _register_task_spec(node: Node, process: Process, class_number: int, row: list[Any]) -> None:
     job, spec = node.job_of(process), TaskSpec(*row)
     spec = spec._replace(
         env_vars=with_job_and_owner(spec.env_vars, job, node.fate_sharing.owner_of(process))
@@ -122,14 +122,14 @@ def _register_task_spec(
     node.scheduler.declare(process.process_id, class_number, spec)
 
 
-def _put_function(node: NodeInterface, process: Process, function: bytes, code: bytes) -> None:
+def _put_function(node: Node, process: Process, function: bytes, code: bytes) -> None:
     code_arrived(node, function, code)
     if node.cluster is not None:
         node.cluster.remote_functions.put(function, code, node.job_of(process))
     node.shared_tables.put_function(function, code)
 
 
-def _get_function(node: NodeInterface, process: Process, function: bytes) -> None:
+def _get_function(node: Node, process: Process, function: bytes) -> None:
     code = node.local_tables.function(function)
     if code is not None:
         _reply_with_code(node, process, function, code)
@@ -137,7 +137,7 @@ def _get_function(node: NodeInterface, process: Process, function: bytes) -> Non
         _wait_for_code(node, process, function)
 
 
-def code_arrived(node: NodeInterface, function: bytes, code: bytes) -> None:
+def code_arrived(node: Node, function: bytes, code: bytes) -> None:
     """Store a function's code, and reply to the workers that wait for it."""
     node.local_tables.store_function(function, code)
     if node.cluster is not None:
@@ -146,7 +146,7 @@ def code_arrived(node: NodeInterface, function: bytes, code: bytes) -> None:
         _reply_with_code(node, waiter, function, code)
 
 
-def _reply_with_code(node: NodeInterface, process: Process, function: bytes, code: bytes) -> None:
+def _reply_with_code(node: Node, process: Process, function: bytes, code: bytes) -> None:
     """Reply with code. The first such reply to a worker also carries the details of its job."""
     details = None
     if not process.knows_job:
@@ -163,7 +163,7 @@ def _reply_with_code(node: NodeInterface, process: Process, function: bytes, cod
     node.sender.reply(process, [code, details])
 
 
-def _wait_for_code(node: NodeInterface, process: Process, function: bytes) -> None:
+def _wait_for_code(node: Node, process: Process, function: bytes) -> None:
     node.processes.waiting_for_function.setdefault(function, []).append(process)
     if node.cluster is not None:
         node.cluster.remote_functions.fetch(function, node.job_of(process))
@@ -172,7 +172,7 @@ def _wait_for_code(node: NodeInterface, process: Process, function: bytes) -> No
 # -- objects ---------------------------------------------------------------------------------------
 
 
-def _allocate(node: NodeInterface, process: Process, nbytes: int) -> None:
+def _allocate(node: Node, process: Process, nbytes: int) -> None:
     def done(extent: Extent | None, error: Exception | None) -> None:
         value = None
         if extent is not None:
@@ -183,12 +183,12 @@ def _allocate(node: NodeInterface, process: Process, nbytes: int) -> None:
     node.store.allocate(process.process_id, nbytes, node.loop.now, done)
 
 
-def _spares(node: NodeInterface, process: Process, nbytes: int) -> None:
+def _spares(node: Node, process: Process, nbytes: int) -> None:
     node.sender.reply(process, node.store.lease_ahead(process.process_id, nbytes))
 
 
 def _register(
-    node: NodeInterface,
+    node: Node,
     process: ProcessId,
     object_id: ObjectId,
     offset: int,
@@ -210,7 +210,7 @@ def _register(
 
 
 def _share(
-    node: NodeInterface,
+    node: Node,
     process: ProcessId,
     object_id: ObjectId,
     outcome: bytes | None,
@@ -222,7 +222,7 @@ def _share(
 
 
 def _add_nested_refs(
-    node: NodeInterface,
+    node: Node,
     process: ProcessId,
     object_id: ObjectId,
     held: list[ObjectId],
@@ -232,14 +232,12 @@ def _add_nested_refs(
     object_recovery.on_refs_shared(node, process)
 
 
-def _current_holder(node: NodeInterface, holder: ProcessId) -> ProcessId:
+def _current_holder(node: Node, holder: ProcessId) -> ProcessId:
     """Return the current holder of a result: a dead owner node is replaced by its successor."""
     return node.objects.ownership.owner_node(holder) if holder == node_of(holder) else holder
 
 
-def _add_ref(
-    node: NodeInterface, process: Process, object_ids: list[ObjectId], certain: bool
-) -> None:
+def _add_ref(node: Node, process: Process, object_ids: list[ObjectId], certain: bool) -> None:
     objects = node.objects
     if node.cluster is not None:
         node.cluster.relays.lineage_barrier.references_received(process.process_id)
@@ -254,7 +252,7 @@ def _add_ref(
 
 
 def _transfer_refs(
-    node: NodeInterface, process: Process, receiver: ProcessId, object_ids: list[ObjectId]
+    node: Node, process: Process, receiver: ProcessId, object_ids: list[ObjectId]
 ) -> None:
     # The sender got the result directly from a worker, whose own RPC about it may still be unread.
     objects = node.objects
@@ -266,7 +264,7 @@ def _transfer_refs(
 
 
 def _locate(
-    node: NodeInterface, process: Process, object_ids: list[ObjectId], purpose: int, ticket: int
+    node: Node, process: Process, object_ids: list[ObjectId], purpose: int, ticket: int
 ) -> None:
     objects = node.objects
     if not objects.knows(object_ids) and node.defer_rpc(
@@ -282,7 +280,7 @@ def _locate(
 
 
 def _create_actor(
-    node: NodeInterface,
+    node: Node,
     process: Process,
     actor_id: ActorId,
     class_id: bytes,
@@ -334,7 +332,7 @@ def _create_actor(
     node.journaled_names.register(actor_id, class_id, job, details, registered)
 
 
-def _is_wanted(node: NodeInterface, actor_id: ActorId, details: ActorSpec) -> bool:
+def _is_wanted(node: Node, actor_id: ActorId, details: ActorSpec) -> bool:
     """Return whether an actor's creator and job still want it after its name was registered."""
     if actor_id not in node.objects.entries:
         return False  # Its creator was interrupted, or has died.
@@ -352,12 +350,12 @@ def _name_taken(details: ActorSpec) -> errors.NameTakenError:
 
 
 def _actor_crashed(
-    node: NodeInterface, worker: ProcessId, actor: ActorId, incarnation: int, *fields: Any
+    node: Node, worker: ProcessId, actor: ActorId, incarnation: int, *fields: Any
 ) -> None:
     node.actor_manager.crashed(worker, actor, incarnation, Crash(*fields))
 
 
-def _watch_actor(node: NodeInterface, process: Process, actor: ActorId) -> None:
+def _watch_actor(node: Node, process: Process, actor: ActorId) -> None:
     cluster = node.cluster
     if cluster is not None and cluster.membership.owner_node_of(actor) != node.node_id:
         cluster.actor_subscriptions.watch(process.process_id, actor)
@@ -367,7 +365,7 @@ def _watch_actor(node: NodeInterface, process: Process, actor: ActorId) -> None:
     node.actor_manager.watch(process.process_id, actor)
 
 
-def _kill_actor(node: NodeInterface, process: Process, actor: ActorId, no_restart: bool) -> None:
+def _kill_actor(node: Node, process: Process, actor: ActorId, no_restart: bool) -> None:
     """Kill an actor. Reply once the incarnation has stopped and, if it is dead, its name is
     free."""
 
@@ -404,7 +402,7 @@ def _kill_actor(node: NodeInterface, process: Process, actor: ActorId, no_restar
 
 
 def _named_actor(
-    node: NodeInterface, process: Process, name: str, namespace: str, reply_object: ObjectId
+    node: Node, process: Process, name: str, namespace: str, reply_object: ObjectId
 ) -> None:
     if node.defer_rpc(process, messages.NAMED_ACTOR, name, namespace, reply_object):
         return  # First handle other processes' pending RPCs about this name.
@@ -421,38 +419,38 @@ def _named_actor(
     node.journaled_names.find(name, namespace, hold, partial(node.sender.reply, process))
 
 
-def _list_named(node: NodeInterface, process: Process, namespace: str | None) -> None:
+def _list_named(node: Node, process: Process, namespace: str | None) -> None:
     if not node.defer_rpc(process, messages.LIST_NAMED, namespace):
         node.shared_tables.actor_names(namespace, partial(node.sender.reply, process))
 
 
-def _has_durable_state(node: NodeInterface, process: Process, namespace: str, name: str) -> None:
+def _has_durable_state(node: Node, process: Process, namespace: str, name: str) -> None:
     node.journaled_names.has_state(namespace, name, partial(node.sender.reply, process))
 
 
-def _delete_durable_state(node: NodeInterface, process: Process, namespace: str, name: str) -> None:
+def _delete_durable_state(node: Node, process: Process, namespace: str, name: str) -> None:
     node.journaled_names.delete_state(namespace, name, partial(node.sender.reply, process))
 
 
 # -- everything else -------------------------------------------------------------------------------
 
 
-def _kv(node: NodeInterface, process: Process, op: str, arguments: list[Any]) -> None:
+def _kv(node: Node, process: Process, op: str, arguments: list[Any]) -> None:
     node.shared_tables.kv(op, arguments, partial(node.sender.reply, process))
 
 
-def _inspect(node: NodeInterface, process: Process, query: str, arguments: dict[str, Any]) -> None:
+def _inspect(node: Node, process: Process, query: str, arguments: dict[str, Any]) -> None:
     from ..state_api import cluster_queries  # Imported lazily: it is large and rarely used.
 
-    cluster_queries.inspect(node.parts, process, query, arguments)
+    cluster_queries.inspect(node, process, query, arguments)
 
 
-def _metrics(node: NodeInterface, process: Process, rows: list[list[Any]]) -> None:
+def _metrics(node: Node, process: Process, rows: list[list[Any]]) -> None:
     node.local_tables.metrics.update(process.process_id, rows, node.clock())
 
 
 def _events(
-    node: NodeInterface, process: Process, packed: bytes, statistics: list[Any], request: int | None
+    node: Node, process: Process, packed: bytes, statistics: list[Any], request: int | None
 ) -> None:
     node.local_tables.record_worker_events(process.process_id, process.pid, packed, statistics)
     _runs, _functions, _errors, _errors_dropped, *usage = statistics
@@ -462,11 +460,11 @@ def _events(
         node.process_queries.on_events_sent(process, request)
 
 
-def _lineage_records(node: NodeInterface, process: Process, records: bytes, dropped: int) -> None:
+def _lineage_records(node: Node, process: Process, records: bytes, dropped: int) -> None:
     node.local_tables.record_origins(node.job_of(process), process.process_id, records, dropped)
 
 
-def _cluster(node: NodeInterface) -> ClusterInterface:
+def _cluster(node: Node) -> Cluster:
     if node.cluster is None:
         raise errors.RemoteProtocolError(
             "this node is alone, and in no cluster: `zray-node start --head` begins one"
@@ -475,7 +473,7 @@ def _cluster(node: NodeInterface) -> ClusterInterface:
 
 
 def _drain_node(
-    node: NodeInterface, _process: Process, target: NodeId, timeout_s: float, force: bool
+    node: Node, _process: Process, target: NodeId, timeout_s: float, force: bool
 ) -> None:
     cluster = _cluster(node)
     if target == node.node_id:
@@ -484,19 +482,17 @@ def _drain_node(
         cluster.members.send(target, peer_messages.DRAIN, timeout_s, force)
 
 
-def _voters(node: NodeInterface, process: Process, op: str, target: NodeId | None) -> None:
+def _voters(node: Node, process: Process, op: str, target: NodeId | None) -> None:
     voters = _cluster(node).gcs_service.voters
     voters.execute(op, target, partial(node.sender.reply, process))
 
 
-def _backup(node: NodeInterface, process: Process, position: bytes) -> None:
+def _backup(node: Node, process: Process, position: bytes) -> None:
     voters = _cluster(node).gcs_service.voters
     voters.backup(position, partial(node.sender.reply, process))
 
 
-def _goodbye(
-    node: NodeInterface, process: Process, failed: bool, done: bool, exiting: bool
-) -> None:
+def _goodbye(node: Node, process: Process, failed: bool, done: bool, exiting: bool) -> None:
     process.sent_goodbye, process.has_failed, process.is_done = True, failed, done
     if process.role == "driver":
         if exiting:

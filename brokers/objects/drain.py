@@ -9,33 +9,25 @@ draining node itself owns go to its successor instead (ownership_transfer.py).
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from zray.protocol.ids import NodeId, ObjectId
 
-from .types import Command, ObjectEntry, RemoveRemoteRef
+from .types import ObjectEntry, RemoveRemoteRef
+
+if TYPE_CHECKING:
+    from .directory import ObjectDirectory
 
 EvacuationRow = tuple[ObjectId, list[ObjectId]]
 """An object and the references nested in its value."""
 
 
-class _Directory(Protocol):
-    """The part of ObjectDirectory that this module uses."""
-
-    entries: dict[ObjectId, ObjectEntry]
-    commands: list[Command]
-
-    def is_foreign(self, object_id: ObjectId) -> bool: ...
-    def add_nested_refs(
-        self, object_id: ObjectId, entry: ObjectEntry, contained: list[ObjectId]
-    ) -> None: ...
-    def pull(self, object_id: ObjectId, entry: ObjectEntry) -> None: ...
-
-
 class Evacuation:
     """Both sides of the evacuation, for one directory."""
 
-    def __init__(self, directory: _Directory, owner_node: Callable[[ObjectId], NodeId]) -> None:
+    def __init__(
+        self, directory: ObjectDirectory, owner_node: Callable[[ObjectId], NodeId]
+    ) -> None:
         self._owner_node = owner_node
         self._directory = directory
         self._draining: dict[ObjectId, set[NodeId]] = {}

@@ -13,7 +13,7 @@ finish_failover(). The GCS chooses the successor, and ownership_transfer.py exch
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from zray.protocol import outcome
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of
@@ -22,13 +22,15 @@ from zray.protocol.purposes import Purpose
 from .types import (
     FAILOVER_HOLDER,
     AddRemoteRef,
-    Command,
     CopyDropped,
     Locate,
     LocateRemote,
     ObjectEntry,
     RemoveRemoteRef,
 )
+
+if TYPE_CHECKING:
+    from .directory import ObjectDirectory
 
 ReportRow = tuple[ObjectId, bool, int, bytes | None]
 """A row of FAILOVER_REPORT: (object, whether the node holds it, size of the value that it stores
@@ -37,32 +39,6 @@ for the successor or -1, inline outcome or None)."""
 
 ReplicaRow = tuple[ObjectId, list[ObjectId], bytes | None]
 """A row of REPLICATE: (object, nested references, inline outcome or None)."""
-
-
-class _Directory(Protocol):
-    """The part of ObjectDirectory that this module uses."""
-
-    node_id: NodeId
-    entries: dict[ObjectId, ObjectEntry]
-    held_by: dict[ProcessId, set[ObjectId]]
-    alive: set[ProcessId]
-    lost_nodes: set[NodeId]
-    nodes: set[NodeId]
-    commands: list[Command]
-    owner_node_died_outcome: bytes
-    all_copies_lost_outcome: bytes
-
-    def entry(self, object_id: ObjectId) -> ObjectEntry: ...
-    def adjust_refs(
-        self, object_id: ObjectId, entry: ObjectEntry, holder: bytes, delta: int
-    ) -> None: ...
-    def add_nested_refs(
-        self, object_id: ObjectId, entry: ObjectEntry, contained: list[ObjectId]
-    ) -> None: ...
-    def add_waiter(
-        self, process: ProcessId, object_id: ObjectId, entry: ObjectEntry, purpose: int
-    ) -> None: ...
-    def locate(self, process: ProcessId, object_ids: list[ObjectId], purpose: int) -> None: ...
 
 
 class Ownership:
@@ -74,7 +50,7 @@ class Ownership:
 
     def __init__(
         self,
-        directory: _Directory,
+        directory: ObjectDirectory,
         *,
         resolve: Callable[[ObjectId, ObjectEntry, bytes], None],
         drop_if_unreferenced: Callable[[ObjectId, ObjectEntry], None],

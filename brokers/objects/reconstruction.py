@@ -37,15 +37,17 @@ This module is a pure state machine: the node reads the log and runs the tasks.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from zray._records import define
 from zray.protocol import outcome
 from zray.protocol.ids import TASK_NUMBER_BITS, ObjectId, ProcessId, number_of, object_id, task_of
 from zray.protocol.purposes import Purpose
 
-from .ownership import Ownership
-from .types import LINEAGE, Command, DeleteSpilled, ObjectEntry, Reconstruct, Resubmit
+from .types import LINEAGE, DeleteSpilled, ObjectEntry, Reconstruct, Resubmit
+
+if TYPE_CHECKING:
+    from .directory import ObjectDirectory
 
 _IDLE, _REQUESTED, _WAITING, _RUNNING = range(4)
 
@@ -123,23 +125,6 @@ class TaskLineage:
 _SetOutcome = Callable[[ObjectId, ObjectEntry, bytes], None]
 
 
-class _Directory(Protocol):
-    """The part of ObjectDirectory that this module uses."""
-
-    entries: dict[ObjectId, ObjectEntry]
-    held_by: dict[ProcessId, set[ObjectId]]
-    commands: list[Command]
-    all_copies_lost_outcome: bytes
-    ownership: Ownership
-
-    def add_refs(self, process: ProcessId, object_ids: list[ObjectId]) -> None: ...
-    def unpinned(self, process: ProcessId, object_ids: list[ObjectId]) -> None: ...
-    def release(
-        self, process: ProcessId, deltas: list[tuple[ObjectId, int]], results: list[ObjectId]
-    ) -> None: ...
-    def locate(self, process: ProcessId, object_ids: list[ObjectId], purpose: int) -> None: ...
-
-
 def count_not_repeatable(lineages: Iterable[TaskLineage]) -> int:
     """Count the outputs that cannot be reconstructed because their lineage was evicted."""
     return sum(
@@ -157,7 +142,7 @@ class Reconstruction:
 
     def __init__(
         self,
-        directory: _Directory,
+        directory: ObjectDirectory,
         *,
         resolve: _SetOutcome,
         fail_waiters: _SetOutcome,

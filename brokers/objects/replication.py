@@ -11,33 +11,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from zray.protocol import outcome
-from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
+from zray.protocol.ids import ActorId, NodeId, ObjectId
 from zray.protocol.purposes import Purpose
 
-from .ownership import Ownership, ReplicaRow
-from .types import REPLICATION_WAITER, AckReplicated, Command, ObjectEntry, Replicate, Replicated
+from .ownership import ReplicaRow
+from .types import REPLICATION_WAITER, AckReplicated, ObjectEntry, Replicate, Replicated
 
-
-class _Directory(Protocol):
-    """The part of ObjectDirectory that this module uses."""
-
-    entries: dict[ObjectId, ObjectEntry]
-    commands: list[Command]
-    all_copies_lost_outcome: bytes
-    ownership: Ownership
-
-    def is_foreign(self, object_id: ObjectId) -> bool: ...
-    def entry(self, object_id: ObjectId) -> ObjectEntry: ...
-    def adjust_refs(
-        self, object_id: ObjectId, entry: ObjectEntry, holder: bytes, delta: int
-    ) -> None: ...
-    def add_nested_refs(
-        self, object_id: ObjectId, entry: ObjectEntry, contained: list[ObjectId]
-    ) -> None: ...
-    def locate(self, process: ProcessId, object_ids: list[ObjectId], purpose: int) -> None: ...
+if TYPE_CHECKING:
+    from .directory import ObjectDirectory
 
 
 class ObjectReplication:
@@ -48,7 +32,7 @@ class ObjectReplication:
     """
 
     def __init__(
-        self, directory: _Directory, *, resolve: Callable[[ObjectId, ObjectEntry, bytes], None]
+        self, directory: ObjectDirectory, *, resolve: Callable[[ObjectId, ObjectEntry, bytes], None]
     ) -> None:
         self._directory, self._resolve = directory, resolve
         self.successor: Callable[[], NodeId | None] = lambda: None

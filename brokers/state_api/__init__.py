@@ -4,7 +4,6 @@ The modules of this package read the state of the other packages and never chang
 
 Files (P = pure state machine, S = does I/O):
 
-    interfaces.py        S  The components of a node that the query handlers read.
     cluster_queries.py   S  Handlers for cluster-wide queries, which merge the nodes' replies.
     local_handlers.py    S  Handlers for queries about this node alone.
     peer_queries.py      S  Paged queries between nodes.

@@ -8,21 +8,23 @@ shared worker they cover all of its actors of that class.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol.validators import is_object, is_process, is_text, list_of
 
 from .incremental import Steps
-from .interfaces import NodeComponents
 from .peer_queries import Done
 from .task_rows import EVENTS_SCANNED_MAX, ProcessStates, is_span
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 CALLS_MAX, RUNNING_MAX = 20, 20
 Row = dict[str, Any]
 
 
-def actor_activity(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def actor_activity(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle the query. `workers` are those of the actor's current and earlier incarnations."""
     actor, workers, class_name = (arguments.get(name) for name in ("actor", "workers", "class"))
     if not (is_object(actor) and list_of(is_process)(workers) and is_text(class_name)):
@@ -76,14 +78,14 @@ def _timers(states: ProcessStates) -> Iterator[Row]:
             yield {"method": method, "due_in_s": due_in_s, "period_s": period_s, "count": count}
 
 
-def _recent_calls(node: NodeComponents, workers: set[str], class_name: str) -> Steps[list[Row]]:
+def _recent_calls(node: Node, workers: set[str], class_name: str) -> Steps[list[Row]]:
     """Return the newest calls that these workers have run, among the node's latest events."""
     calls: list[Row] = []
-    if not any(worker[:8] == node.process.hex()[:8] for worker in workers):
+    if not any(worker[:8] == node.node_id.hex()[:8] for worker in workers):
         return calls
     left = EVENTS_SCANNED_MAX
-    for first, _at, packed in node.tables.events.packed():
-        for event in reversed(node.tables.events.parse_batch(first, packed)):
+    for first, _at, packed in node.local_tables.events.packed():
+        for event in reversed(node.local_tables.events.parse_batch(first, packed)):
             left, fields = left - 1, event.fields
             if event.kind != "call_executed" or not is_span(fields):
                 continue

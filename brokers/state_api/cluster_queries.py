@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgpack import Packer
 
@@ -28,13 +28,15 @@ from . import gcs_rows, node_status, state_rows
 from .detached_job_rows import DetachedJobsRead
 from .filters import StateQuery, parse_query
 from .incremental import Steps, in_steps
-from .interfaces import NodeComponents
 from .local_handlers import MATCHES_MAX
 from .scatter_gather import GatherResult, merge_rows
 from .wait_graph import WaitGraphWalk, WaitTarget
 
+if TYPE_CHECKING:
+    from ..node import Node
+
 Done = Callable[[Any, Exception | None], None]
-Handler = Callable[[NodeComponents, dict[str, Any], Done], None]
+Handler = Callable[["Node", dict[str, Any], Done], None]
 
 _NUMBERED = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 _HEX = re.compile(r"[0-9a-f]+")
@@ -44,7 +46,7 @@ _MERGE_STEP_ROWS = 500
 _PACK_STEP_ROWS = 100
 
 
-def inspect(node: NodeComponents, process: Process, name: str, arguments: dict[str, Any]) -> None:
+def inspect(node: Node, process: Process, name: str, arguments: dict[str, Any]) -> None:
     """Handle INSPECT. The reply is sent at once, or after the other nodes have replied.
 
     Raises:
@@ -63,19 +65,19 @@ def inspect(node: NodeComponents, process: Process, name: str, arguments: dict[s
     handler(node, arguments, done)
 
 
-def all_nodes(node: NodeComponents) -> list[NodeId]:
+def all_nodes(node: Node) -> list[NodeId]:
     """Return all live nodes, including those without a link, with this node first."""
     cluster = node.cluster
     if cluster is None:
-        return [node.process]
+        return [node.node_id]
     # Remote drivers are not connected to each other, so only full nodes query them.
     living = cluster.membership.living.items()
     nodes = {each for each, row in living if row.role is Role.NODE}
-    return [node.process, *sorted({*cluster.members, *nodes} - {node.process})]
+    return [node.node_id, *sorted({*cluster.members, *nodes} - {node.node_id})]
 
 
 def _query_all(
-    node: NodeComponents,
+    node: Node,
     name: str,
     arguments: dict[str, Any],
     done: Callable[[GatherResult], None],
@@ -86,7 +88,7 @@ def _query_all(
 ) -> None:
     """Query every node, and also the GCS if it has rows of the table."""
     cluster, nodes = node.cluster, all_nodes(node)
-    gcs = None if cluster is None or table not in gcs_rows.GCS_TABLES else cluster.gcs()
+    gcs = None if cluster is None or table not in gcs_rows.GCS_TABLES else cluster.gcs
     has_shared_rows = gcs is not None or table == "jobs"
     sources = [*nodes, gcs_rows.SOURCE] if has_shared_rows else nodes
     number = node.queries.query(
@@ -101,7 +103,7 @@ def _query_all(
 
     def on_rows(rows: list[Any], error: Exception | None) -> None:
         if error is None and table == "jobs":
-            DetachedJobsRead(node.shared_tables(), lambda more, why: reply([*more, *rows], why))
+            DetachedJobsRead(node.shared_tables, lambda more, why: reply([*more, *rows], why))
         else:
             reply(rows, error)
 
@@ -135,7 +137,7 @@ def _parse(arguments: dict[str, Any]) -> StateQuery:
     return query
 
 
-def _state(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _state(node: Node, arguments: dict[str, Any], done: Done) -> None:
     query = _parse(arguments)
     table = query.table.name
     node_query = query
@@ -182,9 +184,7 @@ def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Packe
     return Packed(b"".join(parts))
 
 
-def _merged(
-    node: NodeComponents, query: StateQuery, result: GatherResult
-) -> Steps[list[dict[str, Any]]]:
+def _merged(node: Node, query: StateQuery, result: GatherResult) -> Steps[list[dict[str, Any]]]:
     """Merge the rows of all sources without duplicates. A node's row overrides the GCS's."""
     table, key = query.table.name, query.table.key
     parts = [rows[1:] for source, rows in result.rows.items() if source != gcs_rows.SOURCE]
@@ -211,9 +211,7 @@ def _merged(
     return list(rows.values())
 
 
-def _complete_nodes(
-    node: NodeComponents, rows: dict[str, dict[str, Any]], result: GatherResult
-) -> None:
+def _complete_nodes(node: Node, rows: dict[str, dict[str, Any]], result: GatherResult) -> None:
     """Add clock skews to the node rows, and add rows for silent and dead nodes."""
     for node_id, clock in node.queries.clocks.items():
         row = rows.get(node_id.hex())
@@ -230,16 +228,16 @@ def _complete_nodes(
             del rows[name]
 
 
-def _role_of(node: NodeComponents, node_id: NodeId) -> Role:
+def _role_of(node: Node, node_id: NodeId) -> Role:
     """Return the role of a live node, according to its link or to the GCS."""
     cluster = node.cluster
-    if node_id == node.process or cluster is None:
+    if node_id == node.node_id or cluster is None:
         return node.role
     known = cluster.members.get(node_id) or cluster.membership.living.get(node_id)
     return Role.NODE if known is None else known.role
 
 
-def _summary(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _summary(node: Node, arguments: dict[str, Any], done: Done) -> None:
     query = _parse({**arguments, "limit": 0})
 
     def on_gathered(result: GatherResult) -> None:
@@ -270,7 +268,7 @@ def _summary(node: NodeComponents, arguments: dict[str, Any], done: Done) -> Non
     _query_all(node, "counts", query.fields(), on_gathered, table=table)
 
 
-def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _events_since(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Return each node's event batches since its cursor. The caller decodes them."""
     cursors = arguments.get("marks")
     if type(cursors) is not dict:
@@ -288,7 +286,7 @@ def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -
     )
 
 
-def _metrics(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
+def _metrics(node: Node, _arguments: dict[str, Any], done: Done) -> None:
     """Return the user-defined metrics of each node."""
 
     def on_gathered(result: GatherResult) -> None:
@@ -297,7 +295,7 @@ def _metrics(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> No
     _query_all(node, "metrics", {}, on_gathered)
 
 
-def _actor_activity(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _actor_activity(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Return each node's row about one actor. Any process may have calls or timers for it."""
 
     def on_gathered(result: GatherResult) -> None:
@@ -307,25 +305,25 @@ def _actor_activity(node: NodeComponents, arguments: dict[str, Any], done: Done)
     _query_all(node, "actor_activity", arguments, on_gathered)
 
 
-def _demand(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _demand(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Return each node's report for the autoscaler, and the nodes that have sent none."""
 
     def on_gathered(result: GatherResult) -> None:
         reports = [row for rows in result.rows.values() for row in rows]
         done({"reports": reports, "silent": list(result.missing)}, None)
 
-    own = {node.process: {"with_groups": True}}
+    own = {node.node_id: {"with_groups": True}}
     _query_all(node, "demand", arguments, on_gathered, per_node=own)
 
 
 # -- cluster status ------------------------------------------------------------------------------
 
 
-def _cluster_status(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
+def _cluster_status(node: Node, _arguments: dict[str, Any], done: Done) -> None:
     # A remote driver may leave or sleep at any time, and the cluster is healthy without it.
     members = () if node.cluster is None else node.cluster.members.values()
     optional = {gcs_rows.SOURCE, *(each.node for each in members if each.role is not Role.NODE)}
-    stopped = () if node.cluster is None else node.cluster.stopped_nodes
+    stopped = () if node.cluster is None else node.cluster.draining.stopped
 
     def on_gathered(result: GatherResult) -> None:
         statuses = {
@@ -356,14 +354,14 @@ def _cluster_status(node: NodeComponents, _arguments: dict[str, Any], done: Done
     _query_all(node, "status", {}, on_gathered, table="nodes")
 
 
-def _problems(node: NodeComponents, statuses: dict[NodeId, Any]) -> Iterable[str]:
+def _problems(node: Node, statuses: dict[NodeId, Any]) -> Iterable[str]:
     """Yield each problem once, with its node if the cluster has several."""
     sources_of: dict[str, list[NodeId]] = {}
     for source, status in statuses.items():
         for problem in status["problems"]:
             sources_of.setdefault(problem, []).append(source)
     for problem, sources in sources_of.items():
-        if len(statuses) == 1 or sources == [node.process]:
+        if len(statuses) == 1 or sources == [node.node_id]:
             yield problem
         elif len(sources) == 1:
             yield f"node {sources[0].hex()}: {problem}"
@@ -374,7 +372,7 @@ def _problems(node: NodeComponents, statuses: dict[NodeId, Any]) -> Iterable[str
 # -- why -------------------------------------------------------------------------------------------
 
 
-def _why(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _why(node: Node, arguments: dict[str, Any], done: Done) -> None:
     text = arguments.get("id")
     if type(text) is not str or not text:
         raise errors.RemoteProtocolError("the id must be given in hex")
@@ -391,7 +389,7 @@ def _why(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
 
 
 def resolve_id(
-    node: NodeComponents,
+    node: Node,
     text: str,
     name: str,
     done: Callable[[bytes | None, Exception | None], None],
@@ -441,7 +439,7 @@ def _no_unique_match(text: str, rows: list[list[str]]) -> errors.UserError:
 class _WhyQuery:
     """The I/O layer of one `why` query, which asks the nodes for each step of the walk."""
 
-    def __init__(self, node: NodeComponents, target: WaitTarget, done: Done) -> None:
+    def __init__(self, node: Node, target: WaitTarget, done: Done) -> None:
         self._node = node
         self._done = done
         self._walk = WaitGraphWalk(target, steps_max=WHY_STEPS_MAX)
@@ -469,7 +467,7 @@ class _WhyQuery:
             return
         if not _is_reachable(node, owner_node):
             text = (
-                f"node {owner_node.hex()} is alive, but node {node.process.hex()} has no link to it"
+                f"node {owner_node.hex()} is alive, but node {node.node_id.hex()} has no link to it"
             )
             self._walk.failed(step, text)
             return
@@ -489,8 +487,8 @@ class _WhyQuery:
             self._walk.failed(step, str(error))
 
 
-def _is_reachable(node: NodeComponents, other: NodeId) -> bool:
-    if node.cluster is None or other == node.process:
+def _is_reachable(node: Node, other: NodeId) -> bool:
+    if node.cluster is None or other == node.node_id:
         return True
     members = node.cluster.members
     return other in members and members.links.is_connected(members[other].link)
@@ -518,7 +516,7 @@ def _ignore(_value: Any, _error: Exception | None) -> None:
 # -- logs ------------------------------------------------------------------------------------------
 
 
-def _log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _log(node: Node, arguments: dict[str, Any], done: Done) -> None:
     text = arguments.get("node", "")
     if type(text) is not str:
         raise errors.RemoteProtocolError("the node must be given as a prefix of its id")
@@ -542,7 +540,7 @@ def _log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     node.queries.query(matching, "log", arguments, on_gathered, rows_max=1)
 
 
-def _journal_part(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _journal_part(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Get the next part of a journal for a backup, from the node that the arguments name."""
     source = arguments["node"]
 
@@ -560,7 +558,7 @@ def _journal_part(node: NodeComponents, arguments: dict[str, Any], done: Done) -
 _LINEAGE_QUERIES = ("ledgers", "ledger", "runs")
 
 
-def _lineage(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _lineage(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Send a lineage query to some or all nodes, and return the replies by node."""
     part, requested, about = (arguments.get(name) for name in ("part", "nodes", "about"))
     if part not in _LINEAGE_QUERIES or type(requested) is not list or type(about) is not dict:
@@ -577,12 +575,12 @@ def _lineage(node: NodeComponents, arguments: dict[str, Any], done: Done) -> Non
 
     number = node.queries.query(targets, part, about, on_gathered, rows_max=QUERY_ROWS_MAX)
     for each in targets:
-        if each != node.process and (node.cluster is None or each not in node.cluster.members):
+        if each != node.node_id and (node.cluster is None or each not in node.cluster.members):
             error = errors.ClusterError("it is alive, and there is no link to it")
             node.queries.add_reply(number, each, [], error)
 
 
-def _identify(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _identify(node: Node, arguments: dict[str, Any], done: Done) -> None:
     text = arguments.get("id")
     if type(text) is not str or not text.strip():
         raise errors.RemoteProtocolError("the id must be given in hex")

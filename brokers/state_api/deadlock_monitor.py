@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from zray.protocol import peer_messages
 from zray.protocol.autoscaling import Shape
@@ -18,7 +19,9 @@ from zray.protocol.units import RESOURCE_UNITS
 from ..processes.jobs import job_of
 from ..resources.node_selection import ANYWHERE, NodeConstraints, why_infeasible, why_unreachable
 from . import deadlock, pending_reasons
-from .interfaces import NodeComponents
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -41,7 +44,7 @@ class _QueuedWork:
 class DeadlockMonitor:
     """The periodic deadlock check of one node."""
 
-    def __init__(self, node: NodeComponents) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self._debouncer = deadlock.DeadlockDebouncer()
 
@@ -185,8 +188,8 @@ class DeadlockMonitor:
         if wait.work_id:
             text += f". `zray-node why {wait.work_id.hex()}` says more"
         lines = [("node", True, text)]
-        job_node = node_of(bytes.fromhex(wait.job)) if wait.job else node.process
-        if node.cluster is not None and job_node != node.process:
+        job_node = node_of(bytes.fromhex(wait.job)) if wait.job else node.node_id
+        if node.cluster is not None and job_node != node.node_id:
             node.cluster.members.send(job_node, peer_messages.OUTPUT, wait.job, lines)
         else:
             node.log_forwarder.show(wait.job, lines, option="errors")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol.autoscaling import LONG_TASK_S, Backlog, Demand, NodeReport, Shape
@@ -14,13 +14,16 @@ from zray.protocol.ids import node_of
 from ..placement_groups.strategies import STRICT_PACK, STRICT_SPREAD
 from ..resources.node_selection import NodeConstraints
 from ..scheduling.types import TRIAL, Range, SchedulingKey, WorkerState
-from .interfaces import ClusterComponents, NodeComponents
 from .peer_queries import Done
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+    from ..node import Node
 
 _SAMPLED_RANGES = 1000
 
 
-def report(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def report(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle the autoscaler's poll, which also carries its status."""
     if node.cluster is None:
         raise errors.RemoteProtocolError("this node is in no cluster")
@@ -30,7 +33,7 @@ def report(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     # Every node mirrors all placement groups, so only the polling node reports them.
     groups = _groups(node) if arguments.get("with_groups") else ()
     row = NodeReport(
-        node.process,
+        node.node_id,
         scheduler.feasibility.labels,
         dict(node.resources.total),
         dict(node.resources.available),
@@ -45,11 +48,11 @@ def report(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     done([row], None)
 
 
-def _pinned_by(node: NodeComponents, cluster: ClusterComponents) -> str:
+def _pinned_by(node: Node, cluster: Cluster) -> str:
     scheduler = node.scheduler
     leases = scheduler.remote_grants.leases.values()
     reasons = {
-        "a voter": cluster.gcs_proxy() is not None,
+        "a voter": cluster.gcs_proxy is not None,
         "a driver": node.processes.drivers,
         "actors": node.actor_manager.actors or any(lease.for_actor for lease in leases),
         "a placement group": node.placement_groups.reservations.bundles,
@@ -60,7 +63,7 @@ def _pinned_by(node: NodeComponents, cluster: ClusterComponents) -> str:
     return next((reason for reason, holds in reasons.items() if holds), "")
 
 
-def _needed_nodes(node: NodeComponents) -> Iterator[bytes]:
+def _needed_nodes(node: Node) -> Iterator[bytes]:
     for worker_id, worker in node.scheduler.workers.items():
         for work in islice(worker.outstanding, 1):
             is_long = node.loop.now - worker.reported_at > LONG_TASK_S
@@ -72,7 +75,7 @@ def _may_use_new_node(where: NodeConstraints) -> bool:
     return not where.group and (where.soft or not where.node)
 
 
-def _backlogs(node: NodeComponents) -> Iterator[Backlog]:
+def _backlogs(node: Node) -> Iterator[Backlog]:
     queues = node.scheduler.queues
     busy: defaultdict[SchedulingKey, list[WorkerState]] = defaultdict(list)
     for worker in node.scheduler.workers.values():
@@ -98,7 +101,7 @@ def _mean_s(ranges: list[Range]) -> float:
     return total_us / max(count, 1) / 1e6
 
 
-def _actors(node: NodeComponents) -> Iterator[Demand]:
+def _actors(node: Node) -> Iterator[Demand]:
     shapes: Counter[Shape] = Counter()
     seen: set[tuple[Shape, Shape]] = set()
     for request in node.scheduler.worker_requests:
@@ -111,7 +114,7 @@ def _actors(node: NodeComponents) -> Iterator[Demand]:
     return (Demand((shape,), count) for shape, count in shapes.items())
 
 
-def _groups(node: NodeComponents) -> Iterator[Demand]:
+def _groups(node: Node) -> Iterator[Demand]:
     table = node.placement_groups.table
     for alike in (groups for kinds in table.waiting.values() for groups in kinds.values()):
         spec = table.specs[next(iter(alike))]

@@ -26,12 +26,12 @@ from ..actor_manager.manager import ALIVE, STARTING
 from ..processes.registry import Process
 from ..resources.node_resources import read_request
 from . import pending_reasons
-from .interfaces import NodeComponents
 from .peer_queries import Done
 from .pending_reasons import Row, row
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
+    from ..node import Node
     from ..objects.reconstruction import TaskLineage
     from ..objects.types import ObjectEntry
 
@@ -39,7 +39,7 @@ _FOLLOWED_MAX = 4
 _RUNS_SHOWN_MAX = 4
 
 
-def explain(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def explain(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle the query "explain", with the arguments {"id": bytes, "about": bytes}.
 
     Raises:
@@ -48,7 +48,7 @@ def explain(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None
     target_id, about = arguments.get("id"), arguments.get("about", b"")
     if type(target_id) is not bytes or type(about) is not bytes:
         raise RemoteProtocolError("the id to explain must be bytes")
-    if target_id == node.process:
+    if target_id == node.node_id:
         done([pending_reasons.at_this_node(node, _needs(about))], None)
     elif len(target_id) == PROCESS_ID_BYTES:
         _explain_process(node, target_id, about, done)
@@ -79,7 +79,7 @@ def _next_step(target_id: bytes, about: bytes = b"") -> list[bytes]:
 # -- objects, tasks and calls ----------------------------------------------------------------------
 
 
-def _query_owner(node: NodeComponents, object_id: bytes, actor: Actor | None, done: Done) -> None:
+def _query_owner(node: Node, object_id: bytes, actor: Actor | None, done: Done) -> None:
     owner = owner_of(object_id)
 
     def on_states(replies: Mapping[bytes, Mapping[str, Any]], silent: dict[bytes, str]) -> None:
@@ -92,9 +92,7 @@ def _query_owner(node: NodeComponents, object_id: bytes, actor: Actor | None, do
     node.process_queries.query([owner], object_id, on_states)
 
 
-def _object(
-    node: NodeComponents, object_id: bytes, about: Mapping[str, Any] | None, silent: str
-) -> Row:
+def _object(node: Node, object_id: bytes, about: Mapping[str, Any] | None, silent: str) -> Row:
     entry = node.objects.entries.get(object_id)
     is_lost = entry is not None and entry.outcome is node.objects.all_copies_lost_outcome
     if is_lost and (lineage := node.objects.reconstruction.producers.get(object_id)) is not None:
@@ -115,7 +113,7 @@ def _object(
     )
 
 
-def _reconstruction(node: NodeComponents, object_id: bytes, lineage: TaskLineage) -> Row:
+def _reconstruction(node: Node, object_id: bytes, lineage: TaskLineage) -> Row:
     """Explain a task's result that has lost all its copies."""
     lost, number = "all its copies were lost", task_number_of(number_of(object_id))
     if missing := sorted(lineage.missing_inputs):
@@ -129,9 +127,7 @@ def _reconstruction(node: NodeComponents, object_id: bytes, lineage: TaskLineage
     return row("object", "LOST", f"{lost}: get() runs its task again")
 
 
-def _ownerless(
-    node: NodeComponents, object_id: bytes, entry: ObjectEntry | None, silent: str
-) -> Row:
+def _ownerless(node: Node, object_id: bytes, entry: ObjectEntry | None, silent: str) -> Row:
     owner = owner_of(object_id)
     if owner in node.processes.by_id:
         stopped = node.workers.is_stopped(owner)
@@ -151,7 +147,7 @@ def _ownerless(
     )
 
 
-def _from_entry(node: NodeComponents, object_id: bytes, entry: ObjectEntry) -> Row:
+def _from_entry(node: Node, object_id: bytes, entry: ObjectEntry) -> Row:
     """Explain an object from its entry in the object directory."""
     size = f"{entry.nbytes} bytes, " if entry.nbytes else ""
     if entry.pulling is not None:
@@ -174,7 +170,7 @@ def _from_entry(node: NodeComponents, object_id: bytes, entry: ObjectEntry) -> R
     return row("object", "PENDING", "its owner has not reported a result yet")
 
 
-def _ready(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _ready(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     how = about.get("how", "a value")
     if how == "error":
         return row(
@@ -185,9 +181,7 @@ def _ready(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -
     return row("object", "READY", f"it is ready ({how}): get() returns at once, or fetches it")
 
 
-def _waiting_for_arguments(
-    _node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]
-) -> Row:
+def _waiting_for_arguments(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     awaited = about.get("waits_for", [])
     return row(
         "call" if about.get("actor") else "task",
@@ -199,7 +193,7 @@ def _waiting_for_arguments(
     )
 
 
-def _being_batched(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _being_batched(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row(
         "task",
         "GATHERING",
@@ -209,11 +203,11 @@ def _being_batched(_node: NodeComponents, _object_id: bytes, about: Mapping[str,
     )
 
 
-def _lease(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _lease(node: Node, object_id: bytes, about: Mapping[str, Any]) -> Row:
     return pending_reasons.for_lease(node, owner_of(object_id), str(about.get("name", "")))
 
 
-def _at_worker(_node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _at_worker(_node: Node, object_id: bytes, about: Mapping[str, Any]) -> Row:
     worker = about["worker"]
     return row(
         "task",
@@ -224,7 +218,7 @@ def _at_worker(_node: NodeComponents, object_id: bytes, about: Mapping[str, Any]
     )
 
 
-def _submitted(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _submitted(node: Node, object_id: bytes, about: Mapping[str, Any]) -> Row:
     explanation = pending_reasons.scheduled(
         node, owner_of(object_id), task_number_of(number_of(object_id))
     )
@@ -239,7 +233,7 @@ def _submitted(node: NodeComponents, object_id: bytes, about: Mapping[str, Any])
     )
 
 
-def _behind_earlier_call(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _behind_earlier_call(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row(
         "call",
         "PENDING_ARGS_AVAIL",
@@ -250,7 +244,7 @@ def _behind_earlier_call(_node: NodeComponents, _object_id: bytes, about: Mappin
     )
 
 
-def _waits_for_actor(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _waits_for_actor(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     return row(
         "call",
         "WAITS_FOR_ACTOR",
@@ -260,7 +254,7 @@ def _waits_for_actor(_node: NodeComponents, _object_id: bytes, about: Mapping[st
     )
 
 
-def _sent(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _sent(node: Node, object_id: bytes, about: Mapping[str, Any]) -> Row:
     worker, ahead = about["worker"], about.get("ahead", 0)
     behind = f", behind {_count(ahead, 'call')} of the same process" if ahead else ""
     process = node.processes.by_id.get(worker)
@@ -274,7 +268,7 @@ def _sent(node: NodeComponents, object_id: bytes, about: Mapping[str, Any]) -> R
     )
 
 
-def _watch(_node: NodeComponents, _object_id: bytes, about: Mapping[str, Any]) -> Row:
+def _watch(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
     text = f"it is a zray.watch(), and resolves when actor {about['actor'].hex()} has ended"
     return row("object", "WATCHING", text)
 
@@ -308,7 +302,7 @@ def _unready_actor(actor: Actor, about: Mapping[str, Any] | None) -> Row:
     )
 
 
-def _placed_actor(node: NodeComponents, actor: Actor) -> Row:
+def _placed_actor(node: Node, actor: Actor) -> Row:
     name = actor.details["class"]
     state = "RESTARTING" if actor.incarnation else "PENDING_CREATION"
     if actor.worker is not None:
@@ -329,8 +323,8 @@ def _placed_actor(node: NodeComponents, actor: Actor) -> Row:
     return pending_reasons.actor(node, actor, state)
 
 
-def _dead_actor(node: NodeComponents, actor_id: bytes) -> Row:
-    record = node.tables.actor(actor_id)
+def _dead_actor(node: Node, actor_id: bytes) -> Row:
+    record = node.local_tables.actor(actor_id)
     cause = "" if record is None or not record.death_cause else f": {record.death_cause}"
     name = "" if record is None else record.class_name
     return row("actor", "DEAD", f"it has ended{cause}", name=name)
@@ -339,7 +333,7 @@ def _dead_actor(node: NodeComponents, actor_id: bytes) -> Row:
 # -- processes -------------------------------------------------------------------------------------
 
 
-def _explain_process(node: NodeComponents, process_id: bytes, about: bytes, done: Done) -> None:
+def _explain_process(node: Node, process_id: bytes, about: bytes, done: Done) -> None:
     process = node.processes.by_id.get(process_id)
     if process is None:
         text = "no such process exists (any more): its work is retried or fails"
@@ -366,15 +360,15 @@ def _explain_process(node: NodeComponents, process_id: bytes, about: bytes, done
     node.process_queries.query([process_id], b"", on_states)
 
 
-def _gcs_wait(node: NodeComponents) -> str:
+def _gcs_wait(node: Node) -> str:
     """Return the reason why this node's requests to the GCS are stalled, or ""."""
-    gcs = None if node.cluster is None else node.cluster.gcs()
+    gcs = None if node.cluster is None else node.cluster.gcs
     if gcs is None or not (gcs.session.outage_reason and gcs.session.unanswered):
         return ""
     return f"this node's requests to the GCS are waiting: {gcs.session.outage_reason}"
 
 
-def _silent(node: NodeComponents, process: Process, reason: str) -> Row:
+def _silent(node: Node, process: Process, reason: str) -> Row:
     """Explain a process that did not reply."""
     state, text = (
         "SILENT",

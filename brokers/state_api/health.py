@@ -17,10 +17,11 @@ from zray.protocol.units import RESOURCE_UNITS
 
 from ..actor_manager.death_notices import describe_actor
 from ..resources.node_selection import why_infeasible, why_unreachable
-from .interfaces import ClusterComponents, NodeComponents
 
 if TYPE_CHECKING:
+    from ..cluster import Cluster
     from ..gcs_client.connection import GcsConnection
+    from ..node import Node
 
 _LOSS_SHOWN_S = 600.0
 _CLOCK_AHEAD_S = 0.5
@@ -31,7 +32,7 @@ _STUCK_S = 1.0
 """If a busy worker has not reported for this long, the check tests whether it is stopped."""
 
 
-def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
+def problems(node: Node, *, not_repeatable: int) -> Iterator[str]:
     """Yield a description of each problem.
 
     Args:
@@ -54,7 +55,7 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
         yield f"{malformed} malformed messages or connections were refused: see node.log"
     if node.workers.zygote_died:
         yield "the process that forks workers has died: start the node again"
-    yield from node.retained_journals.problems()
+    yield from node.revival.problems()
     if node.cluster is not None:
         yield from _cluster(node, node.cluster)
         yield from _journals(node.cluster)
@@ -64,7 +65,7 @@ def problems(node: NodeComponents, *, not_repeatable: int) -> Iterator[str]:
 # -- this node -------------------------------------------------------------------------------------
 
 
-def _work(node: NodeComponents) -> Iterator[str]:
+def _work(node: Node) -> Iterator[str]:
     scheduler = node.scheduler
     counts = scheduler.statistics()
     # Waiting is no problem while the autoscaler adds nodes.
@@ -94,7 +95,7 @@ def _work(node: NodeComponents) -> Iterator[str]:
             yield f"worker {worker_id.hex()} is stopped (SIGSTOP, or a debugger) and has tasks"
 
 
-def _crash_loops(node: NodeComponents) -> Iterator[str]:
+def _crash_loops(node: Node) -> Iterator[str]:
     actors = node.actor_manager.backing_off()
     for actor in actors[:_ACTORS_SHOWN]:
         description = describe_actor(actor.details["class"], actor.details["name"] or "")
@@ -107,7 +108,7 @@ def _crash_loops(node: NodeComponents) -> Iterator[str]:
         yield f"{len(actors) - _ACTORS_SHOWN} more actors crash repeatedly and wait to restart"
 
 
-def _infeasible(node: NodeComponents) -> Iterator[str]:
+def _infeasible(node: Node) -> Iterator[str]:
     """Yield the queued work that is infeasible on all current nodes."""
     scheduler = node.scheduler
     table = scheduler.spillback.table
@@ -146,8 +147,8 @@ def _infeasible(node: NodeComponents) -> Iterator[str]:
                 )
 
 
-def _store(node: NodeComponents) -> Iterator[str]:
-    store, gcs = node.store.statistics(), node.tables.statistics()
+def _store(node: Node) -> Iterator[str]:
+    store, gcs = node.store.statistics(), node.local_tables.statistics()
     if store["waiting_allocations"]:
         yield (
             f"{store['waiting_allocations']} puts wait for space in the object store: drop"
@@ -167,14 +168,14 @@ def _store(node: NodeComponents) -> Iterator[str]:
 # -- the cluster ---------------------------------------------------------------------------------
 
 
-def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
+def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
     if not cluster.members:
         for address in cluster.members.joining.values():
             refusal = cluster.rejections.by_address.get(address, "no node answers there")
             yield f"it has not joined {address.removeprefix('tcp://')}: {refusal}"
-    if cluster.acl_sync.error:
-        yield f"no new peer is admitted: {cluster.acl_sync.error}"
-    key_list = cluster.acl()
+    if cluster.key_list_sharing.error:
+        yield f"no new peer is admitted: {cluster.key_list_sharing.error}"
+    key_list = cluster.gcs_service.key_list
     if key_list is not None and key_list.error:
         yield f"key changes on this node have not reached the other nodes yet: {key_list.error}"
     for refused_node in cluster.rejections.rows():
@@ -183,7 +184,7 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     for lost in cluster.lost_nodes:
         has_returned = lost.node in cluster.members
         is_ephemeral = EPHEMERAL_LABEL in lost.details.get("labels", ())
-        is_routine = is_ephemeral or lost.node in cluster.stopped_nodes
+        is_routine = is_ephemeral or lost.node in cluster.draining.stopped
         if now - lost.at < _LOSS_SHOWN_S and not (has_returned or is_routine):
             yield f"node {lost.node.hex()} was lost in the last 10 minutes: {lost.reason}"
     for member in cluster.members.values():
@@ -197,17 +198,20 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
     if node.loop.now - cluster.rejections.no_room_at < _LOSS_SHOWN_S:
         yield "it has refused a peer at its limit of open files: raise the hard limit (ulimit -Hn)"
     for other, row in cluster.membership.living.items():
-        is_awaited = row.role is Role.NODE and other not in (node.process, *cluster.stopped_nodes)
+        is_awaited = row.role is Role.NODE and other not in (
+            node.node_id,
+            *cluster.draining.stopped,
+        )
         if is_awaited and cluster.membership.is_partitioned(other):
             yield f"node {other.hex()} is alive, and there is no link to it"
     # Each remote driver probes the port before it connects, and so do load balancers.
-    refused = cluster.router.refused.copy()
+    refused = cluster.inbox.refused.copy()
     del refused["handshake broken off"]
     del refused["handshake refused"]  # A valid peer tries the key of each node in turn.
     if refused.total():
         reasons = ", ".join(f"{count} × {reason}" for reason, count in refused.most_common(4))
         yield f"{refused.total()} connections of other machines were refused: {reasons}"
-    refused_messages = cluster.rejected_messages()
+    refused_messages = cluster.refused
     if refused_messages:
         yield f"{refused_messages} messages of other nodes were refused: see node.log"
     for other, clock in node.queries.clocks.items():
@@ -216,10 +220,10 @@ def _cluster(node: NodeComponents, cluster: ClusterComponents) -> Iterator[str]:
                 f"the clock of node {other.hex()} differs from this node's by"
                 f" {clock.ahead_s:+.1f} s"
             )
-    yield from _gcs(node, cluster, cluster.gcs())
+    yield from _gcs(node, cluster, cluster.gcs)
 
 
-def _python(node: NodeComponents) -> Iterator[str]:
+def _python(node: Node) -> Iterator[str]:
     """Yield the problem of this node if another version of Python is at least as common."""
     table = node.scheduler.spillback.table
     counts = Counter(table.rows[each].python for each in table.candidates)
@@ -234,7 +238,7 @@ def _python(node: NodeComponents) -> Iterator[str]:
             )
 
 
-def _journals(cluster: ClusterComponents) -> Iterator[str]:
+def _journals(cluster: Cluster) -> Iterator[str]:
     if actors := cluster.journal_copies.under_replicated():
         names = [actor.details["name"] or actor.actor.hex() for actor in actors[:_ACTORS_SHOWN]]
         more = ", ..." if len(actors) > _ACTORS_SHOWN else ""
@@ -244,7 +248,7 @@ def _journals(cluster: ClusterComponents) -> Iterator[str]:
         )
 
 
-def _gcs(node: NodeComponents, cluster: ClusterComponents, gcs: GcsConnection) -> Iterator[str]:
+def _gcs(node: Node, cluster: Cluster, gcs: GcsConnection) -> Iterator[str]:
     now, membership = node.loop.now, cluster.membership
     silent_s = now - gcs.session.last_received_at
     if not gcs.is_joined:
@@ -268,12 +272,12 @@ def _gcs(node: NodeComponents, cluster: ClusterComponents, gcs: GcsConnection) -
             " joined before the head was given new values"
         )
     yield from _voters(cluster, gcs)
-    relay = cluster.gcs_proxy()
+    relay = cluster.gcs_proxy
     if relay is not None and relay.process.starts > 1:
         yield f"the GCS process was restarted {relay.process.starts - 1} times"
 
 
-def _voters(cluster: ClusterComponents, gcs: GcsConnection) -> Iterator[str]:
+def _voters(cluster: Cluster, gcs: GcsConnection) -> Iterator[str]:
     """Yield the problem of GCS voters that this node has no link to."""
     linked = {each.address for each in cluster.members.values()}
     missing = gcs.leader_tracker.describe_missing_voters(linked)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.arguments import references_in_row
@@ -20,9 +20,11 @@ from zray.protocol.specs import TaskSpec
 
 from ..storage.lineage_log import LineageLog, unpack_blob
 from .incremental import Steps
-from .interfaces import NodeComponents
 from .peer_queries import Done
 from .task_rows import EVENTS_SCANNED_MAX, is_span, newest_events
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 _PART_BYTES = 1 << 20
 _RUN_IDS_MAX = 1000
@@ -31,10 +33,10 @@ _BEFORE_MAX = 3
 _STEP_EVENTS = 500
 
 
-def _logs_of(node: NodeComponents, owner_node: bytes) -> Iterator[tuple[int, str, LineageLog]]:
+def _logs_of(node: Node, owner_node: bytes) -> Iterator[tuple[int, str, LineageLog]]:
     """Yield (incarnation, job, log) for each of an owner node's logs that this node has."""
-    if owner_node == node.process:
-        for job, log in node.tables.lineage.logs():
+    if owner_node == node.node_id:
+        for job, log in node.local_tables.lineage.logs():
             yield 0, job, log
     elif node.cluster is not None:
         for (source, incarnation), copies in node.cluster.lineage.replicas.items():
@@ -43,7 +45,7 @@ def _logs_of(node: NodeComponents, owner_node: bytes) -> Iterator[tuple[int, str
                     yield incarnation, job, copy.log
 
 
-def list_logs(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def list_logs(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle "ledgers" {"home"}: return [incarnation, job, start, end] for each log."""
     owner_node = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
 
@@ -54,7 +56,7 @@ def list_logs(node: NodeComponents, arguments: dict[str, Any], done: Done) -> No
     node.process_queries.request_events(lambda: node.process_queries.query_all(on_flushed))
 
 
-def _log_rows(node: NodeComponents, owner_node: bytes) -> Steps[list[list[Any]]]:
+def _log_rows(node: Node, owner_node: bytes) -> Steps[list[list[Any]]]:
     rows: list[list[Any]] = []
     for each in list(_logs_of(node, owner_node)):
         rows.append(_row(*each))
@@ -66,7 +68,7 @@ def _row(incarnation: int, job: str, log: LineageLog) -> list[Any]:
     return [incarnation, job, log.first_position, log.flush()]
 
 
-def read_log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def read_log(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle "ledger" {"home", "incarnation", "job", "position"}: return a part of a log.
 
     The first row is the position of the next part, or -1 at the end. The others are ["class",
@@ -114,7 +116,7 @@ def _without_arguments(record: bytes) -> list[Any] | None:
 # -- runs ----------------------------------------------------------------------------------------
 
 
-def runs(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def runs(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle "runs" {"ids"}: return a row for each task or call that is in the local events."""
     task_ids = arguments.get("ids")
     if type(task_ids) is not list or len(task_ids) > _RUN_IDS_MAX:
@@ -124,7 +126,7 @@ def runs(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     node.process_queries.request_events(lambda: node.queries.compute(_runs(node, task_ids), done))
 
 
-def _runs(node: NodeComponents, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
+def _runs(node: Node, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
     rows: list[dict[str, Any]] = []
     numbers: dict[bytes, list[int]] = {}
     for task_id in sorted(task_ids):

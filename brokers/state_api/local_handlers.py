@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 from itertools import islice
 from string import hexdigits
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol.ids import object_id
@@ -21,8 +21,11 @@ from . import demand, explain, lineage_rows, node_status, state_rows
 from .actor_activity import actor_activity
 from .filters import StateQuery, parse_query
 from .incremental import Steps
-from .interfaces import NodeComponents
+from .journal_backup import read_local_part
 from .peer_queries import Done
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 MATCHES_MAX = 20
 _LOG_BYTES_MAX = 256 * 1024
@@ -37,9 +40,7 @@ def _silent(silent: Mapping[bytes, str]) -> dict[str, Any]:
     return {"silent": {process.hex(): reason for process, reason in silent.items()}}
 
 
-def _with_process_states(
-    node: NodeComponents, query: StateQuery, then: Callable[..., None]
-) -> None:
+def _with_process_states(node: Node, query: StateQuery, then: Callable[..., None]) -> None:
     """Collect the process states and events that a query needs, and then call ``then``."""
     if query.table.name == "tasks":
         ended = query.may_match("state", "FINISHED") or query.may_match("state", "FAILED")
@@ -57,7 +58,7 @@ def _with_process_states(
         then({}, {})
 
 
-def _rows(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _rows(node: Node, arguments: dict[str, Any], done: Done) -> None:
     query = parse_query(arguments)
 
     def on_states(states: Any, silent: Mapping[bytes, str]) -> None:
@@ -69,7 +70,7 @@ def _rows(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     _with_process_states(node, query, on_states)
 
 
-def _counts(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _counts(node: Node, arguments: dict[str, Any], done: Done) -> None:
     query = parse_query(arguments)
 
     def on_states(states: Any, silent: Mapping[bytes, str]) -> None:
@@ -82,7 +83,7 @@ def _counts(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None
     _with_process_states(node, query, on_states)
 
 
-def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _events_since(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Return {"next", "left_out"}, then [number, packed events] for each batch since a cursor.
 
     Workers are not asked to flush. Their latest events arrive within half a second, and a later
@@ -95,14 +96,14 @@ def _events_since(node: NodeComponents, arguments: dict[str, Any], done: Done) -
         raise errors.RemoteProtocolError("mark must be a number from an earlier reply")
 
     def batches_since() -> Steps[list[Any]]:
-        next_cursor, left_out, batches = node.tables.events.batches_since(cursor, limit)
+        next_cursor, left_out, batches = node.local_tables.events.batches_since(cursor, limit)
         yield
         return [{"next": next_cursor, "left_out": left_out}, *map(list, batches)]
 
     node.queries.compute(batches_since(), done)
 
 
-def _status(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> None:
+def _status(node: Node, _arguments: dict[str, Any], done: Done) -> None:
     def status() -> Steps[list[Any]]:
         result = yield from node_status.inspect(node, "status", {})
         return [{**result, "row": state_rows.own_node_row(node)}]
@@ -113,7 +114,7 @@ def _status(node: NodeComponents, _arguments: dict[str, Any], done: Done) -> Non
 # -- lookup by id prefix -------------------------------------------------------------------------
 
 
-def _find(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _find(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Return [id, kind, name] for each id with a given prefix, or actor with that name."""
     text = arguments.get("text")
     if type(text) is not str or not text:
@@ -121,9 +122,9 @@ def _find(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
     done(list(islice(_matches(node, text), MATCHES_MAX + 1)), None)
 
 
-def _matches(node: NodeComponents, text: str) -> Any:
-    if node.process.hex().startswith(text):
-        yield [node.process.hex(), "node", ""]
+def _matches(node: Node, text: str) -> Any:
+    if node.node_id.hex().startswith(text):
+        yield [node.node_id.hex(), "node", ""]
     for candidate, process in node.processes.by_id.items():
         if process.role != "observer" and candidate.hex().startswith(text):
             yield [candidate.hex(), process.role, ""]
@@ -156,7 +157,7 @@ def _numbers_in(work: Range, text: str) -> range:
 # -- logs ------------------------------------------------------------------------------------------
 
 
-def _log(node: NodeComponents, arguments: dict[str, Any], done: Done) -> None:
+def _log(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Return the end of a log file as [inode, end offset, text].
 
     If ``after`` is the [inode, offset] of an earlier reply, the text is what was added since.
@@ -198,18 +199,18 @@ def _is_log_position(after: Any) -> bool:
     return type(after) is list and len(after) == 2 and all(type(each) is int for each in after)
 
 
-LOCAL_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any], Done], None]] = {
+LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any], Done], None]] = {
     "rows": _rows,
     "counts": _counts,
     "status": _status,
     "demand": demand.report,
     "news": _events_since,
-    "metrics": lambda node, _arguments, done: done(node.tables.metrics.rows(), None),
+    "metrics": lambda node, _arguments, done: done(node.local_tables.metrics.rows(), None),
     "explain": explain.explain,
     "actor_activity": actor_activity,
     "find": _find,
     "log": _log,
-    "journal_part": lambda node, arguments, done: node.retained_journals.read_part(arguments, done),
+    "journal_part": read_local_part,
     "ledgers": lineage_rows.list_logs,
     "ledger": lineage_rows.read_log,
     "runs": lineage_rows.runs,

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from itertools import islice
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.ids import node_of
@@ -23,8 +23,12 @@ from ..resources.load_table import DEAD, NodeLoad
 from ..scheduling.types import Range
 from .health import problems
 from .incremental import Steps, in_steps
-from .interfaces import ClusterComponents, NodeComponents
+from .journal_backup import list_journals
 from .state_rows import amounts, object_row
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+    from ..node import Node
 
 _STEP_OBJECTS = 1000
 """The number of objects that are counted in one step."""
@@ -38,7 +42,7 @@ _WHERE = {
 }
 
 
-def inspect(node: NodeComponents, name: str, arguments: dict[str, Any]) -> Steps[Any]:
+def inspect(node: Node, name: str, arguments: dict[str, Any]) -> Steps[Any]:
     """Return the reply to a query, in plain msgpack types."""
     handler = _HANDLERS.get(name)
     if handler is None:
@@ -47,12 +51,12 @@ def inspect(node: NodeComponents, name: str, arguments: dict[str, Any]) -> Steps
     return (yield from result) if isinstance(result, Generator) else result
 
 
-def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
+def _status(node: Node, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
     objects = yield from _count_objects(node)
     actors = yield from _count_actors(node)
     copies = None if node.cluster is None else node.cluster.journal_copies
     return {
-        "node": node.process.hex(),
+        "node": node.node_id.hex(),
         "pid": os.getpid(),
         "directory": node.directory,
         "started_at": node.started_at,
@@ -67,7 +71,7 @@ def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str,
         "actor_counts": actors,
         "object_counts": objects,
         "store": node.store.statistics(),
-        "gcs": node.tables.statistics(),
+        "gcs": node.local_tables.statistics(),
         "drivers": len(node.processes.drivers),
         "cluster": _cluster(node, {}),
         "malformed_messages": node.malformed(),
@@ -90,19 +94,19 @@ def _status(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[dict[str,
     }
 
 
-def _sole_journals(node: NodeComponents, _arguments: dict[str, Any]) -> list[str]:
+def _sole_journals(node: Node, _arguments: dict[str, Any]) -> list[str]:
     """Return the actors with survives="node" that may not survive a stop of this node."""
     copies = {} if node.cluster is None else node.cluster.journal_copies.other_copies()
     return [actor.hex() for actor, other in copies.items() if not other]
 
 
-def _usage_notes(node: NodeComponents) -> list[dict[str, Any]]:
+def _usage_notes(node: Node) -> list[dict[str, Any]]:
     """Return {"name", "text"} for the functions and classes that use far more than requested."""
     memory_bytes = node.resources.total.get(MEMORY, 0) // RESOURCE_UNITS
     return node.scheduler.auto_resources.usage.advice(memory_bytes)
 
 
-def _count_objects(node: NodeComponents) -> Steps[dict[str, int]]:
+def _count_objects(node: Node) -> Steps[dict[str, int]]:
     counts: dict[str, int] = dict.fromkeys(
         ("objects", "stored_objects", "stored_bytes", "spilled_objects", "spilled_bytes"), 0
     )
@@ -125,7 +129,7 @@ def _count_objects(node: NodeComponents) -> Steps[dict[str, int]]:
     return counts
 
 
-def _count_actors(node: NodeComponents) -> Steps[dict[str, int]]:
+def _count_actors(node: Node) -> Steps[dict[str, int]]:
     """Return the number of actors in each state."""
     counts: Counter[str] = Counter()
     for actors in in_steps(list(node.actor_manager.actors.values()), _STEP_OBJECTS):
@@ -134,7 +138,7 @@ def _count_actors(node: NodeComponents) -> Steps[dict[str, int]]:
     return dict(counts)
 
 
-def _losses(node: NodeComponents) -> list[dict[str, Any]]:
+def _losses(node: Node) -> list[dict[str, Any]]:
     """Return the recently lost nodes, newest first."""
     return [
         {"node_id": lost.node.hex(), "at": lost.at, "reason": lost.reason}
@@ -142,25 +146,25 @@ def _losses(node: NodeComponents) -> list[dict[str, Any]]:
     ]
 
 
-def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any] | None:
+def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
     """Return this node's addresses, its peers, and the state of its joining."""
     cluster = node.cluster
     if cluster is None:
         return None
-    gcs = cluster.gcs()
+    gcs = cluster.gcs
     awaited = ""
-    if not gcs.is_joined and cluster.gcs_proxy() is not None:
+    if not gcs.is_joined and cluster.gcs_proxy is not None:
         awaited = gcs.leader_tracker.describe_missing_quorum(
             {each.address for each in cluster.members.values()}
         )
     return {
-        "address": cluster.router.address,
+        "address": cluster.inbox.address,
         "bulk_address": cluster.remote_objects.address,
         "keys": node.settings["cluster"].get("keys"),
         "role": node.role,
         # A full node may wait for the GCS in the background, but a driver's own node may not.
         "has_joined": bool(cluster.members.nodes)
-        and (node.role is Role.NODE or cluster.is_settled()),
+        and (node.role is Role.NODE or cluster.is_settled),
         "waiting": awaited,
         "gcs": gcs.leader_tracker.leader.removeprefix("tcp://") if gcs.is_located else None,
         "voters": [each.removeprefix("tcp://") for each in gcs.leader_tracker.voters],
@@ -177,7 +181,7 @@ def _cluster(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, Any]
     }
 
 
-def _advertised(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, str]]:
+def _advertised(node: Node, _arguments: dict[str, Any]) -> list[dict[str, str]]:
     """Return the addresses of the other live nodes, in the order in which they were linked."""
     cluster = node.cluster
     if cluster is None:
@@ -197,33 +201,33 @@ def _advertised(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[s
         for other, row in cluster.membership.living.items()
         if row.role is Role.NODE
         and other not in cluster.members
-        and row.address != cluster.router.address
+        and row.address != cluster.inbox.address
     ]
 
 
-def _security(cluster: ClusterComponents) -> dict[str, Any]:
+def _security(cluster: Cluster) -> dict[str, Any]:
     """Return the rejected peers and the version of the key list that rejects them."""
     keys = cluster.keys
     return {
         "roster_version": None if keys is None else keys.acl.version,
-        "unreadable_keys": cluster.acl_sync.error,
-        "refused_connections": dict(cluster.router.refused),
+        "unreadable_keys": cluster.key_list_sharing.error,
+        "refused_connections": dict(cluster.inbox.refused),
         "refused_bulk_connections": cluster.remote_objects.bulk.refused_connections,
-        "refused_messages": cluster.rejected_messages(),
+        "refused_messages": cluster.refused,
         "shut_out": cluster.rejections.rows(),
     }
 
 
-def _nodes(node: NodeComponents, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _nodes(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     """Return rows for this node, the other nodes and, if "dead" is set, the lost ones."""
-    address = "tcp://127.0.0.1:0" if node.cluster is None else node.cluster.router.address
+    address = "tcp://127.0.0.1:0" if node.cluster is None else node.cluster.inbox.address
     table = node.scheduler.spillback.table
     own = {
-        "node": node.process,
+        "node": node.node_id,
         "address": address,
         "hostname": os.uname().nodename,
         "directory": node.directory,
-        "leaving": None if node.cluster is None else node.cluster.drain_blockers(),
+        "leaving": None if node.cluster is None else node.cluster.draining.waits_for,
     }
     load = node.scheduler.spillback.load_report(node.loop.now)
     others = sorted(_other_nodes(node), key=itemgetter("node"))
@@ -235,7 +239,7 @@ def _nodes(node: NodeComponents, arguments: dict[str, Any]) -> list[dict[str, An
     return [*(_node_row(row, load) for row, load in known), *lost]
 
 
-def _lost_nodes(node: NodeComponents) -> list[dict[str, Any]]:
+def _lost_nodes(node: Node) -> list[dict[str, Any]]:
     """Return a row for each lost node, newest first."""
     if node.cluster is None:
         return []
@@ -264,7 +268,7 @@ def _address_columns(address: str) -> dict[str, Any]:
     return {"NodeManagerAddress": host.strip("[]"), "NodeManagerPort": int(port or 0)}
 
 
-def _other_nodes(node: NodeComponents) -> list[dict[str, Any]]:
+def _other_nodes(node: Node) -> list[dict[str, Any]]:
     """Return the id and address of each other node. The load table has its resources."""
     if node.cluster is None:
         return []
@@ -274,7 +278,7 @@ def _other_nodes(node: NodeComponents) -> list[dict[str, Any]]:
             "address": each.address,
             "directory": each.details["directory"],
             "hostname": each.details["hostname"],
-            "leaving": node.cluster.draining_nodes.get(each.node),
+            "leaving": node.cluster.draining.others.get(each.node),
         }
         for each in node.cluster.members.nodes
     ]
@@ -300,7 +304,7 @@ def _node_row(row: dict[str, Any], load: NodeLoad) -> dict[str, Any]:
     }
 
 
-def _resources(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, dict[str, float]]:
+def _resources(node: Node, _arguments: dict[str, Any]) -> dict[str, dict[str, float]]:
     """Return the total and the available resources of the cluster."""
     total, available = Counter(node.resources.total), Counter(node.resources.available)
     for other in _other_loads(node):
@@ -309,12 +313,12 @@ def _resources(node: NodeComponents, _arguments: dict[str, Any]) -> dict[str, di
     return {"total": amounts(total), "available": amounts(available)}
 
 
-def _other_loads(node: NodeComponents) -> list[NodeLoad]:
+def _other_loads(node: Node) -> list[NodeLoad]:
     table = node.scheduler.spillback.table
     return [row for node_id, row in table.rows.items() if node_id != table.own]
 
 
-def _totals(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, int]]:
+def _totals(node: Node, _arguments: dict[str, Any]) -> list[dict[str, int]]:
     """Return the total resources of each node in units, this node first."""
     return [
         dict(node.resources.total),
@@ -322,9 +326,9 @@ def _totals(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, 
     ]
 
 
-def _actors(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any]]]:
+def _actors(node: Node, _arguments: dict[str, Any]) -> Steps[list[dict[str, Any]]]:
     rows = []
-    for at, record in enumerate(node.tables.actors()):
+    for at, record in enumerate(node.local_tables.actors()):
         if at % 32 == 31:
             yield
         rows.append(
@@ -344,13 +348,13 @@ def _actors(node: NodeComponents, _arguments: dict[str, Any]) -> Steps[list[dict
     return rows
 
 
-def _pid_of_program(node: NodeComponents, record: ActorRecord) -> int:
+def _pid_of_program(node: Node, record: ActorRecord) -> int:
     """Return the pid of the program that serves an actor, or 0 if it runs in a worker."""
     process = node.processes.by_id.get(record.worker_id)
     return process.pid if process is not None and process.role == "driver" else 0
 
 
-def _workers(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _workers(node: Node, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     rows = []
     grants = node.scheduler.remote_grants.leases
     for worker_id, worker in node.scheduler.workers.items():
@@ -372,7 +376,7 @@ def _workers(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str,
     return rows
 
 
-def _tasks(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _tasks(node: Node, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     rows = [_task_row(work, "QUEUED") for work in node.scheduler.queues.all_ranges()]
     for worker_id, worker in node.scheduler.workers.items():
         rows += [
@@ -391,7 +395,7 @@ def _task_row(work: Range, state: str) -> dict[str, Any]:
     }
 
 
-def _objects(node: NodeComponents, arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _objects(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     entries = islice(node.objects.entries.items(), int(arguments.get("limit", 1000)))
     rows = (object_row(node, *each) for each in entries)
     return [
@@ -406,7 +410,7 @@ def _objects(node: NodeComponents, arguments: dict[str, Any]) -> list[dict[str, 
     ]
 
 
-def _jobs(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
+def _jobs(node: Node, _arguments: dict[str, Any]) -> list[dict[str, Any]]:
     return [
         {
             "job_id": job.job_id.hex(),
@@ -416,14 +420,14 @@ def _jobs(node: NodeComponents, _arguments: dict[str, Any]) -> list[dict[str, An
             "started_at": job.started_at,
             "ended_at": job.ended_at,
         }
-        for job in node.tables.jobs()
+        for job in node.local_tables.jobs()
     ]
 
 
-def _missing_actor(node: NodeComponents, arguments: dict[str, Any]) -> str:
+def _missing_actor(node: Node, arguments: dict[str, Any]) -> str:
     """Explain why get_actor() has found no actor, from the actors that this node has managed."""
     manager, requested = node.actor_manager, arguments["namespace"]
-    if reason := node.retained_journals.why_missing(arguments["name"], requested):
+    if reason := node.journaled_names.why_missing(arguments["name"], requested):
         return reason
     holders = manager.recent_names.holders(arguments["name"])
     living = [namespace for namespace, actor in holders.items() if actor in manager.actors]
@@ -440,7 +444,7 @@ def _missing_actor(node: NodeComponents, arguments: dict[str, Any]) -> str:
     )
 
 
-_HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any]], Any]] = {
+_HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Any]] = {
     "status": _status,
     "nodes": _nodes,
     "resources": _resources,
@@ -450,7 +454,7 @@ _HANDLERS: dict[str, Callable[[NodeComponents, dict[str, Any]], Any]] = {
     "actors": _actors,
     "missing_actor": _missing_actor,
     "sole_journals": _sole_journals,
-    "durable_journals": lambda node, _arguments: node.retained_journals.list_durable(),
+    "durable_journals": lambda node, _arguments: list_journals(node),
     "workers": _workers,
     "tasks": _tasks,
     "objects": _objects,

@@ -19,10 +19,10 @@ from zray.protocol.units import CPU, RESOURCE_UNITS
 from ..resources.bundles import without_group
 from ..resources.node_selection import why_infeasible, why_unreachable
 from ..scheduling.types import LEASED, Range, WorkerState
-from .interfaces import NodeComponents
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
+    from ..node import Node
     from ..resources.node_selection import NodeConstraints
 
 Row = dict[str, Any]
@@ -35,7 +35,7 @@ def row(kind: str, state: str, text: str, **more: Any) -> Row:
     return {"kind": kind, "state": state, "text": text, "next": [], **more}
 
 
-def scheduled(node: NodeComponents, client: bytes, number: int) -> Row | None:
+def scheduled(node: Node, client: bytes, number: int) -> Row | None:
     """Explain a task that the scheduler has, or return None if it does not have it."""
     scheduler = node.scheduler
     for worker_id, worker in scheduler.workers.items():
@@ -56,7 +56,7 @@ def scheduled(node: NodeComponents, client: bytes, number: int) -> Row | None:
                 return row(
                     "task",
                     "PENDING_NODE_ASSIGNMENT",
-                    f"queued at node {node.process.hex()}{others}: {reason}",
+                    f"queued at node {node.node_id.hex()}{others}: {reason}",
                     name=work.name_of(number - work.first),
                     queue_position=ahead + 1,
                     queue_len=total,
@@ -71,7 +71,7 @@ def _contains(work: Range, number: int) -> bool:
 
 
 def _at_worker(
-    node: NodeComponents,
+    node: Node,
     worker_id: bytes,
     worker: WorkerState,
     position: int,
@@ -81,7 +81,7 @@ def _at_worker(
     ahead = sum(each.high - each.low for each in list(worker.outstanding)[:position])
     ahead += number - work.first - work.low
     executing_node = node_of(worker_id)
-    origin = f", leased from node {executing_node.hex()}" if executing_node != node.process else ""
+    origin = f", leased from node {executing_node.hex()}" if executing_node != node.node_id else ""
     since_s = node.loop.now - worker.reported_at
     place = f"worker {worker_id.hex()}{origin}"
     text = (
@@ -98,7 +98,7 @@ def _at_worker(
     )
 
 
-def for_lease(node: NodeComponents, client: bytes, name: str) -> Row:
+def for_lease(node: Node, client: bytes, name: str) -> Row:
     """Explain a task whose caller is waiting for a worker lease."""
     reason = "the node is about to answer"
     next_steps: list[list[bytes]] = []
@@ -110,7 +110,7 @@ def for_lease(node: NodeComponents, client: bytes, name: str) -> Row:
     return row("task", "PENDING_NODE_ASSIGNMENT", text, name=name, next=next_steps)
 
 
-def actor(node: NodeComponents, waiting: Actor, state: str) -> Row:
+def actor(node: Node, waiting: Actor, state: str) -> Row:
     """Explain an actor that has no worker."""
     scheduler = node.scheduler
     reason = "its worker is about to be started"
@@ -138,7 +138,7 @@ def actor(node: NodeComponents, waiting: Actor, state: str) -> Row:
 
 
 def lacking(
-    node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
+    node: Node, needs: Mapping[str, int], where: NodeConstraints
 ) -> tuple[str, list[list[bytes]]]:
     """Return why work that needs these units cannot start, and the targets to explain next."""
     if not where.group:
@@ -153,7 +153,7 @@ def lacking(
 
 
 def _shortage(
-    node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
+    node: Node, needs: Mapping[str, int], where: NodeConstraints
 ) -> tuple[str, list[list[bytes]]]:
     spillback = node.scheduler.spillback
     infeasible = why_infeasible(where.request(needs), spillback.table)
@@ -176,7 +176,7 @@ def _shortage(
     return local, next_steps
 
 
-def at_this_node(node: NodeComponents, needs: Mapping[str, int]) -> Row:
+def at_this_node(node: Node, needs: Mapping[str, int]) -> Row:
     """Explain why this node has not granted a worker with these units."""
     if node.resources.fits(needs):
         return row("node", "ROOM", f"what it needs is free here, {_startup_reason(node)}")
@@ -184,7 +184,7 @@ def at_this_node(node: NodeComponents, needs: Mapping[str, int]) -> Row:
     return row("node", "FULL", text, next=next_steps)
 
 
-def _unplaced_group(node: NodeComponents, group: bytes) -> tuple[str, list[list[bytes]]] | None:
+def _unplaced_group(node: Node, group: bytes) -> tuple[str, list[list[bytes]]] | None:
     """Explain work whose placement group is not placed yet, or return None if it is."""
     rows = node.placement_groups.rows([group])
     if not rows:
@@ -204,9 +204,7 @@ def _unplaced_group(node: NodeComponents, group: bytes) -> tuple[str, list[list[
     return f"{name}: there is no room yet for {len(bundles)} of {total} bundles{held}", next_steps
 
 
-def _local_shortage(
-    node: NodeComponents, needs: Mapping[str, int]
-) -> tuple[str, list[list[bytes]]]:
+def _local_shortage(node: Node, needs: Mapping[str, int]) -> tuple[str, list[list[bytes]]]:
     """Describe the resources that this node lacks, and their holders."""
     free, total = node.resources.offered, node.resources.offered_total
     requested = without_group(needs)
@@ -229,7 +227,7 @@ def _amount(units: int) -> str:
 
 
 def _remote_options(
-    node: NodeComponents, needs: Mapping[str, int], where: NodeConstraints
+    node: Node, needs: Mapping[str, int], where: NodeConstraints
 ) -> tuple[str, list[list[bytes]]]:
     """Describe the other nodes that could run the work. Full ones are explained next."""
     spillback = node.scheduler.spillback
@@ -252,7 +250,7 @@ def _remote_options(
     return f"no room at node {able[0].hex()}{more}, which could run it", next_steps
 
 
-def _startup_reason(node: NodeComponents) -> str:
+def _startup_reason(node: Node) -> str:
     scheduler = node.scheduler
     if scheduler.failed_starts:
         return (
@@ -273,7 +271,7 @@ def _startup_reason(node: NodeComponents) -> str:
     return "what it needs is free: it begins in a moment"
 
 
-def _holders(node: NodeComponents, short: list[str]) -> tuple[str, list[list[bytes]]]:
+def _holders(node: Node, short: list[str]) -> tuple[str, list[list[bytes]]]:
     """Describe the holders of these resources, and return them with the blocked ones first."""
     names: Counter[str] = Counter()
     blocked: list[list[bytes]] = []
@@ -285,7 +283,7 @@ def _holders(node: NodeComponents, short: list[str]) -> tuple[str, list[list[byt
         ):
             continue
         names[_holder_name(node, worker_id, worker)] += 1
-        (blocked if worker.blocked else others).append([node.process, worker_id, b""])
+        (blocked if worker.blocked else others).append([node.node_id, worker_id, b""])
     if groups := reserving_groups(node, short):
         names["a placement group"] = groups
     if not names:
@@ -297,13 +295,13 @@ def _holders(node: NodeComponents, short: list[str]) -> tuple[str, list[list[byt
     return f"held by {described}{more}", [*blocked, *others][:_HOLDERS_FOLLOWED_MAX]
 
 
-def reserving_groups(node: NodeComponents, names: list[str]) -> int:
+def reserving_groups(node: Node, names: list[str]) -> int:
     """Return how many placement groups have reserved some of these resources at this node."""
     bundles = node.placement_groups.reservations.bundles.values()
     return len({each.group for each in bundles if any(map(each.grant.amounts.get, names))})
 
 
-def _holder_name(node: NodeComponents, worker_id: bytes, worker: WorkerState) -> str:
+def _holder_name(node: Node, worker_id: bytes, worker: WorkerState) -> str:
     remote_lease = node.scheduler.remote_grants.leases.get(worker_id)
     if remote_lease is not None:
         return f"a worker leased to node {remote_lease.requester.hex()}"

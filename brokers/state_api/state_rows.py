@@ -31,12 +31,13 @@ from ..resources.load_table import ALIVE, NodeLoad
 from . import task_rows, usage
 from .filters import StateQuery
 from .incremental import Steps, in_steps
-from .interfaces import ClusterComponents, NodeComponents
 from .task_rows import Block, ProcessStates
 
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor, Death
     from ..actor_manager.restarts import Restart
+    from ..cluster import Cluster
+    from ..node import Node
     from ..objects.types import ObjectEntry
 
 _ACTOR_STATES = {
@@ -57,9 +58,7 @@ _STEP_ROWS = 64
 """The number of rows that are processed in one step."""
 
 
-def select(
-    node: NodeComponents, query: StateQuery, states: ProcessStates
-) -> Steps[list[dict[str, Any]]]:
+def select(node: Node, query: StateQuery, states: ProcessStates) -> Steps[list[dict[str, Any]]]:
     """Return this node's rows for a query, with one row beyond the limit if there are more.
 
     Args:
@@ -115,7 +114,7 @@ def _number_in(text: Any, block: Block) -> list[int]:
     return [number_of(task_id)]
 
 
-def count(node: NodeComponents, query: StateQuery, states: ProcessStates) -> Steps[list[list[Any]]]:
+def count(node: Node, query: StateQuery, states: ProcessStates) -> Steps[list[list[Any]]]:
     """Return [values of the grouping columns, count, since, id] for each group of a summary.
 
     The last two describe the group's longest-running or longest-waiting task, if that is known.
@@ -150,19 +149,19 @@ def _id_of(block: Block) -> str:
 # -- actors ----------------------------------------------------------------------------------------
 
 
-def _actors(node: NodeComponents, query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+def _actors(node: Node, query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
     copies = {} if node.cluster is None else node.cluster.journal_copies.other_copies()
     for actor in list(node.actor_manager.actors.values()):
         yield Block(_actor_row(node, actor, copies.get(actor.actor, b"")))
     if not query.may_match("state", "DEAD"):
         return
-    for record in node.tables.actors():
+    for record in node.local_tables.actors():
         if record.state == "dead":
             death = node.actor_manager.dead.get(record.actor_id)
             yield Block(record_row(record) | ({} if death is None else _death_columns(node, death)))
 
 
-def _actor_row(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
+def _actor_row(node: Node, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     worker = actor.worker
     process = None if worker is None else node.sender.process_of(worker)
     spec = actor.details
@@ -176,7 +175,7 @@ def _actor_row(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[s
         "job_id": spec["env"].get(JOB_VARIABLE, ""),
         "node_id": "" if worker is None else node_of(worker).hex(),
         "pid": 0 if process is None else process.pid,
-        "home_id": node.process.hex(),
+        "home_id": node.node_id.hex(),
         "worker_id": "" if worker is None else worker.hex(),
         "is_detached": spec["detached"],
         "is_served": actor.is_served,
@@ -192,7 +191,7 @@ def _actor_row(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[s
     }
 
 
-def _restart_rows(node: NodeComponents, history: Iterable[Restart]) -> list[dict[str, Any]]:
+def _restart_rows(node: Node, history: Iterable[Restart]) -> list[dict[str, Any]]:
     return [
         {
             "time_ms": task_rows.ago(node.loop.now - each.at),
@@ -205,11 +204,11 @@ def _restart_rows(node: NodeComponents, history: Iterable[Restart]) -> list[dict
     ]
 
 
-def _journal(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
+def _journal(node: Node, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     """Describe a journal. `other_copy` is the node that has it besides this one, or b""."""
     linked = () if node.cluster is None else node.cluster.members
-    holders = (actor.journal_node, node.process if actor.has_replica else b"", other_copy)
-    copies = [each for each in dict.fromkeys(holders) if each == node.process or each in linked]
+    holders = (actor.journal_node, node.node_id if actor.has_replica else b"", other_copy)
+    copies = [each for each in dict.fromkeys(holders) if each == node.node_id or each in linked]
     durable = DurableSpec(*spec) if (spec := actor.details.get("durable")) else None
     return {
         "recovery": actor.details.get("recovery"),
@@ -220,7 +219,7 @@ def _journal(node: NodeComponents, actor: Actor, other_copy: NodeId) -> dict[str
     }
 
 
-def _death_columns(node: NodeComponents, death: Death) -> dict[str, Any]:
+def _death_columns(node: Node, death: Death) -> dict[str, Any]:
     columns = {
         "is_served": death.is_served,
         "isolation": "service" if death.is_served else "shared" if death.is_shared else "process",
@@ -260,9 +259,7 @@ def record_row(record: ActorRecord) -> dict[str, Any]:
 # -- objects ---------------------------------------------------------------------------------------
 
 
-def _objects(
-    node: NodeComponents, query: StateQuery, _states: ProcessStates
-) -> Iterator[Block | None]:
+def _objects(node: Node, query: StateQuery, _states: ProcessStates) -> Iterator[Block | None]:
     if query.largest:
         yield from _largest_objects(node, query)
         return
@@ -274,7 +271,7 @@ def _objects(
                 yield Block(object_row(node, entry_id, entry))
 
 
-def _largest_objects(node: NodeComponents, query: StateQuery) -> Iterator[Block | None]:
+def _largest_objects(node: Node, query: StateQuery) -> Iterator[Block | None]:
     """Yield the largest objects that match the filters, largest first."""
     entries = node.objects.entries
     largest: list[tuple[int, ObjectId]] = []
@@ -295,7 +292,7 @@ def _largest_objects(node: NodeComponents, query: StateQuery) -> Iterator[Block 
             yield Block(object_row(node, entry_id, entry))
 
 
-def object_row(node: NodeComponents, object_id: ObjectId, entry: ObjectEntry) -> dict[str, Any]:
+def object_row(node: Node, object_id: ObjectId, entry: ObjectEntry) -> dict[str, Any]:
     """Return the row for an entry of the object directory."""
     state = (
         "IN_MEMORY"
@@ -312,7 +309,7 @@ def object_row(node: NodeComponents, object_id: ObjectId, entry: ObjectEntry) ->
         "object_id": object_id.hex(),
         "size_bytes": entry.nbytes,
         "state": state,
-        "node_id": node.process.hex(),
+        "node_id": node.node_id.hex(),
         "owner_id": owner_of(object_id).hex(),
         "holders": {holder.hex(): units for holder, units in entry.holders.items()},
         "pinned_by": [process.hex() for process in entry.pinned],
@@ -323,17 +320,17 @@ def object_row(node: NodeComponents, object_id: ObjectId, entry: ObjectEntry) ->
 # -- nodes, jobs, workers --------------------------------------------------------------------------
 
 
-def _nodes(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+def _nodes(node: Node, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
     yield Block(own_node_row(node))
 
 
-def own_node_row(node: NodeComponents) -> dict[str, Any]:
+def own_node_row(node: Node) -> dict[str, Any]:
     """Return this node's row."""
     load = node.scheduler.spillback.load_report(node.loop.now)
     cluster = node.cluster
-    address = "" if cluster is None else cluster.router.address
+    address = "" if cluster is None else cluster.inbox.address
     return node_row(
-        node.process,
+        node.node_id,
         address,
         load,
         state=load.state,
@@ -350,12 +347,12 @@ def own_node_row(node: NodeComponents) -> dict[str, Any]:
     )
 
 
-def _is_head(cluster: ClusterComponents | None) -> bool:
+def _is_head(cluster: Cluster | None) -> bool:
     """Return whether this node has the GCS leader or is not in a cluster."""
-    return cluster is None or cluster.gcs().leader_tracker.is_leader_local
+    return cluster is None or cluster.gcs.leader_tracker.is_leader_local
 
 
-def silent_node_row(node: NodeComponents, silent: NodeId, reason: str) -> dict[str, Any]:
+def silent_node_row(node: Node, silent: NodeId, reason: str) -> dict[str, Any]:
     """Return the row of a node that did not reply, from this node's knowledge of it."""
     member = None if node.cluster is None else node.cluster.members.get(silent)
     address = "" if member is None else member.address
@@ -402,8 +399,8 @@ def amounts(units: Mapping[str, int]) -> dict[str, float]:
     return {name: each / RESOURCE_UNITS for name, each in outside_groups(units).items()}
 
 
-def _jobs(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
-    for job in node.tables.jobs():
+def _jobs(node: Node, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for job in node.local_tables.jobs():
         yield Block(job_row(job))
 
 
@@ -425,7 +422,7 @@ def job_row(job: Any) -> dict[str, Any]:
     }
 
 
-def _workers(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+def _workers(node: Node, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
     grants = node.scheduler.remote_grants.leases
     for worker_id, worker in list(node.scheduler.workers.items()):
         if worker.grantor is not None:
@@ -437,7 +434,7 @@ def _workers(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -
                 "pid": process.pid if process else 0,
                 "state": "BLOCKED" if worker.blocked else worker.state,
                 "runs": process.label if process else "",
-                "node_id": node.process.hex(),
+                "node_id": node.node_id.hex(),
                 "job_id": job_of(worker.env),
                 "outstanding_tasks": sum(work.high - work.low for work in worker.outstanding),
                 "lent_to": grants[worker_id].requester.hex() if worker_id in grants else "",
@@ -446,8 +443,8 @@ def _workers(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -
         )
 
 
-def _functions(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
-    for (name, is_method), sums in list(node.tables.function_stats.by_name.items()):
+def _functions(node: Node, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for (name, is_method), sums in list(node.local_tables.function_stats.by_name.items()):
         yield Block(
             {
                 "name": name,
@@ -459,8 +456,8 @@ def _functions(node: NodeComponents, _query: StateQuery, _states: ProcessStates)
         )
 
 
-def _errors(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
-    for each in reversed(list(node.tables.failures.by_kind.values())):
+def _errors(node: Node, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+    for each in reversed(list(node.local_tables.failures.by_kind.values())):
         yield Block(
             {
                 "kind": each.kind,
@@ -469,7 +466,7 @@ def _errors(node: NodeComponents, _query: StateQuery, _states: ProcessStates) ->
                 "message": each.message,
                 "count": each.count,
                 "last_time_ms": int(each.last_at * 1000),
-                "node_id": node.process.hex(),
+                "node_id": node.node_id.hex(),
                 "worker_pid": each.pid,
                 "worker_id": each.worker.hex(),
                 "place": each.place,
@@ -479,7 +476,7 @@ def _errors(node: NodeComponents, _query: StateQuery, _states: ProcessStates) ->
         )
 
 
-def _groups(node: NodeComponents, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
+def _groups(node: Node, _query: StateQuery, _states: ProcessStates) -> Iterator[Block]:
     for group in node.placement_groups.rows():
         yield Block(
             {
@@ -497,9 +494,7 @@ def _groups(node: NodeComponents, _query: StateQuery, _states: ProcessStates) ->
         )
 
 
-_BLOCKS: dict[
-    str, Callable[[NodeComponents, StateQuery, ProcessStates], Iterator[Block | None]]
-] = {
+_BLOCKS: dict[str, Callable[[Node, StateQuery, ProcessStates], Iterator[Block | None]]] = {
     "tasks": task_rows.blocks,
     "actors": _actors,
     "objects": _objects,

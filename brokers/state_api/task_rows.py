@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray._records import define
 from zray.protocol.ids import OBJECT_ID_BYTES, is_external_process, node_of, number_of, owner_of
@@ -20,7 +20,9 @@ from ..scheduling.types import Range
 from ..telemetry.events import SchedulingEvent
 from .filters import StateQuery
 from .incremental import Steps
-from .interfaces import NodeComponents
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 EVENTS_SCANNED_MAX = 20_000
 """The number of events that a query for tasks scans. More would stall the node."""
@@ -52,9 +54,7 @@ class Block:
     without: frozenset[int] = _NO_NUMBERS
 
 
-def blocks(
-    node: NodeComponents, query: StateQuery, states: ProcessStates
-) -> Iterator[Block | None]:
+def blocks(node: Node, query: StateQuery, states: ProcessStates) -> Iterator[Block | None]:
     """Yield the pending and running tasks, then the finished ones. None is a pause point."""
     yield from _scheduled(node, states)
     yield from _reported(node, states)
@@ -90,7 +90,7 @@ def _row(name: str, state: str, kind: str, client: bytes, **more: Any) -> dict[s
 # -- tasks that the scheduler has ----------------------------------------------------------------
 
 
-def _scheduled(node: NodeComponents, states: ProcessStates) -> Iterator[Block | None]:
+def _scheduled(node: Node, states: ProcessStates) -> Iterator[Block | None]:
     scheduler = node.scheduler
     for process_id, worker in list(scheduler.workers.items()):
         process = node.sender.process_of(process_id)
@@ -116,13 +116,13 @@ def _scheduled(node: NodeComponents, states: ProcessStates) -> Iterator[Block | 
                 low += 1
             if low < work.high:
                 yield from _of_range(work, low, work.high, "SUBMITTED_TO_WORKER", waiting)
-    local_columns = {"node_id": node.process.hex()}
+    local_columns = {"node_id": node.node_id.hex()}
     for work in list(scheduler.queues.all_ranges()):
         waiting = {**local_columns, "since_ms": _waits_since(node, work)}
         yield from _of_range(work, work.low, work.high, "PENDING_NODE_ASSIGNMENT", waiting)
 
 
-def _waits_since(node: NodeComponents, work: Range) -> int | None:
+def _waits_since(node: Node, work: Range) -> int | None:
     return ago(node.loop.now - work.submitted_at) if work.submitted_at else None
 
 
@@ -171,12 +171,12 @@ def _of_range(
 # -- tasks that processes report -----------------------------------------------------------------
 
 
-def _reported(node: NodeComponents, states: ProcessStates) -> Iterator[Block]:
+def _reported(node: Node, states: ProcessStates) -> Iterator[Block]:
     for process_id, state in states.items():
         process = node.processes.by_id.get(process_id)
         if process is None:
             continue
-        process_columns = {"job_id": node.job_of(process), "node_id": node.process.hex()}
+        process_columns = {"job_id": node.job_of(process), "node_id": node.node_id.hex()}
         worker_columns = {
             **process_columns,
             "worker_id": process_id.hex(),
@@ -210,12 +210,12 @@ def _single_task(row: dict[str, Any], task: bytes) -> Block:
 # -- finished tasks ------------------------------------------------------------------------------
 
 
-def _finished(node: NodeComponents) -> Iterator[Block | None]:
+def _finished(node: Node) -> Iterator[Block | None]:
     """Yield the finished tasks, newest first, so a task_failed precedes its task_executed."""
     failed: dict[bytes, set[int]] = {}
     left = EVENTS_SCANNED_MAX
-    for first, _at, packed in node.tables.events.packed():
-        for event in reversed(node.tables.events.parse_batch(first, packed)):
+    for first, _at, packed in node.local_tables.events.packed():
+        for event in reversed(node.local_tables.events.parse_batch(first, packed)):
             left -= 1
             if event.kind == "task_failed" and _is_id(event.fields.get("task")):
                 task = event.fields["task"]
@@ -230,29 +230,29 @@ def _finished(node: NodeComponents) -> Iterator[Block | None]:
         yield None
 
 
-def _failed(node: NodeComponents, function: str, task: bytes, at_s: float) -> Block:
+def _failed(node: Node, function: str, task: bytes, at_s: float) -> Block:
     row = _row(
         function,
         "FAILED",
         "NORMAL_TASK",
         owner_of(task),
         end_time_ms=int(at_s * 1000),
-        node_id=node.process.hex(),
+        node_id=node.node_id.hex(),
         job_id=_job_of(node, owner_of(task)),
     )
     return _single_task(row, task)
 
 
-def _totals(node: NodeComponents) -> Iterator[Block | None]:
+def _totals(node: Node) -> Iterator[Block | None]:
     """Yield the totals of each function, which are exact even if events were dropped."""
-    for (name, is_method), sums in list(node.tables.function_stats.by_name.items()):
+    for (name, is_method), sums in list(node.local_tables.function_stats.by_name.items()):
         kind = "ACTOR_TASK" if is_method else "NORMAL_TASK"
         for state, count in (("FINISHED", sums.ran - sums.failed), ("FAILED", sums.failed)):
             if count:
                 yield Block(_row(name, state, kind, b"", count=count))
 
 
-def _job_of(node: NodeComponents, client: bytes) -> str:
+def _job_of(node: Node, client: bytes) -> str:
     """Return the job of a submitter, or "" if it was a worker that has exited."""
     process = node.processes.by_id.get(client)
     if process is not None:
@@ -284,11 +284,11 @@ def _executed(kind: str, fields: dict[str, Any], failed: dict[bytes, set[int]]) 
     return Block(row, client, first, count, without)
 
 
-def newest_events(node: NodeComponents, limit: int) -> Steps[list[list[SchedulingEvent]]]:
+def newest_events(node: Node, limit: int) -> Steps[list[list[SchedulingEvent]]]:
     """Return the newest event batches, newest first. Each batch is in chronological order."""
     batches: list[list[SchedulingEvent]] = []
-    for first, _at, packed in node.tables.events.packed():
-        batches.append(node.tables.events.parse_batch(first, packed))
+    for first, _at, packed in node.local_tables.events.packed():
+        batches.append(node.local_tables.events.parse_batch(first, packed))
         limit -= len(batches[-1])
         if limit <= 0:
             break
@@ -315,19 +315,17 @@ def is_span(fields: dict[str, Any]) -> bool:
     )
 
 
-def events(
-    node: NodeComponents, query: StateQuery, _states: ProcessStates
-) -> Iterator[Block | None]:
+def events(node: Node, query: StateQuery, _states: ProcessStates) -> Iterator[Block | None]:
     """Yield the newest events, newest first. None is a pause point."""
     left = EVENTS_SCANNED_MAX if query.filters else query.limit + 1
-    for first, _at, packed in node.tables.events.packed():
-        for event in reversed(node.tables.events.parse_batch(first, packed)):
+    for first, _at, packed in node.local_tables.events.packed():
+        for event in reversed(node.local_tables.events.parse_batch(first, packed)):
             fields = {
                 name: value.hex() if isinstance(value, bytes) else value
                 for name, value in event.fields.items()
             }
             of_event = {"kind": event.kind, "time": event.at_s, "fields": fields}
-            yield Block({**of_event, "node_id": node.process.hex()})
+            yield Block({**of_event, "node_id": node.node_id.hex()})
             left -= 1
         if left <= 0:
             return

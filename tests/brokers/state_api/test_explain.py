@@ -28,12 +28,12 @@ def test_why_names_the_missing_voters_while_a_gcs_write_is_pending(
 ) -> None:
     session = SimpleNamespace(outage_reason=trouble, unanswered=unanswered)
     parts: Any = SimpleNamespace(
-        process=b"nodenode",
+        node_id=b"nodenode",
         processes=SimpleNamespace(by_id={DRIVER: SimpleNamespace(pid=7, role="driver")}),
         process_queries=SimpleNamespace(
             query=lambda asked, _about, answered: answered({asked[0]: {}}, {})
         ),
-        cluster=SimpleNamespace(gcs=lambda: SimpleNamespace(session=session)),
+        cluster=SimpleNamespace(gcs=SimpleNamespace(session=session)),
     )
     rows: list[Any] = []
     explain(parts, {"id": DRIVER}, lambda found, _error: rows.extend(found))

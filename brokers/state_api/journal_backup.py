@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol.journal_records import Holder, JournalRecord
@@ -11,20 +11,21 @@ from zray.store.journal import DamagedJournalError
 from zray.store.journal_files import read_part
 
 from ..gcs_client.shared_tables import Done
-from .journal_catalog import GcsCatalog
-from .revival import Revival
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 _PART_BYTES = 256 << 10
 
 
-def list_journals(revival: Revival) -> list[list[Any]]:
+def list_journals(node: Node) -> list[list[Any]]:
     """Return [packed record, the reachable nodes of its in-sync set] for each durable actor."""
-    if isinstance(revival.catalog, GcsCatalog) and not revival.catalog.is_loaded:
+    if node.cluster is not None and not node.revival.catalog.is_loaded:
         raise errors.GcsUnavailableError("this node has not read the journal catalog yet")
-    present = revival.present()
+    present = node.revival.present()
     return [
         [record.pack(), [each for each, holder in present.items() if _holds(holder, record)]]
-        for record in revival.catalog.records.values()
+        for record in node.revival.catalog.records.values()
         if record.is_durable and record.holders
     ]
 
@@ -33,9 +34,9 @@ def _holds(holder: Holder, record: JournalRecord) -> bool:
     return any(each.directory_id == holder.directory_id for each in record.holders)
 
 
-def read_local_part(revival: Revival, arguments: dict[str, Any], done: Done) -> None:
+def read_local_part(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Reply with the fields of a JournalPart, if this node's copy is still in sync."""
-    store, record = revival.store, revival.catalog.records.get(arguments["key"])
+    store, record = node.revival.store, node.revival.catalog.records.get(arguments["key"])
     is_current = record is not None and record.actor == arguments["actor"]
     if store is None or record is None or not is_current or not _holds(store.holder, record):
         done([], errors.ClusterError("a journal has moved during the backup"))
