@@ -16,8 +16,7 @@ from collections import OrderedDict
 from functools import partial
 from typing import Any
 
-from zray import _global_state
-from zray.client import debug_state
+from zray.client import debug_state, global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
 from zray.interrupts.atomic import called, run_all
@@ -136,8 +135,8 @@ class WorkerLoop:
 
     def serve(self) -> int:
         """Run work until the worker must exit, and return the exit status."""
-        _global_state.set_runtime(self.runtime)
-        _global_state.in_worker = True
+        global_state.set_runtime(self.runtime)
+        global_state.in_worker = True
         self.interrupts.install()
         log_prefix.install()
         breakpoint_hook.install(self.runtime)
@@ -234,7 +233,7 @@ class WorkerLoop:
         runtime.sender.flush()
         runtime.receiver.drain_outbound(DRAIN_S)
         runtime.close()
-        _global_state.set_runtime(None)
+        global_state.set_runtime(None)
         return 0
 
     def perform(self, item: Any) -> None:

@@ -11,7 +11,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.errors import ObjectStoreFullError
 from zray.launch.admin_client import AdminClient
 from zray.protocol import messages
@@ -32,7 +32,7 @@ def gcs_pid(head: TestNode | str) -> int:
 
 def node_directory() -> str:
     """Return the directory of this process's node. A zray:// driver has a node of its own."""
-    return _global_state.runtime().connection.directory
+    return global_state.runtime().connection.directory
 
 
 def actor_id(handle: Any) -> str:
@@ -42,33 +42,33 @@ def actor_id(handle: Any) -> str:
 
 def flush() -> None:
     """Send the submissions and reference releases that this process has buffered."""
-    _global_state.runtime().sender.flush()
+    global_state.runtime().sender.flush()
 
 
 def leased_workers() -> int:
     """Return the number of worker leases that this process holds."""
-    return len(_global_state.runtime().session.tasks.leases.held)
+    return len(global_state.runtime().session.tasks.leases.held)
 
 
 def has_pending_calls() -> bool:
     """Return whether a task or an actor call of this process still lacks its result."""
-    session = _global_state.runtime().session
+    session = global_state.runtime().session
     return bool(session.tasks.batches or session.actors.by_number)
 
 
 def has_actor_references() -> bool:
     """Return whether this process still references an actor."""
-    return bool(_global_state.runtime().session.references.actors)
+    return bool(global_state.runtime().session.references.actors)
 
 
 def release_cached_memory() -> None:
     """Return the store memory that this process caches for reuse."""
-    _global_state.runtime().objects.release_memory()
+    global_state.runtime().objects.release_memory()
 
 
 def apply_memory_pressure(size_bytes: int) -> None:
     """Allocate and free store memory, which makes the workers return what they cache."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     with contextlib.suppress(ObjectStoreFullError):
         offset = runtime.rpc.request(messages.ALLOCATE, size_bytes)[0]
         runtime.sender.notify(messages.FREE, [offset])

@@ -14,8 +14,9 @@ names are imported on first use, so ``import zray`` does not load zmq, numpy or 
 
 Public API:
     api.py                get(), put(), wait(), cancel(), kill(), get_actor() and upgrade()
+    decorators.py         @remote and @method
     remote_function.py    remote functions
-    actor.py              actor classes, actor handles and the Actor base class
+    actor/                actor classes, actor handles and the Actor base class
     keyed_actors.py       KeyedActors: many small actors, addressed by key
     supervision.py        watch() and ActorEnd
     groups/               ActorGroup: several actors of one class behind one handle
@@ -43,26 +44,8 @@ Ray's import paths:
     runtime_context.py    re-exports context.py
     types.py              re-exports ObjectRef
 
-Private modules:
-    _global_state.py      init(), shutdown() and the core worker of this process
-    _decorators.py        the remote and method decorators
-    _delegation.py        tasks that act on behalf of a remote driver
-    _durable.py           creates durable actors
-    _remote_durable.py    finds the durable directories of a remote driver in the cluster
-    _dynamic_returns.py   generators with num_returns="dynamic" or 1
-    _exception_fields.py  copies and formats users' exceptions
-    _fan_out.py           the parts that groups and topics share
-    _import_hooks.py      redirects moved modules and explains missing Ray modules
-    _method_signature.py  checks the arguments of actor calls in the caller
-    _ray_ids.py           Ray's id classes
-    _records.py           lightweight dataclasses
-    _special_methods.py   remote calls of special methods such as __len__
-    _syscalls.py          system calls that a Python build may lack
-    _timeline.py          timeline(), an export in Chrome's trace format
-    _upgrade.py           the caller's side of upgrade()
-
 The runtime:
-    client/               the core worker, which connects a driver or worker to its node
+    client/               init(), and the core worker, which connects a process to its node
     session/              the sans-IO state machines of the core worker
     interrupts/           safety against KeyboardInterrupt and re-entrancy
     embedding/            runs the core worker on the program's own event loop
@@ -91,13 +74,13 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zray import _import_hooks
+from zray.alias import import_hooks
 from zray.protocol.version import VERSION as __version__
 
 _MODULE_OF = {
     **dict.fromkeys(("cancel", "get", "get_actor", "kill", "put", "upgrade", "wait"), "zray.api"),
-    **dict.fromkeys(("init", "is_initialized", "shutdown"), "zray._global_state"),
-    **dict.fromkeys(("method", "remote"), "zray._decorators"),
+    **dict.fromkeys(("init", "is_initialized", "shutdown"), "zray.client.global_state"),
+    **dict.fromkeys(("method", "remote"), "zray.decorators"),
     **dict.fromkeys(("ObjectID", "ObjectRef", "ObjectRefGenerator"), "zray.refs"),
     **dict.fromkeys(
         ("available_resources", "cluster_resources", "get_gpu_ids", "nodes"), "zray.state"
@@ -107,13 +90,13 @@ _MODULE_OF = {
             *("ActorClassID", "ActorID", "ClusterID", "FunctionID", "JobID", "NodeID"),
             *("PlacementGroupID", "TaskID", "UniqueID", "WorkerID"),
         ),
-        "zray._ray_ids",
+        "zray.client.ray_ids",
     ),
     **dict.fromkeys(("ActorEnd", "watch"), "zray.supervision"),
     **dict.fromkeys(("SCRIPT_MODE", "WORKER_MODE"), "zray.context"),
     "Actor": "zray.actor",
     "ActorGroup": "zray.groups.group",
-    "DynamicObjectRefGenerator": "zray._dynamic_returns",
+    "DynamicObjectRefGenerator": "zray.client.dynamic_returns",
     "KeyedActors": "zray.keyed_actors",
     "LoggingConfig": "zray.logging_config",
     "RestartPolicy": "zray.options.restart_policy",
@@ -121,7 +104,7 @@ _MODULE_OF = {
     "fencing_token": "zray.context",
     "get_runtime_context": "zray.context",
     "install_as_ray": "zray.alias.activation",
-    "timeline": "zray._timeline",
+    "timeline": "zray.util.timeline",
     **dict.fromkeys(("Topic", "topic"), "zray.topics.topic"),
 }
 _RAY_ALIASES = {"ObjectID": "ObjectRef"}
@@ -146,10 +129,9 @@ _NOT_HERE = {
 }
 
 if TYPE_CHECKING:
-    from zray._global_state import init, is_initialized, shutdown
-    from zray._timeline import timeline
     from zray.alias.activation import install_as_ray
     from zray.api import cancel
+    from zray.client.global_state import init, is_initialized, shutdown
     from zray.context import fencing_token, get_runtime_context
     from zray.embedding.embed import embed
     from zray.groups.group import ActorGroup
@@ -172,6 +154,7 @@ if TYPE_CHECKING:
     from zray.state import available_resources, cluster_resources, get_gpu_ids, nodes
     from zray.supervision import ActorEnd
     from zray.topics.topic import Topic, topic
+    from zray.util.timeline import timeline
 
 __all__ = [
     "Actor",
@@ -232,7 +215,7 @@ def __getattr__(name: str) -> Any:
     return globals()[name]
 
 
-_import_hooks.install()
+import_hooks.install()
 
 
 def __dir__() -> list[str]:

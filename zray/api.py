@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
-from zray._global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
+from zray.client.global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.protocol import messages
 from zray.protocol.outcome import REMOTE
@@ -280,9 +280,9 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
         if is_running or (no_restart and route.durable and not route.durable.directory):
             current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
         if delete_state and route.durable is not None:
-            from zray import _durable
+            from zray.actor import durable
 
-            _durable.delete_state(current, route.durable)
+            durable.delete_state(current, route.durable)
 
     if current.deferred.must_defer():
         current.deferred.add(end, returns=0)
@@ -337,7 +337,7 @@ def upgrade(actor: ActorHandle, cls: Any) -> None:
     Raises:
         UpgradeError: the upgrade has failed, and the actor goes on with its old class.
     """
-    from zray._upgrade import upgrade_actor
+    from zray.actor.upgrade import upgrade_actor
 
     upgrade_actor(actor, cls)
 

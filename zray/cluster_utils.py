@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from zray import _global_state, testing
+from zray import testing
+from zray.client import global_state
 from zray.launch import node_address
 from zray.launch.config import drop_ignored_options
 from zray.testing import TestNode
@@ -57,7 +58,7 @@ class Cluster:
 
     def connect(self, namespace: str | None = None) -> None:
         """Connect this process to the head node."""
-        _global_state.init(self.address, namespace=namespace)
+        global_state.init(self.address, namespace=namespace)
 
     def add_node(self, wait: bool = True, **node_args: Any) -> TestNode:
         """Start a node, and return when all nodes know each other.

@@ -13,9 +13,10 @@ import warnings
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-from zray import _global_state, errors
-from zray._ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
+from zray import errors
 from zray.actor import ActorHandle, exit_actor, restore_handle
+from zray.client import global_state
+from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.protocol import messages
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
@@ -36,7 +37,7 @@ SCRIPT_MODE, WORKER_MODE = 0, 1
 
 
 def _runtime() -> CoreWorker:
-    runtime = _global_state.runtime_if_ready(adopts=True)
+    runtime = global_state.runtime_if_ready(adopts=True)
     if runtime is None:
         raise errors.NotInitializedError("there is no runtime context before zray.init()")
     return runtime
@@ -58,11 +59,11 @@ class _Worker:
 
     @property
     def connected(self) -> bool:
-        return _global_state.is_initialized()
+        return global_state.is_initialized()
 
     @property
     def mode(self) -> int | None:
-        if _global_state.in_worker:
+        if global_state.in_worker:
             return WORKER_MODE
         return SCRIPT_MODE if self.connected else None
 
@@ -108,12 +109,12 @@ class RuntimeContext:
 
     def get_task_id(self) -> str | None:
         """Return the id of the current task or actor call, or None in a driver."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         return None if execution is None else execution.task_id.hex()
 
     def get_actor_id(self) -> str | None:
         """Return the id of the current actor, or None outside an actor."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None or not execution.info.actor_id:
             return None
         return execution.info.actor_id.hex()
@@ -173,7 +174,7 @@ class RuntimeContext:
 
     def get_task_name(self) -> str | None:
         """Return the ``name`` option of the current task or call, or else its function's name."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         return None if execution is None else execution.name
 
     def get_task_function_name(self) -> str | None:
@@ -182,7 +183,7 @@ class RuntimeContext:
 
     def get_actor_name(self) -> str | None:
         """Return the current actor's name, "" if it is unnamed, or None outside an actor."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None or not execution.info.actor_id:
             return None
         return execution.info.actor_name
@@ -196,14 +197,14 @@ class RuntimeContext:
 
     def get_assigned_resources(self) -> dict[str, float]:
         """Return the resources of the current task or actor by name, or {} in a driver."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None:
             return {}
         return {name: units / 10000 for name, units in execution.info.resources.items()}
 
     def get_placement_group_id(self) -> str | None:
         """Return the id of the placement group of the current task or actor, or None."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None or execution.info.group is None:
             return None
         group: bytes = execution.info.group[0]
@@ -219,7 +220,7 @@ class RuntimeContext:
     @property
     def should_capture_child_tasks_in_placement_group(self) -> bool:
         """Whether child tasks and actors run in the current placement group by default."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None or execution.info.group is None:
             return False
         _group_id, _bundle_index, capture_child_tasks = execution.info.group
@@ -235,7 +236,7 @@ class RuntimeContext:
         The kinds are "GPU" and the custom resources "TPU", "HPU", "NPU", "RBLN" and "neuron_cores".
         The list of a kind is empty if no such device is assigned.
         """
-        execution = _global_state.execution()
+        execution = global_state.execution()
         ids: defaultdict[str, list[str]] = defaultdict(list, {"GPU": []})
         if execution is None or not execution.info.gpus:
             return ids
@@ -284,7 +285,7 @@ class RuntimeContext:
 
     def is_canceled(self) -> bool:
         """Return whether the current task or call was cancelled or has passed its deadline."""
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None:
             return False
         is_expired = execution.deadline is not None and time.monotonic() >= execution.deadline
@@ -307,7 +308,7 @@ class RuntimeContext:
         return {name: value for name, value in values.items() if value is not None}
 
     def _require_actor(self, feature: str) -> Execution:
-        execution = _global_state.execution()
+        execution = global_state.execution()
         if execution is None or not execution.info.actor_id:
             raise errors.UserError(f"{feature} is available only inside an actor's methods")
         return execution

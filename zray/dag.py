@@ -12,7 +12,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from zray import _import_hooks, errors
+from zray import errors
+from zray.alias import import_hooks
 
 _Run = dict[int, Any]
 """The results of one execute(), by the id() of each node."""
@@ -226,7 +227,7 @@ class MultiOutputNode(DAGNode):
         return [_result(node, run) for node in self._args]
 
 
-_import_hooks.as_package(
+import_hooks.as_package(
     __name__, "class_node", "dag_node", "function_node", "input_node", "output_node"
 )
 

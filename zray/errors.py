@@ -59,7 +59,13 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from ._exception_fields import get_ray_field, mix, one_line, ray_arguments, user_traceback
+from .serialization.exception_fields import (
+    get_ray_field,
+    mix,
+    one_line,
+    ray_arguments,
+    user_traceback,
+)
 
 
 class ZrayError(Exception):

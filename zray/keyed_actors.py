@@ -7,9 +7,9 @@ import os
 from typing import Any
 
 from zray import api, errors
-from zray._method_signature import check_arguments
-from zray._special_methods import with_special_methods
 from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
+from zray.actor.special_methods import with_special_methods
+from zray.client.method_signature import check_arguments
 from zray.options.table import ActorOptions
 from zray.protocol.packing import unpackb
 from zray.protocol.routing_keys import Key, hash_key, pack_key

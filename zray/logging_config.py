@@ -10,7 +10,7 @@ import logging
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.context import get_runtime_context
 from zray.errors import OptionError
 
@@ -99,7 +99,7 @@ class _Formatter(logging.Formatter):
 
 def _context() -> dict[str, str]:
     """Return the ids and names of the current job, process, task and actor."""
-    if _global_state.runtime_if_ready() is None:
+    if global_state.runtime_if_ready() is None:
         return {}
     context = get_runtime_context()
     fields = {

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
-from zray import _global_state, errors
-from zray._method_signature import positional_bounds
+from zray import errors
+from zray.client import global_state
 from zray.client.actor_client import STREAMING
 from zray.client.arguments import encode_arguments
 from zray.client.core_worker import CoreWorker
+from zray.client.method_signature import positional_bounds
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions
@@ -123,7 +124,7 @@ def refs_of(runtime: CoreWorker, number: int, returns: int) -> Any:
 
 def refused(error: errors.ZrayError, returns: int) -> Any:
     """Return refs that hold the error of a call that was not sent. Without embed(), raise it."""
-    runtime = _global_state.runtime_if_ready()
+    runtime = global_state.runtime_if_ready()
     if runtime is None or runtime.hooks.on_refused is None:
         raise error
     return refs_of(runtime, runtime.hooks.on_refused(error, returns), returns)
@@ -204,7 +205,7 @@ class RemoteFunction(CalledWithOptions):
                 option="num_returns",
             )
         self._is_wrapped_generator = self._is_dynamic or (options.num_returns == 1 and generates)
-        """The worker runs a wrapper from _dynamic_returns.py instead of the generator."""
+        """The worker runs a wrapper from dynamic_returns.py instead of the generator."""
         self._code = code if code is not None and not self._is_wrapped_generator else _Code()
         self._name = options.name or str(getattr(function, "__name__", function))
         self._timeout_s = options.timeout
@@ -309,7 +310,7 @@ class RemoteFunction(CalledWithOptions):
                     self._valid_call_patterns.add(call_pattern)
         elif not self._args_min <= len(args) <= self._args_max:
             signature_of(self._function).bind(*args)
-        runtime, returns = _global_state.runtime_if_ready(), self._returns
+        runtime, returns = global_state.runtime_if_ready(), self._returns
         try:
             if runtime is not None and runtime.lock._is_owned():
                 runtime.connection.refuse_reentry()
@@ -330,7 +331,7 @@ class RemoteFunction(CalledWithOptions):
                 task_class, call_args, kwargs, streaming=streaming, name=name, deadline=deadline
             )
         except errors.ReentrantWaitError:  # A signal handler has interrupted zray in this thread.
-            runtime = _global_state.runtime()
+            runtime = global_state.runtime()
             encoded = encode_arguments(runtime, args, kwargs).snapshot()
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
         except REFUSALS as error:
@@ -351,7 +352,7 @@ class RemoteFunction(CalledWithOptions):
 
     def _without_values(self) -> tuple[CoreWorker, TaskClass]:
         """Return a task class that takes the caller's arguments and no closure values."""
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         if runtime is not self._runtime or runtime.job.captured_group is not self._group:
             self._prepare()
         assert self._task is not None
@@ -404,7 +405,7 @@ class RemoteFunction(CalledWithOptions):
             )
 
     def _prepare(self) -> CoreWorker:
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         options, code = self._options, self._code.export
         if code is None or code.runtime is not runtime:
             function = self._function
@@ -463,7 +464,7 @@ class RemoteFunction(CalledWithOptions):
         return task_class
 
     def __reduce__(self) -> tuple[Any, ...]:
-        options = portable_options(_global_state.runtime_if_ready(), self._options)
+        options = portable_options(global_state.runtime_if_ready(), self._options)
         return RemoteFunction, (self._function, options)
 
     def __repr__(self) -> str:
@@ -501,7 +502,7 @@ def with_dynamic_returns(
     function: Callable[..., Any], retried: bool | tuple[type[BaseException], ...]
 ) -> Callable[..., Any]:
     """Wrap a generator that has num_returns="dynamic". `retried` is its retry_exceptions."""
-    from zray._dynamic_returns import collect, fail
+    from zray.client.dynamic_returns import collect, fail
 
     failing = RemoteFunction(fail, TaskOptions.parse({"num_cpus": 0}))
     kinds = retried if isinstance(retried, tuple) else (Exception,) * retried
@@ -511,11 +512,11 @@ def with_dynamic_returns(
 def with_one_value(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a generator that has num_returns=1. Other functions are returned unchanged."""
     if inspect.isgeneratorfunction(function):
-        from zray._dynamic_returns import only
+        from zray.client.dynamic_returns import only
 
         return partial(only, function)
     if inspect.isasyncgenfunction(function):
-        from zray._dynamic_returns import only_of_async
+        from zray.client.dynamic_returns import only_of_async
 
         return partial(only_of_async, function)
     return function

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray import _import_hooks
+from zray.alias import import_hooks
 
 
 class RuntimeEnv(dict[str, Any]):
@@ -48,6 +48,6 @@ class RuntimeEnvConfig(dict[str, Any]):
         return dict(self)
 
 
-_import_hooks.as_package(__name__, "runtime_env")
+import_hooks.as_package(__name__, "runtime_env")
 
 __all__ = ["RuntimeEnv", "RuntimeEnvConfig"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.launch.admin_client import AdminClient
 from zray.protocol import messages
 
@@ -20,7 +20,7 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
         arguments: the query's parameters, such as limit=1000 for objects.
     """
     if address is None:
-        return _global_state.runtime_for_query().rpc.request(messages.INSPECT, what, arguments)
+        return global_state.runtime_for_query().rpc.request(messages.INSPECT, what, arguments)
     with AdminClient(address) as observer:
         return observer.query(what, **arguments)
 
@@ -37,9 +37,9 @@ def nodes() -> list[dict[str, Any]]:
 
 def get_node_ip_address() -> str:
     """Return the IP address at which other nodes reach this one, or 127.0.0.1 outside a cluster."""
-    if _global_state.runtime_if_ready() is None and _would_start_standalone_node():
+    if global_state.runtime_if_ready() is None and _would_start_standalone_node():
         return "127.0.0.1"
-    node_id = _global_state.runtime_for_query().connection.node.hex()
+    node_id = global_state.runtime_for_query().connection.node.hex()
     addresses: list[str] = [
         row["NodeManagerAddress"] for row in nodes() if row["NodeID"] == node_id
     ]
@@ -72,7 +72,7 @@ def available_resources() -> dict[str, float]:
 
 def get_gpu_ids() -> list[int] | list[str]:
     """Return the ids of the GPUs assigned to the current task or actor, or [] in a driver."""
-    if not _global_state.in_worker:
+    if not global_state.in_worker:
         return []
     from zray.context import get_runtime_context
 

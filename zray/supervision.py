@@ -9,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray._method_signature import check_arguments
 from zray.actor import ActorHandle, ActorMethod
+from zray.client.method_signature import check_arguments
 from zray.protocol import messages
 from zray.protocol.end_reasons import EndReason
 from zray.refs import ObjectRef

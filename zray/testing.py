@@ -18,7 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.launch import config, nodes
 from zray.launch.admin_client import AdminClient
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_LEASE_S_MIN, SHUTDOWN_GRACE_S
@@ -276,10 +277,10 @@ class Cluster:
     def shutdown(self) -> None:
         """Stop all nodes, and disconnect this process if it is connected to one. Idempotent."""
         if (
-            _global_state.is_initialized()
-            and _global_state.runtime().connection.directory in self._directories()
+            global_state.is_initialized()
+            and global_state.runtime().connection.directory in self._directories()
         ):
-            _global_state.shutdown()
+            global_state.shutdown()
         leaving, self._nodes = self._nodes, []
         for node in leaving:
             self._remember_processes(node)

@@ -18,7 +18,8 @@ from collections.abc import Callable, Generator, Mapping
 from types import GeneratorType
 from typing import Any, ClassVar, NamedTuple
 
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.protocol.packing import unpackb
 from zray.serialization import stored_code
 from zray.serialization.instance_state import run_start_hook
@@ -58,7 +59,7 @@ class Shard:
         self._has_database = False
 
     def __zray_start__(self) -> None:
-        execution = _global_state.execution()
+        execution = global_state.execution()
         assert execution is not None
         path, is_durable = f"{execution.info.journal_path}.keys", execution.info.durable is not None
         self._database = StateDatabase(path, is_durable=is_durable, must_exist=self._has_database)
@@ -140,7 +141,7 @@ class Shard:
                 f"{name} keeps its earlier state, because the new one can't be pickled: {error}"
             ) from error
         state: bytes | None = b"".join(encoded.parts)
-        if encoded.refs and not all(map(_global_state.runtime().actors.is_durable, encoded.refs)):
+        if encoded.refs and not all(map(global_state.runtime().actors.is_durable, encoded.refs)):
             # A copy has no transient attributes, and stays intact if a later state is unpicklable.
             self._resident[key], state = self._codec.decode(state or b""), None
         else:

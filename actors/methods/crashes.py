@@ -18,10 +18,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray._exception_fields import one_line, user_traceback
 from zray.protocol import messages, outcome
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.method_names import name_of
+from zray.serialization.exception_fields import one_line, user_traceback
 from zray.serialization.exceptions import encode_exception
 
 from ..telemetry.events import CALL

@@ -52,12 +52,12 @@ def import_everything() -> None:
 
     with one_thread():
         import numpy
-    from zray import _decorators, actor
+    from zray import actor, decorators
     from zray.store import segment
 
     from .. import worker_loop
 
-    del _decorators, actor, cloudpickle, hmac, msgpack, numpy, segment, worker_loop
+    del decorators, actor, cloudpickle, hmac, msgpack, numpy, segment, worker_loop
 
 
 def prepare() -> None:

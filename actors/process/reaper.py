@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from zray._syscalls import set_child_subreaper
+from zray.host.syscalls import set_child_subreaper
 from zray.protocol.ids import WORKER_VARIABLE
 
 GRACE_S = 0.5

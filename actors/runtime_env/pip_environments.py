@@ -202,15 +202,15 @@ def download(directory: str, archive: str, target: str) -> None:
     This runs as a driver in a child process, because a worker connects to its node only after its
     packages are installed.
     """
-    from zray import _global_state
+    from zray.client import global_state
     from zray.client.runtime_env_upload import read
 
     # A detached actor's archive is stored as code, which a node looks up by job.
     details = {"for_job": os.environ[JOB_VARIABLE]}
-    runtime = _global_state.connect(
+    runtime = global_state.connect(
         directory, log_to_driver=False, errors_to_driver=False, details=details
     )
-    _global_state.set_runtime(runtime)
+    global_state.set_runtime(runtime)
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.writelines(read(runtime, archive))

@@ -20,7 +20,7 @@ from zray._records import define
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, HandleSpec
 
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
 from ..gcs.code_gc import detached_key
@@ -39,11 +39,6 @@ from .shared_tables import AddRef, Done, LocalActor, LocalNames, Settled
 _OWNER_TIMEOUT_S = 5.0
 _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
-_HANDLE_FIELDS = (
-    *("class", "methods", "pending", "data_only", "recovery", "async", "concurrency", "durable"),
-    "isolation",
-)
-"""The fields of an actor's details that a handle needs."""
 
 
 @define
@@ -216,7 +211,9 @@ class GcsTables:
             "restarts_left": details["restarts"],
             "detached": details["detached"],
             "outlives_home": bool(details["detached"] or details.get("survives") == "node"),
-            "options": {name: value for name, value in details.items() if name in _HANDLE_FIELDS},
+            "options": {
+                name: value for name, value in details.items() if name in HandleSpec.__annotations__
+            },
         }
 
     def take_over_actor(self, actor: LocalActor) -> None:

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable
 from functools import partial
 
-from zray._syscalls import pidfd_open
+from zray.host.syscalls import pidfd_open
 from zray.protocol.end_reasons import shell_exit_code
 
 from .loop import Loop

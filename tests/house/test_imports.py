@@ -16,47 +16,27 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 
 # The layers, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS: tuple[tuple[str, ...], ...] = (
-    ("zray._syscalls",),
+    ("zray.host.syscalls",),
     (
         "zray.errors",
-        "zray._exception_fields",
+        "zray.serialization.exception_fields",
         "zray._records",
-        "zray._import_hooks",
+        "zray.alias.import_hooks",
         "zray.interrupts*",
     ),
     ("zray.protocol*", "zray.exceptions"),
     ("zray.alias", "zray.alias.activation", "zray.alias.variables"),
-    ("zray._ray_ids",),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
         "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),
     ("zray.host*", "zray.net*"),
-    ("zray.client*", "zray.refs"),
     ("zray.launch*", "zray.job_config"),
-    ("zray._global_state",),
+    ("zray.client*", "zray.refs"),
     (
-        *(
-            "zray.actor",
-            "zray.api",
-            "zray.context",
-            "zray.remote_function",
-            "zray._decorators",
-            "zray.signatures",
-        ),
-        *("zray.state", "zray._timeline", "zray.dag", "zray._delegation"),
-        "zray._special_methods",
-        *("zray._method_signature", "zray._dynamic_returns", "zray.logging_config"),
-        *(
-            "zray._durable",
-            "zray._remote_durable",
-            "zray._upgrade",
-            "zray.supervision",
-            "zray.keyed_actors",
-            "zray._fan_out",
-            "zray.groups*",
-            "zray.topics*",
-        ),
+        *("zray.actor", "zray.actor.*", "zray.api", "zray.context", "zray.remote_function"),
+        *("zray.decorators", "zray.signatures", "zray.state", "zray.dag", "zray.logging_config"),
+        *("zray.supervision", "zray.keyed_actors", "zray.groups*", "zray.topics*"),
     ),
     ("zray.embedding*",),
     (
@@ -79,7 +59,7 @@ PACKAGE_ORDER = (
 BROKERS_ALLOWED = (
     *("zray.brokers", "zray.protocol", "zray.net", "zray.errors", "zray._records"),
     "zray.serialization.exceptions",  # Only to encode the node's own errors.
-    *("zray.store", "zray.host", "zray._syscalls"),
+    *("zray.store", "zray.host"),
 )
 # These run actor calls outside a worker: served objects, and the replay command.
 RUN_CALLS = ("zray.embedding", "zray.cli.replay")
@@ -88,7 +68,12 @@ SHARD_CLASS = ("zray.keyed_actors", "zray.actors.keyed.shard")
 ACTORS_FORBIDDEN = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")
 
 PURE = (
-    *("zray.errors", "zray._exception_fields", "zray._records", "zray.interrupts.atomic"),
+    *(
+        "zray.errors",
+        "zray.serialization.exception_fields",
+        "zray._records",
+        "zray.interrupts.atomic",
+    ),
     *("zray.options*", "zray.session*", "zray.protocol*"),
     "zray.cli.doctor_checks",
     *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),
@@ -104,7 +89,7 @@ IMPURE_LIBRARIES = {
     *("tempfile", "threading", "time", "uuid", "zmq"),
 }
 # Only for paths: remote tracebacks omit zray's frames, which are recognized by directory.
-ALLOWED = {("zray._exception_fields", "os")}
+ALLOWED = {("zray.serialization.exception_fields", "os")}
 # Each library is confined to one package, so that sockets and tables have a single owner.
 ONLY_IN = {"zmq": ("zray.net",), "lmdb": ("zray.brokers.storage", "zray.actors.keyed")}
 

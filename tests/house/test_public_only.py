@@ -54,7 +54,7 @@ def _is_within(module: str, packages: tuple[str, ...]) -> bool:
 
 @cache
 def _internal_modules() -> tuple[str, ...]:
-    from zray._import_hooks import MOVED
+    from zray.alias.import_hooks import MOVED
 
     modules = {source.module for source in python_files(*PACKAGES)} | set(MOVED)
     return tuple(modules - set(MODULES) - set(RELEASED.read_text().splitlines()))
@@ -114,7 +114,7 @@ def test_end_to_end_tests_use_public_names_only():
 @pytest.mark.parametrize(
     ("text", "is_internal"),
     [
-        ("from zray import errors, _global_state", True),
+        ("from zray import errors, session", True),
         ("from zray import (\n    errors,\n    protocol,\n)", True),
         ("from zray.protocol.limits import INLINE_BYTES_MAX", True),
         ("from zray.util.executor import _Private", True),

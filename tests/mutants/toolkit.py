@@ -18,7 +18,7 @@ TOOLKIT = (
     ),
     Fault(
         "deadlines: a call between journaled actors expires with its parent",
-        "zray/actor.py",
+        "zray/actor/handle.py",
         "inherits=inherits)",
         "inherits=True)",
         _DEADLINES + "inherit_nothing",

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from zray import errors, exceptions
-from zray._exception_fields import user_traceback
 from zray.errors import TaskError, ZrayError
+from zray.serialization.exception_fields import user_traceback
 
 # In order of definition, so that a parent comes before its children.
 ALL: list[type[ZrayError]] = [

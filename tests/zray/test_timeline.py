@@ -2,7 +2,7 @@
 
 import json
 
-from zray._timeline import trace_events
+from zray.util.timeline import trace_events
 
 TASK = bytes(range(16))
 

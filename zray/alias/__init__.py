@@ -4,6 +4,7 @@ The alias is a small package named `ray` in path/. It is active in a process if 
 sys.path. Workers inherit the driver's sys.path, so the entry also tells them to activate their own
 copy of the alias. A worker serves only one job, so the alias never leaks into another job.
 
+    import_hooks.py  redirects moved modules and explains missing ones, even without the alias
     activation.py  puts the alias on the import path of a driver, a worker and their subprocesses
     finder.py      resolves each module `ray.x` to `zray.x`, or to a module of shims
     shims.py       Ray's names that libraries use and that zray's core does not have

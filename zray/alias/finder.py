@@ -15,8 +15,8 @@ from types import ModuleType
 from typing import Any
 
 import zray
-from zray._import_hooks import importlib_callers
 from zray.alias import activation, shims
+from zray.alias.import_hooks import importlib_callers
 
 _LIBRARIES = ("air", "data", "llm", "rllib", "serve", "train", "tune", "workflow")
 _SHIM_MODULES = {

@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from zray import errors
-from zray._syscalls import MFD_CLOEXEC, memfd_create
 from zray.cli.alias import ray_findings
 from zray.cli.cleanup import is_leftover, node_directories, remove_leftovers
 from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
 from zray.cli.status import format_size
 from zray.host import node_directory, resources
+from zray.host.syscalls import MFD_CLOEXEC, memfd_create
 from zray.launch import config, node_address
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 

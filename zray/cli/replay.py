@@ -49,7 +49,7 @@ def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
         is_durable = _is_durable_journal(actor)
         return (_replay_durable if is_durable else _replay_file)(actor, request)
     import zray
-    from zray import _global_state
+    from zray.client import global_state
     from zray.serialization import functions
     from zray.store.journal import read_journal
 
@@ -57,7 +57,7 @@ def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
     path, actor_id = _journal_of(actor, running)
     records = list(read_journal(path, whole=True))
     with zray.init(running, log_to_driver=False):
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         if request.export is not None:
             return _export(actor_id, records, runtime.functions.fetch, request.export)
         from zray.actors.values import ValueIO

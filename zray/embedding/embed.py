@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.launch import config
 
 from .embedded import Embedded
@@ -41,7 +42,7 @@ def embed(
             driver.
         SecurityError: the keys are missing, or other users can read them.
     """
-    if _global_state.in_worker:
+    if global_state.in_worker:
         raise errors.OptionError(
             "zray.embed() is for programs that start on their own: a task or an actor uses zray"
             " without it",
@@ -60,11 +61,11 @@ def embed(
         address = _lasting_address(address)
     settings: dict[str, Any] = {"log_to_driver": False, "errors_to_driver": False, **options}
     settings["ignore_reinit_error"] = False  # An existing session has its own thread or loop.
-    _global_state.init(address, **settings, _has_thread=False)
+    global_state.init(address, **settings, _has_thread=False)
     try:
-        return Embedded(_global_state.runtime(), reconnect=reconnect, max_in_flight=max_in_flight)
+        return Embedded(global_state.runtime(), reconnect=reconnect, max_in_flight=max_in_flight)
     except BaseException:
-        _global_state.shutdown()  # For example, no descriptor was free.
+        global_state.shutdown()  # For example, no descriptor was free.
         raise
 
 

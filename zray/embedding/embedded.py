@@ -27,8 +27,9 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import Any
 
-from zray import _global_state, errors
+from zray import errors
 from zray.actor import ActorHandle
+from zray.client import global_state
 from zray.client.asyncio_futures import settle_arrived
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import ReaderLoop
@@ -306,7 +307,7 @@ class Embedded:
         self._poll_others()
         if reconnector is not None and (session := reconnector.take()) is not None:
             self._attach(session.runtime, session.served)
-            _global_state.replace_session(session.runtime, session.node)
+            global_state.replace_session(session.runtime, session.node)
             _log.warning("zray: connected again, to the node at %s", session.runtime.directory)
             for callback in self._reconnect_callbacks:
                 self.callbacks.call_soon(callback)
@@ -560,8 +561,8 @@ class Embedded:
                     self._cancel_and_detach()
             finally:
                 self._processing_thread = None
-                if not is_deferred and _global_state.runtime_if_ready() is self._runtime:
-                    _global_state.shutdown()
+                if not is_deferred and global_state.runtime_if_ready() is self._runtime:
+                    global_state.shutdown()
 
     def _cancel_and_detach(self) -> None:
         """Fail the unfinished calls, run all callbacks, and leave the program's loop."""
@@ -608,7 +609,7 @@ class Embedded:
         loop = self.callbacks.loop
         if loop is not None and not loop.is_closed():
             if self._reconnector is not None:
-                _global_state.before_implicit_init = partial(_refuse_on, weakref.ref(loop))
+                global_state.before_implicit_init = partial(_refuse_on, weakref.ref(loop))
             if loop.is_running() and loop is not asyncio._get_running_loop():
                 loop.call_soon_threadsafe(loop.remove_reader, self.fileno())
             else:

@@ -14,7 +14,8 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.runtime_env import set_job_env
 from zray.host import node_directory
@@ -43,8 +44,8 @@ class Reconnector:
     """
 
     def __init__(self, runtime: CoreWorker, wake: Callable[[], None]) -> None:
-        assert _global_state.session_options is not None
-        self._options = _global_state.session_options
+        assert global_state.session_options is not None
+        self._options = global_state.session_options
         self._address: str = self._options.settings.values["address"]
         self._wake = wake
         self._directory = runtime.connection.directory
@@ -58,7 +59,7 @@ class Reconnector:
 
     def start(self, served: ServedObjects) -> None:
         """Start reconnecting. `served` belongs to the lost session."""
-        arguments = served, _global_state.release_own_node()
+        arguments = served, global_state.release_own_node()
         threading.Thread(
             target=self._run, args=arguments, name="zray-reconnect", daemon=True
         ).start()

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from zray.actors.embedded.service import Service
 
 _log = logging.getLogger("zray")
-_ASYNC_CONCURRENCY = 1000
-"""The concurrency limit of an object with async methods."""
 
 
 class ServedObject:
@@ -53,25 +51,14 @@ class ServedObject:
         if self.is_replica:
             namespace = replica_namespace(namespace, name)
             name = replica_name(name, os.urandom(6).hex())
-        return {
-            "class": type(self.value).__name__,
-            "resources": {},
-            "placement": {},
-            "where": None,
-            "restarts": 0,
-            "concurrency": _ASYNC_CONCURRENCY if self.is_async else 1,
-            "groups": {},
-            "async": self.is_async,
-            "isolation": "service",
-            "name": name,
-            "namespace": namespace,
-            "detached": False,
-            "env": env_vars,
-            "methods": self.methods,
-            "pending": -1,
-            "writable": False,
-            "data_only": self.data_only,
-        }
+        spec = ActorOptions.parse({"num_cpus": 0}).spec(
+            type(self.value).__name__,
+            self.methods,
+            is_async=self.is_async,
+            namespace=namespace,
+            env=env_vars,
+        )
+        return spec | {"name": name, "isolation": "service", "data_only": self.data_only}
 
 
 class ServedObjects:

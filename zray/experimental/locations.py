@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.protocol import outcome
 from zray.refs import ObjectRef
@@ -31,7 +31,7 @@ def get_object_locations(
     Raises:
         StateMissingError: a node did not reply in time.
     """
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     timeout = None if timeout_ms < 0 else timeout_ms / 1000
     return {ref: _location(runtime, ref, timeout) for ref in obj_refs}
 

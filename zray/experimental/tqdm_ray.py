@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.client.progress import bars, encode_state
 
 _FLUSH_S = 0.2
@@ -85,7 +85,7 @@ class tqdm:
         self._shown_at = time.monotonic()
         state = {"id": self._id, "name": self._name, "count": self.n, "total": self.total}
         state |= {"unit": self._unit, "closed": self._is_closed}
-        if _global_state.in_worker:
+        if global_state.in_worker:
             print(encode_state(state), file=sys.stderr, flush=True)
         else:
             bars.update(state)

@@ -14,8 +14,9 @@ from collections import deque
 from functools import partial
 from typing import Any
 
-from zray import _global_state, errors
+from zray import errors
 from zray.actor import ActorMethod, named_handle
+from zray.client import global_state
 from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import number_of, return_number
 from zray.refs import ObjectRef, ObjectRefGenerator
@@ -61,7 +62,7 @@ class ActorCalls:
             calls, commands.calls = commands.calls, []
             for call, data in calls:
                 self._submit(call, data)
-            if (runtime := _global_state.runtime_if_ready()) is not None:
+            if (runtime := global_state.runtime_if_ready()) is not None:
                 runtime.sender.flush()
             # Register callbacks after the flush, so that the actors work in the meantime.
             for call, _data in calls:
@@ -241,7 +242,7 @@ class ActorCalls:
 
     def evict_dead_actors(self, *, only_if_changed: bool = False) -> None:
         """Have the state machine forget dead actors. Each death removes a route of the session."""
-        runtime = _global_state.runtime_if_ready()
+        runtime = global_state.runtime_if_ready()
         count = 0 if runtime is None else len(runtime.session.actors.routes)
         if count != self._route_count or not only_if_changed:
             self._route_count = count

@@ -17,10 +17,11 @@ import time
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
-from zray import _global_state, errors
-from zray._fan_out import Table
+from zray import errors
 from zray.actor import ActorClass, ActorHandle, named_handle
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
+from zray.groups.fan_out import Table
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
 from zray.supervision import watch
@@ -102,9 +103,9 @@ class Coordinator:
     """The supervisor of one group's members."""
 
     async def __init__(self, spec: GroupSpec) -> None:  # type: ignore[misc]
-        execution = _global_state.execution()
+        execution = global_state.execution()
         assert execution is not None
-        self._spec, self._runtime = spec, _global_state.runtime()
+        self._spec, self._runtime = spec, global_state.runtime()
         self._id: bytes = execution.info.actor_id
         self._sizes = Table(self._runtime, _SIZES_TABLE)
         stored = self._sizes.get(self._id) if execution.info.incarnation else None

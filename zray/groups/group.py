@@ -9,11 +9,12 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, overload
 
-from zray import _global_state, errors
-from zray._fan_out import SharedArguments, is_disconnected, is_interrupting, observe
-from zray._special_methods import SHADOWED, with_special_methods
+from zray import errors
 from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
+from zray.actor.special_methods import SHADOWED, with_special_methods
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
+from zray.groups.fan_out import SharedArguments, is_disconnected, is_interrupting, observe
 from zray.options.table import ActorOptions, MethodOptions
 from zray.protocol.routing_keys import Key, hash_key, jump_hash, pack_key
 from zray.protocol.specs import GROUP_CLASS_PREFIX
@@ -77,7 +78,7 @@ class ActorGroup:
                 f"args={args!r}: give a tuple, such as args=(value,)", option="args"
             )
         signature_of(cls.__wrapped__).bind(*args, **(kwargs or {}))
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         runtime.hooks.on_unreplayable()
         coordinator = _start(runtime, cls, _checked_size(size), tuple(args), dict(kwargs or {}))
         self._attach(_membership_of(coordinator, cls._options.name))

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
-from zray._fan_out import Poller, observe, unmetered
-from zray.actor import ActorHandle, restore_packed
+from zray.actor.handle import ActorHandle, restore_packed
 from zray.client.hooks import Library
+from zray.groups.fan_out import Poller, observe, unmetered
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef

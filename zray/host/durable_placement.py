@@ -2,7 +2,7 @@
 
 A remote driver's machine runs no actors, so the directory is on a machine of the cluster. A later
 run must find that same directory, or fail: it must not begin a new one because a machine is absent.
-This module does no I/O. zray/_remote_durable.py asks the nodes, and keeps the records.
+This module does no I/O. zray/actor/remote_durable.py asks the nodes, and keeps the records.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import resource
 
-from zray._syscalls import libc
+from zray.host.syscalls import libc
 
 _LARGEST_BYTES = 32 * 1024 * 1024 - 64 * 1024
 """glibc adapts its mmap threshold to freed blocks of up to 32 MB."""

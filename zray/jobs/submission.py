@@ -8,7 +8,8 @@ import time
 from typing import Any
 
 import zray
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.client.runtime_env_upload import persist, upload
 from zray.jobs.supervisor import JobSupervisor
 from zray.jobs.table import JobTable
@@ -29,8 +30,8 @@ def submit(directory: str, entrypoint: str, arguments: list[str], retries: int) 
         arguments: the arguments of `zray-node run`, valid in a copy of the current directory.
     """
     job_id = os.urandom(8).hex()
-    runtime = _global_state.connect(directory, log_to_driver=False, details={"parent_job": job_id})
-    _global_state.set_runtime(runtime)
+    runtime = global_state.connect(directory, log_to_driver=False, details={"parent_job": job_id})
+    global_state.set_runtime(runtime)
     try:
         files = upload(runtime, {"working_dir": "."})["working_dir"]
         spec = JobSpec(job_id, entrypoint, arguments, files, retries)
@@ -51,8 +52,8 @@ def restart(directory: str, job_id: str) -> None:
     The supervisor's name admits only one attempt. The GCS frees that name only after the lease of
     the former supervisor has expired.
     """
-    runtime = _global_state.connect(directory, log_to_driver=False, details={"parent_job": job_id})
-    _global_state.set_runtime(runtime)
+    runtime = global_state.connect(directory, log_to_driver=False, details={"parent_job": job_id})
+    global_state.set_runtime(runtime)
     try:
         table = JobTable(runtime.rpc.request)
         if job_id in table.supervised() or (spec := table.find_retry(job_id)) is None:
@@ -80,7 +81,7 @@ def restart(directory: str, job_id: str) -> None:
 
 def _choose_node() -> str:
     """Prefer the local node, and then a node that no autoscaler or time limit will remove."""
-    local = _global_state.runtime().connection.node.hex()
+    local = global_state.runtime().connection.node.hex()
     nodes = [row for row in zray.nodes() if row["State"] == "ALIVE"]
     if not nodes:
         raise errors.ClusterError("all nodes are draining: add one, or try again later")
@@ -90,7 +91,7 @@ def _choose_node() -> str:
 
 
 def _start_job(spec: JobSpec) -> None:
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     table = JobTable(runtime.rpc.request)
     table.prune()
     stored = persist(runtime, {"working_dir": spec.working_dir})["working_dir"]
@@ -105,7 +106,7 @@ def _start_job(spec: JobSpec) -> None:
 
 def _create_supervisor(spec: JobSpec, timeout_s: float | None = None) -> None:
     """Create a job's supervisor, preferably on this node, and wait until it has started."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     supervisor: Any = zray.remote(JobSupervisor)
     actor = supervisor.options(
         name=spec.job_id,

@@ -18,7 +18,8 @@ from typing import Any
 import psutil
 
 import zray
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.host.node_directory import read_report
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.net.poller import is_readable
@@ -38,7 +39,7 @@ class JobSupervisor:
     """One attempt of a job. The worker's directory is the job's copy of the working directory."""
 
     def __init__(self, spec: JobSpec) -> None:
-        self._spec, self._runtime = spec, _global_state.runtime()
+        self._spec, self._runtime = spec, global_state.runtime()
         self._table = JobTable(self._request)
         now = time.time()
         stored = self._table.find(spec.job_id)

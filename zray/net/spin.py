@@ -17,7 +17,7 @@ import os
 import time
 from collections.abc import Callable
 
-from zray._syscalls import libc
+from zray.host.syscalls import libc
 
 SPIN_S = 100e-6
 """The longest spin."""

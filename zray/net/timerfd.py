@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import struct
 
-from zray._syscalls import call_libc, libc
+from zray.host.syscalls import call_libc, libc
 
 _MONOTONIC = 1
 _ABSOLUTE = 1

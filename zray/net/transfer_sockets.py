@@ -22,7 +22,7 @@ import zmq
 from zmq.backend import Socket as _Backend
 
 from zray._records import define
-from zray._syscalls import libc
+from zray.host.syscalls import libc
 from zray.protocol.limits import HELLO_TIMEOUT_S
 from zray.protocol.link_packets import is_outbound_only
 from zray.protocol.transfer_messages import CHUNK_BYTES

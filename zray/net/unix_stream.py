@@ -14,8 +14,8 @@ from collections import deque
 from functools import partial
 from operator import call, itemgetter
 
-from zray._syscalls import peer_credentials
 from zray.errors import RemoteProtocolError
+from zray.host.syscalls import peer_credentials
 from zray.net.fds import is_scarce
 from zray.net.retry import is_resource_error, is_transient, retry_on_resource_error
 from zray.net.send_buffer import READ_BYTES

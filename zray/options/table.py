@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import reprlib
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar, cast
 
 from zray.errors import OptionError, OptionTypeError
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size, size_of
+from zray.protocol.specs import ActorSpec
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
 from . import placement, timeout, validators
@@ -34,6 +35,7 @@ class Option:
 
     `defaults` has an entry for each of "task", "actor" and "method" that accepts the option.
     `is_stored` is False for an option that has no effect, and thus no field in the records.
+    `spec_key` is the key of ActorSpec under which an actor's option travels unchanged.
     """
 
     name: str
@@ -43,6 +45,7 @@ class Option:
     doc: str
     alias: str = ""
     is_stored: bool = True
+    spec_key: str = ""
 
     @property
     def field(self) -> str:
@@ -86,6 +89,7 @@ AUTO = "auto"
 JOURNALED = ("replay", "state")
 """The recovery modes that restore an actor's state from its journal."""
 
+_ASYNC_CONCURRENCY = 1000
 _NO_FALLBACK = "a request that fits no node waits for one"
 _NO_MODELS = "GPU models are not detected: give the nodes a label, and use label_selector"
 
@@ -152,6 +156,7 @@ _ROWS = (
         "name", "string", {"task": None, "actor": None, "method": None}, validators.text,
         "For a task or method, its name in events and errors. For an actor, the name that"
         " get_actor looks up.",
+        spec_key="name",
     ),
     Option(
         "namespace", "string", {"actor": None}, validators.text,
@@ -238,12 +243,14 @@ _ROWS = (
         "How to recover an actor whose process has died. restart runs __init__ again."
         " replay restores the actor's state by replaying its calls, and state restores it"
         " from a saved copy.",
+        spec_key="recovery",
     ),
     Option(
         "survives", '"process" or "node"', {"actor": None}, validators.one_of("process", "node"),
         'The failure that an actor with recovery="replay" or "state" survives without'
         " losing an answered call: the death of its process, or also the loss of its node."
         " None means process.",
+        spec_key="survives",
     ),
     Option(
         "durable", "directory or True", {"actor": None}, validators.directory_or_true,
@@ -255,6 +262,7 @@ _ROWS = (
         "checkpoint_every", "integer >= 1", {"actor": None}, validators.integer_from(1),
         'The number of calls between the checkpoints of an actor with recovery="replay" or'
         ' "state". None means an automatic interval for replay, and every call for state.',
+        spec_key="checkpoint_every",
     ),
     Option(
         "max_restarts", "integer >= -1", {"actor": None}, validators.integer_from(-1),
@@ -278,6 +286,7 @@ _ROWS = (
         "writable", "bool", {"task": False, "actor": False}, validators.boolean,
         "Copy array arguments up front, including those that were read-only when they were"
         " sent. Otherwise pages are copied only when they are written to.",
+        spec_key="writable",
     ),
     Option(
         "max_concurrency", "integer >= 1", {"actor": None}, validators.integer_from(1),
@@ -298,12 +307,14 @@ _ROWS = (
         validators.integer_from(-1, but_not=0),
         "The number of pending calls that one caller may have before it gets"
         " PendingCallsLimitError; -1 means no limit.",
+        spec_key="pending",
     ),
     Option(
         "isolation", '"process" or "shared"', {"actor": "process"},
         validators.one_of("process", "shared"),
         "Whether the actor gets its own process, or shares one with up to thousands of"
         " other actors.",
+        spec_key="isolation",
     ),
 )  # fmt: skip
 
@@ -588,6 +599,34 @@ class ActorOptions(_PlacedOptions):
     survives: str | None
     durable: str | bool | None
     restart_policy: RestartPolicy | None
+
+    def spec(
+        self,
+        class_name: str,
+        methods: Mapping[str, Sequence[Any]],
+        *,
+        is_async: bool,
+        namespace: str,
+        env: dict[str, str],
+        where: list[Any] | None = None,
+    ) -> ActorSpec:
+        """Return the spec of an actor with these options. `namespace` is the job's."""
+        unchanged = {row.spec_key: getattr(self, row.field) for row in _ROWS if row.spec_key}
+        return cast("ActorSpec", unchanged) | {
+            "class": class_name,
+            "methods": methods,
+            "async": is_async,
+            "namespace": self.namespace or namespace,
+            "env": env,
+            "where": where,
+            "resources": self.resource_request(),
+            "placement": self.placement_request(),
+            "learns": self.auto_resources,
+            "restarts": self.restarts,
+            "concurrency": self.max_concurrency or (_ASYNC_CONCURRENCY if is_async else 1),
+            "groups": dict(self.concurrency_groups or {}),
+            "detached": self.lifetime == "detached",
+        }
 
     def resource_request(self) -> dict[str, int]:
         """Return the nonzero amounts that the actor reserves for its lifetime, in units of 1/10000.

@@ -45,7 +45,7 @@ class MethodSpec(NamedTuple):
     max_retries: int
     concurrency_group: str
     parameters: str = "*_ **__"
-    """The signature, in the form of zray/_method_signature.py. The default accepts any call."""
+    """The signature, as zray/client/method_signature.py has it. The default accepts any call."""
     timeout_s: float | None = None
 
 
@@ -101,42 +101,48 @@ class RestartSpec(NamedTuple):
     """The pickled exception classes that count as a crash, or b"". Only workers load it."""
 
 
-ActorSpec = TypedDict(
-    "ActorSpec",
+HandleSpec = TypedDict(
+    "HandleSpec",
     {
         "class": str,
-        "name": str | None,
-        "namespace": str,
-        "detached": bool,
-        "resources": dict[str, int],  # Held for the actor's lifetime.
-        "placement": dict[str, int],  # Must be free for the actor to start.
-        "where": list[Any] | None,
-        "env": dict[str, str],
         "isolation": str,
-        "restarts": int,
-        "restart_policy": NotRequired[Sequence[Any]],  # A row of RestartSpec.
         "recovery": NotRequired[str | None],
         "async": bool,
         "concurrency": int,
-        "groups": dict[str, int],
         "methods": Mapping[str, Sequence[Any]],  # Rows of MethodSpec.
         "pending": int,  # max_pending_calls.
-        "writable": bool,
-        "checkpoint_every": NotRequired[int | None],
-        "survives": NotRequired[str | None],
         "durable": NotRequired[Sequence[str] | None],  # A row of DurableSpec.
-        "main_classes": NotRequired[dict[str, str]],  # See serialization/stored_code.py.
-        "script_modules": NotRequired[Sequence[str]],  # As UpgradeSpec has it, after an upgrade.
-        "learns": NotRequired[Sequence[str]],  # As TaskSpec.auto_resources.
         "data_only": NotRequired[bool],
-        "keeps_references": NotRequired[bool],  # Across a restart, as if it had a journal.
-        "pins": NotRequired[list[bytes]],  # The objects that the node holds for the constructor.
-        "creator": NotRequired[bytes],  # The actor that creates this one; the node removes it.
-        "gpus": NotRequired[list[str]],  # Added by the node that starts the actor.
-        "load_failures": NotRequired[int],  # The incarnations that a node could not load.
-        "is_revived": NotRequired[bool],  # The node has created it again, from its journal.
-        "generation": NotRequired[int],  # Set by the owner node if it is in the journal catalog.
-        "has_journal": NotRequired[bool],  # Set by the owner node: a restart needs the journal.
     },
 )
-"""The options of one actor. The functional form allows the keys "class" and "async"."""
+"""The part of ActorSpec that a handle needs, and that the GCS stores with the actor's name. The
+functional form allows the keys "class" and "async"."""
+
+
+class ActorSpec(HandleSpec):
+    """The options of one actor, from ActorOptions.spec(). The keys are a stored format."""
+
+    name: str | None
+    namespace: str
+    detached: bool
+    resources: dict[str, int]  # Held for the actor's lifetime.
+    placement: dict[str, int]  # Must be free for the actor to start.
+    where: list[Any] | None
+    env: dict[str, str]
+    restarts: int
+    restart_policy: NotRequired[Sequence[Any]]  # A row of RestartSpec.
+    groups: dict[str, int]
+    writable: bool
+    checkpoint_every: NotRequired[int | None]
+    survives: NotRequired[str | None]
+    main_classes: NotRequired[dict[str, str]]  # See serialization/stored_code.py.
+    script_modules: NotRequired[Sequence[str]]  # As UpgradeSpec has it, after an upgrade.
+    learns: NotRequired[Sequence[str]]  # As TaskSpec.auto_resources.
+    keeps_references: NotRequired[bool]  # Across a restart, as if it had a journal.
+    pins: NotRequired[list[bytes]]  # The objects that the node holds for the constructor.
+    creator: NotRequired[bytes]  # The actor that creates this one; the node removes it.
+    gpus: NotRequired[list[str]]  # Added by the node that starts the actor.
+    load_failures: NotRequired[int]  # The incarnations that a node could not load.
+    is_revived: NotRequired[bool]  # The node has created it again, from its journal.
+    generation: NotRequired[int]  # Set by the owner node if it is in the journal catalog.
+    has_journal: NotRequired[bool]  # Set by the owner node: a restart needs the journal.

@@ -35,6 +35,7 @@ The state of an actor:
 Exceptions and diagnosis:
     exceptions.py         carries a task's exception to its caller
     exception_pickler.py  pickles an exception field by field
+    exception_fields.py   copies and formats users' exceptions
     inspect.py            finds the member of a value that cannot be pickled
     unreadable.py         finds the member of a value that cannot be unpickled
 """

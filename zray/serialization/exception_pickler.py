@@ -16,8 +16,8 @@ from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
-from zray._exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 from zray.errors import SerializationError
+from zray.serialization.exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 
 from . import class_cache, contained_refs
 from .reducers import by_value_pickler, custom_reducers

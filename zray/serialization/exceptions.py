@@ -13,8 +13,6 @@ import pickle
 from functools import partial
 from typing import Any
 
-from zray._exception_fields import link as set_origin
-from zray._exception_fields import one_line
 from zray.errors import (
     OutOfMemoryError,
     SerializationError,
@@ -23,6 +21,8 @@ from zray.errors import (
     ZrayError,
 )
 from zray.interrupts.atomic import succeeds_on_retry
+from zray.serialization.exception_fields import link as set_origin
+from zray.serialization.exception_fields import one_line
 
 from . import blob, contained_refs
 

@@ -53,7 +53,7 @@ def clear_on_new_session(cache: dict[Any, Any]) -> None:
 
 
 def set_current(current: Callable[[], Any]) -> None:
-    """Set the function that returns this process's CoreWorker (zray/_global_state.py)."""
+    """Set the function that returns this process's CoreWorker (zray/client/global_state.py)."""
     global _current
     _current = current
     for cache in _session_caches:

@@ -21,7 +21,7 @@ import weakref
 from resource import RUSAGE_SELF, getrusage
 from typing import Any
 
-from zray._syscalls import libc
+from zray.host.syscalls import libc
 
 from .memfd import PAGE_BYTES, memory_file
 

@@ -13,8 +13,8 @@ import os
 import threading
 from typing import Any
 
-from zray._syscalls import libc
 from zray.errors import NotInitializedError, OutOfDiskError
+from zray.host.syscalls import libc
 from zray.protocol.outcome import ON_DISK
 
 from .memfd import PAGE_BYTES, commit

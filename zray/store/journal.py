@@ -40,8 +40,8 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 
-from zray._syscalls import copy_file_range
 from zray.errors import InternalError
+from zray.host.syscalls import copy_file_range
 from zray.protocol.ids import ActorId
 
 _MAGIC = b"zrjrnl\x00\x01"

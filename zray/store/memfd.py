@@ -10,8 +10,8 @@ import mmap
 import os
 import tempfile
 
-from zray import _syscalls
-from zray._syscalls import MFD_ALLOW_SEALING, MFD_CLOEXEC, MFD_NOEXEC_SEAL, UNSUPPORTED, libc
+from zray.host import syscalls
+from zray.host.syscalls import MFD_ALLOW_SEALING, MFD_CLOEXEC, MFD_NOEXEC_SEAL, UNSUPPORTED, libc
 
 PAGE_BYTES = mmap.PAGESIZE
 _STEP_BYTES = 64 << 20
@@ -26,7 +26,7 @@ def memory_file() -> int:
     # A kernel may require MFD_NOEXEC_SEAL (vm.memfd_noexec), but Linux before 6.3 rejects it.
     for flags in (MFD_NOEXEC_SEAL, 0):
         try:
-            return _syscalls.memfd_create("zray-store", flags | MFD_CLOEXEC | MFD_ALLOW_SEALING)
+            return syscalls.memfd_create("zray-store", flags | MFD_CLOEXEC | MFD_ALLOW_SEALING)
         except OSError as error:
             if error.errno not in UNSUPPORTED:
                 raise
@@ -37,7 +37,7 @@ def memory_file() -> int:
 def seal(fd: int) -> None:
     """Forbid changes of the file's size, because an access beyond the end is a SIGBUS."""
     try:
-        _syscalls.seal_size(fd)
+        syscalls.seal_size(fd)
     except OSError as error:
         if error.errno not in UNSUPPORTED:  # A temporary file cannot be sealed.
             raise

@@ -16,7 +16,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from zray import errors
-from zray._fan_out import (
+from zray.actor import ActorMethod
+from zray.client.hooks import Library
+from zray.groups.fan_out import (
     Poller,
     SharedArguments,
     is_disconnected,
@@ -25,8 +27,6 @@ from zray._fan_out import (
     small_size,
     unmetered,
 )
-from zray.actor import ActorMethod
-from zray.client.hooks import Library
 from zray.protocol.limits import INLINE_BYTES_MAX, TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
 from zray.remote_function import refs_of

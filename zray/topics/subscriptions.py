@@ -13,8 +13,8 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zray._fan_out import Table
-from zray.actor import ActorMethod, _restore_weak_method
+from zray.actor.handle import ActorMethod, _restore_weak_method
+from zray.groups.fan_out import Table
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef

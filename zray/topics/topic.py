@@ -8,10 +8,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from zray import _global_state, errors
-from zray._fan_out import observe, session
-from zray._method_signature import check_arguments
+from zray import errors
 from zray.actor import ActorHandle, ActorMethod
+from zray.client import global_state
+from zray.client.method_signature import check_arguments
+from zray.groups.fan_out import observe, session
 from zray.options.timeout import seconds
 from zray.protocol.limits import OPTION_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.protocol.sizes import check_size
@@ -83,7 +84,7 @@ class Topic:
             )
         if type(backlog) is not int or backlog < 1:
             raise errors.OptionError(f"backlog={backlog!r}: it must be 1 or more", option="backlog")
-        execution, route = _global_state.execution(), method._route
+        execution, route = global_state.execution(), method._route
         is_own = execution is not None and execution.info.actor_id == route.actor
         is_journaled = route.is_journaled or bool(
             is_own and execution and execution.info.journal_path
@@ -91,7 +92,7 @@ class Topic:
         row = Row(
             _checked_key("prefix", prefix), backlog, method._weak()._reduce()[1], is_journaled
         )
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         publisher = Publisher.of(runtime)
 
         def add() -> None:
@@ -125,7 +126,7 @@ class Topic:
         """
         _check_method(method)
         encoded = None if prefix is None else _checked_key("prefix", prefix)
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         subscriptions = Publisher.of(runtime).subscriptions((self.name, self.namespace))
         renewals = _renewals_of(method)
         for each_topic, name, each_prefix in [*renewals]:
@@ -154,7 +155,7 @@ class Topic:
         Returns:
             False if the timeout, in seconds, has expired first.
         """
-        runtime, timeout_s = _global_state.runtime(), seconds(timeout)
+        runtime, timeout_s = global_state.runtime(), seconds(timeout)
         publisher = Publisher.of(runtime)
         subscriptions = publisher.subscriptions((self.name, self.namespace))
         return observe(runtime, "flush", lambda: publisher.flush(subscriptions, timeout_s))
@@ -173,7 +174,7 @@ class Topic:
 
     def subscriber_count(self) -> int:
         """Return the number of subscribed methods. One of an ended actor may count for a moment."""
-        runtime = _global_state.runtime()
+        runtime = global_state.runtime()
         subscriptions = Publisher.of(runtime).subscriptions((self.name, self.namespace))
 
         def count() -> int:

@@ -17,6 +17,7 @@ state.py                  the state API: list, get, summarize and why()
 state_rows.py             the result types of the state API
 explanations.py           the result type of why()
 metrics.py                application metrics for Prometheus
+timeline.py               timeline(), an export in Chrome's trace format
 debug.py                  log_once()
 annotations.py            API stability decorators for libraries
 check_serialize.py        re-exports inspect_serializability() under Ray's path

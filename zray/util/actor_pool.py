@@ -6,8 +6,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from zray import _global_state, api, errors
+from zray import api, errors
 from zray.actor import ActorHandle
+from zray.client import global_state
 from zray.refs import ObjectRef
 
 Call = Callable[[Any, Any], Any]
@@ -133,14 +134,14 @@ class ActorPool:
         )
 
     def _next_or_error(self) -> Any:
-        ref = _global_state.runtime().getter.await_next(
+        ref = global_state.runtime().getter.await_next(
             self._next_in_order(), list(self._future_to_actor)
         )
         return api.get(self._finish(ref))
 
     def _mark_errors_retrieved(self) -> None:
         """Mark the errors of the running calls as retrieved, because another error ends the map."""
-        _global_state.runtime().getter.mark_all_retrieved(self._future_to_actor)
+        global_state.runtime().getter.mark_all_retrieved(self._future_to_actor)
 
     def get_next_unordered(
         self, timeout: float | None = None, ignore_if_timedout: bool = False

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from zray import _global_state, api, errors
+from zray import api, errors
+from zray.client import global_state
 from zray.client.wait import CompletionQueue
 from zray.options.timeout import seconds
 from zray.refs import ObjectRef
@@ -46,7 +47,7 @@ def _completed(
     refs: list[ObjectRef[Any]], chunk_size: int, yield_obj_refs: bool, deadline: float | None
 ) -> Iterator[Any]:
     api.check_refs(refs, "util.as_completed")
-    pending = CompletionQueue(_global_state.runtime())
+    pending = CompletionQueue(global_state.runtime())
     count = len(refs)
     try:
         pending.add(refs)
@@ -117,7 +118,7 @@ def _unordered(
     chunk_size: int,
     yield_obj_refs: bool,
 ) -> Iterator[Any]:
-    pending = CompletionQueue(_global_state.runtime())
+    pending = CompletionQueue(global_state.runtime())
     try:
         pending.add([fn.remote(item) for item in islice(items, limit)])
         while pending:

@@ -16,7 +16,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from zray import _global_state, api, errors
+from zray import api, errors
+from zray.client import global_state
 from zray.client.thread_futures import RefFuture
 from zray.options.table import TaskOptions
 from zray.options.timeout import seconds
@@ -180,7 +181,7 @@ class Executor(concurrent.futures.Executor):
         self._request = options.resource_request()
         self._task = RemoteFunction(_call, options)
         self._by_name: dict[str, RemoteFunction] = {}
-        self._client: CoreWorker = _global_state.runtime()
+        self._client: CoreWorker = global_state.runtime()
         self._limit = max_workers
         self._window = _Window(places_for(self._request))
         self._max_workers = max_workers or self._window.slots

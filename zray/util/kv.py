@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.errors import GcsError
 from zray.protocol import messages
 from zray.protocol.limits import KV_VALUE_BYTES_MAX, OPTION_BYTES_MAX
@@ -24,7 +24,7 @@ def _request(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=advice)
     _check("a namespace", namespace, OPTION_BYTES_MAX, instead=advice)
     packed = key.encode() if isinstance(key, str) else key
-    return _global_state.runtime().rpc.request(messages.KV, op, [namespace, packed, *rest])
+    return global_state.runtime().rpc.request(messages.KV, op, [namespace, packed, *rest])
 
 
 def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool = True) -> bool:

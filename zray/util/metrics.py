@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.protocol.limits import METRIC_BUCKETS_MAX, METRIC_TAGS_MAX, METRIC_TEXT_MAX
 
 _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -95,7 +95,7 @@ class Counter(Metric):
         if not value > 0:
             raise ValueError(f"a counter can only grow: inc({value!r}) needs a value above 0")
         all_tags = self._tags(tags)
-        _global_state.runtime().metrics.count(self._name, self._description, all_tags, float(value))
+        global_state.runtime().metrics.count(self._name, self._description, all_tags, float(value))
 
 
 class Gauge(Metric):
@@ -105,7 +105,7 @@ class Gauge(Metric):
         """Set the gauge, unless the value is None. Raise ValueError if a tag is missing."""
         if value is not None:
             all_tags = self._tags(tags)
-            _global_state.runtime().metrics.set(
+            global_state.runtime().metrics.set(
                 self._name, self._description, all_tags, float(value)
             )
 
@@ -137,7 +137,7 @@ class Histogram(Metric):
 
     def observe(self, value: float, tags: Mapping[str, str] | None = None) -> None:
         """Record a value. Raise ValueError if a tag is missing."""
-        all_tags, runtime = self._tags(tags), _global_state.runtime()
+        all_tags, runtime = self._tags(tags), global_state.runtime()
         runtime.metrics.observe(
             self._name, self._description, all_tags, float(value), boundaries=self.boundaries
         )

@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
-from zray import _global_state, api, errors
-from zray._decorators import remote
+from zray import api, errors
+from zray.client import global_state
+from zray.decorators import remote
 from zray.options.timeout import seconds
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.state import cluster_resources
@@ -259,9 +260,9 @@ def _init_session(address: str | None, processes: int | None) -> None:
 
     choice = discovery.choose_node(config.resolve({"address": address}), {})
     if processes is None or choice.directory is not None or "cluster" in choice.settings:
-        _global_state.init(address)
+        global_state.init(address)
     else:
-        _global_state.init("local", num_cpus=processes)
+        global_state.init("local", num_cpus=processes)
 
 
 class Pool:
@@ -298,7 +299,7 @@ class Pool:
         for name, count in (("processes", processes), ("maxtasksperchild", maxtasksperchild)):
             if count is not None:
                 _check_count(name, count)
-        if not _global_state.is_initialized():
+        if not global_state.is_initialized():
             _init_session(ray_address, processes)
         if processes is None:
             processes = max(1, int(cluster_resources().get("CPU", 1)))
@@ -498,7 +499,7 @@ class Pool:
             self._waiting.clear()
             self._workers = []
         for worker in workers:
-            if _global_state.is_initialized():
+            if global_state.is_initialized():
                 api.kill(worker)
         cancelled = _failed(errors.TaskCancelledError("the pool was terminated"))
         for chunk in dropped:

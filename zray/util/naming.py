@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zray import _global_state
+from zray.client import global_state
 from zray.protocol import messages
 from zray.protocol.replicas import public_name
 
@@ -14,7 +14,7 @@ def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str
         all_namespaces: if true, list all namespaces, and return a dict with "name" and "namespace"
             for each actor.
     """
-    runtime = _global_state.runtime_for_query()
+    runtime = global_state.runtime_for_query()
     # Replicas are registered in namespaces of their own, so all namespaces are listed.
     pairs = {public_name(*row) for row in runtime.rpc.request(messages.LIST_NAMED, None)}
     if all_namespaces:

@@ -15,8 +15,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import zray
-from zray import _global_state, errors
-from zray._delegation import call_in_cluster
+from zray import errors
+from zray.actor.delegation import call_in_cluster
+from zray.client import global_state
 from zray.client.placement_groups import bundles_of
 from zray.options.placement import label_selector
 from zray.options.timeout import seconds
@@ -70,7 +71,7 @@ class PlacementGroup:
     @property
     def bundle_specs(self) -> list[dict[str, float]]:
         """The resources of each bundle, or [] if the group has been removed."""
-        return [_amounts(bundle) for bundle in bundles_of(_global_state.runtime(), self.id)]
+        return [_amounts(bundle) for bundle in bundles_of(global_state.runtime(), self.id)]
 
     @property
     def bundle_count(self) -> int:
@@ -167,7 +168,7 @@ def placement_group(
         raise errors.OptionError("name must be a string", option="name")
     rows = _parse_bundles(bundles, bundle_label_selector)
     check_size("a placement group", [name, rows], OPTION_BYTES_MAX, instead="make several")
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     detached = lifetime == "detached"
     fields = [name, runtime.job.namespace, strategy, rows, detached]
     return PlacementGroup(_change("create", [*fields, runtime.actors.current_actor]))
@@ -175,7 +176,7 @@ def placement_group(
 
 def _change(op: str, fields: list[Any]) -> Any:
     """Create or remove a group, and return once this process's node knows of the change."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     if not runtime.is_remote_driver:
         return runtime.rpc.request(messages.GROUP, op, fields)
     created = call_in_cluster(f"{op}_placement_group", _change, op, fields)
@@ -234,7 +235,7 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
         ActorNotFoundError: there is no such group. It is also a ValueError.
         TypeError: the name is not a string.
     """
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     name: Any = placement_group_name
     if not isinstance(name, str):
         raise TypeError(f"get_placement_group() takes a name, not {name!r}")
@@ -266,7 +267,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     "problem". "problem" explains why the group cannot be placed, or is "".
     """
     group_id = None if placement_group is None else placement_group.id
-    rows = _global_state.runtime_for_query().rpc.request(messages.GROUP, "rows", [group_id])
+    rows = global_state.runtime_for_query().rpc.request(messages.GROUP, "rows", [group_id])
     table = {row["group"]: _row(row) for row in rows}
     if placement_group is None:
         return table

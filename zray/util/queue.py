@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from zray import api
-from zray._decorators import remote
+from zray.decorators import remote
 from zray.options.timeout import seconds
 
 

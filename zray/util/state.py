@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol, TypeAlias
 
-from zray import _import_hooks, errors
+from zray import errors
+from zray.alias import import_hooks
 from zray.protocol.events import newest_events
 from zray.protocol.limits import QUERY_REPLY_S, QUERY_ROWS_MAX
 from zray.protocol.state_schema import OPERATORS, STATE_TABLES
@@ -305,7 +306,7 @@ def get_objects(id: str, address: str | None = None) -> StateRows:
 RayStateApiException = errors.ZrayError
 """The base class of this module's errors, under Ray's name."""
 DataSourceUnavailable = StateMissingError
-_import_hooks.as_package(__name__, "api", "exception")
+import_hooks.as_package(__name__, "api", "exception")
 
 _NOT_HERE = {
     "StateApiClient": "the functions of zray.util.state take an address",

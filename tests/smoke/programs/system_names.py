@@ -1,4 +1,4 @@
-"""This Python has every system call and constant that zray uses outside zray/_syscalls.py."""
+"""This Python has every system call and constant that zray uses outside zray/host/syscalls.py."""
 
 import ast
 import importlib
@@ -9,7 +9,9 @@ import zray
 MODULES = {"errno", "fcntl", "mmap", "os", "resource", "select", "signal", "time"}
 package = pathlib.Path(zray.__file__).parent
 folders = (package, package / "brokers", package / "actors")  # rglob follows no links.
-files = {path for folder in folders for path in folder.rglob("*.py")} - {package / "_syscalls.py"}
+files = {path for folder in folders for path in folder.rglob("*.py")} - {
+    package / "host/syscalls.py"
+}
 assert len(files) > 100
 missing = []
 for path in files:

@@ -7,7 +7,7 @@ import pytest
 import zray
 from tests.cluster.programs import double, wait_for
 from tests.waiting import wait_until
-from zray._global_state import runtime
+from zray.client.global_state import runtime
 
 pytestmark = [
     pytest.mark.usefixtures("node"),
@@ -51,9 +51,9 @@ def test_ten_thousand_dropped_refs_leak_nothing():
 
 
 def test_a_submodule_never_shadows_a_function_of_the_same_name():
-    import zray._decorators
-    import zray._timeline
     import zray.actor
+    import zray.decorators
+    import zray.util.timeline
 
     assert callable(zray.remote)
     assert callable(zray.method)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.programs import double, wait_for
 from tests.cluster.test_api_await import fail
-from zray._global_state import runtime
+from zray.client.global_state import runtime
 
 pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
 

@@ -10,7 +10,8 @@ import zray
 from tests.cluster.programs import Counter, double, wait_for
 from tests.cluster.test_api_session import nothing_before_or_after
 from tests.waiting import wait_until
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 
 __all__ = ["nothing_before_or_after"]  # Fixtures.
 
@@ -88,7 +89,7 @@ def test_shutdown_runs_deferred_calls_in_the_session_that_they_were_made_in(monk
     """An example is a finalizer's call that the I/O thread has not run yet."""
     zray.init(num_cpus=1)
     assert zray.get(double.remote(1)) == 2
-    runtime, started = _global_state.runtime(), []
+    runtime, started = global_state.runtime(), []
     monkeypatch.setattr(runtime.deferred, "begin", lambda: None)
     monkeypatch.setattr("zray.launch.nodes.OwnNode", lambda *given: started.append(given))
     begun = []

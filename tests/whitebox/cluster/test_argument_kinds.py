@@ -4,7 +4,7 @@ import pytest
 
 import zray
 from tests.cluster.test_argument_kinds import MANY, PART_BYTES
-from zray import _global_state
+from zray.client import global_state
 
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
@@ -18,7 +18,7 @@ def joined(left, right):
 
 
 def test_bytes_and_strings_of_many_tasks_share_a_slab(node, monkeypatch):
-    slab = _global_state.runtime().slab
+    slab = global_state.runtime().slab
     written, write = [], slab.write
     monkeypatch.setattr(slab, "write", lambda encoded: written.append(1) or write(encoded))
     values = [bytes([i % 256]) * PART_BYTES for i in range(MANY // 2)]

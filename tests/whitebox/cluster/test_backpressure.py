@@ -10,7 +10,7 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray import _global_state
+from zray.client import global_state
 from zray.errors import PendingCallsLimitError
 
 MB = 1 << 20
@@ -68,7 +68,7 @@ def test_an_actor_stops_starting_calls_for_a_caller_that_does_not_read(kind, tmp
     options = {"max_concurrency": 8} if kind == "async" else {}
     maker = MAKERS[kind].options(**options).remote()
     zray.get(maker.make.remote(0, os.devnull), timeout=20)
-    client = _global_state.runtime()
+    client = global_state.runtime()
     with client.connection.read_lock:  # Simulates a paused process.
         refs = [maker.make.remote(index, path) for index in range(COUNT)]
         client.sender.flush()
@@ -91,7 +91,7 @@ def test_a_worker_stops_running_a_map_for_a_caller_that_does_not_read(tmp_path):
         count_one(path)
         return bytes([index % 256]) * SIZE
 
-    client = _global_state.runtime()
+    client = global_state.runtime()
     with client.connection.read_lock:
         refs = zray.remote(make).map(range(COUNT))
         wait_until(lambda: count(path) * SIZE > LIMIT, 20)

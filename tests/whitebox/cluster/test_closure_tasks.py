@@ -3,17 +3,18 @@
 import threading
 
 import zray
-from zray import _global_state, remote_function
+from zray import remote_function
+from zray.client import global_state
 from zray.client.function_table import FunctionTable
 
 
 def test_closures_keep_their_own_captures_and_share_one_task_class(node):
     refs = [zray.remote(lambda x, i=i: x + i).remote(1) for i in range(50)]
     assert zray.get(refs, timeout=20) == list(range(1, 51))
-    classes = len(_global_state.runtime().session.tasks.classes)
+    classes = len(global_state.runtime().session.tasks.classes)
     refs = [zray.remote(lambda x, i=i: x - i).remote(1) for i in range(50)]
     assert zray.get(refs, timeout=20) == [1 - i for i in range(50)]
-    assert len(_global_state.runtime().session.tasks.classes) <= classes + 2
+    assert len(global_state.runtime().session.tasks.classes) <= classes + 2
 
 
 def test_two_threads_can_make_the_first_call_concurrently(node, monkeypatch):

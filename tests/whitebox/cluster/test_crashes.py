@@ -21,12 +21,12 @@ def test_a_large_result_that_is_written_twice_is_correct_and_leaks_no_memory(own
         if not os.path.exists(path):
             open(path, "w").close()
             # Register the result with the node, but die before replying to the caller.
-            from zray import _global_state
+            from zray.client import global_state
             from zray.protocol.ids import owner_of
             from zray.serialization import blob
 
             identity = bytes.fromhex(zray.get_runtime_context().get_task_id())
-            _global_state.runtime().objects.write_result(
+            global_state.runtime().objects.write_result(
                 blob.encode(array), identity, owner_of(identity), []
             )
             os.kill(os.getpid(), signal.SIGKILL)
@@ -43,10 +43,10 @@ def test_a_large_result_that_is_written_twice_is_correct_and_leaks_no_memory(own
 def test_the_extent_of_a_worker_that_is_killed_during_a_put_is_freed(own_node):
     @zray.remote(max_retries=0)
     def half_written():
-        from zray import _global_state
+        from zray.client import global_state
         from zray.protocol import messages
 
-        _global_state.runtime().rpc.request(messages.ALLOCATE, 50_000_000)
+        global_state.runtime().rpc.request(messages.ALLOCATE, 50_000_000)
         os.kill(os.getpid(), signal.SIGKILL)
 
     with pytest.raises(WorkerCrashedError):

@@ -36,7 +36,7 @@ ENDS = {
     "shutdown": "zray.shutdown(); check()",
     "atexit": "",
     "dropped by the node": """
-        zray._global_state.runtime().connection.control.socket.shutdown(socket.SHUT_WR)
+        zray.client.global_state.runtime().connection.control.socket.shutdown(socket.SHUT_WR)
         check()
     """,
     "child outlives the session": """
@@ -84,7 +84,7 @@ def _object_bytes(place: Place) -> int:
 def test_a_ref_that_is_listed_twice_gives_two_arrays_in_a_full_store(no_leaks):
     with zray.init(address="local", num_cpus=1, object_store_memory=64 << 20):
         ref = zray.put(np.zeros(100_000))
-        runtime = zray._global_state.runtime()
+        runtime = zray.client.global_state.runtime()
         one, two = runtime.getter._get_spilled([ref.key, ref.key], None, writable=False)
         one[0] = 1
         assert two[0] == 0

@@ -16,7 +16,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from tests.whitebox.cluster.interrupting import calling_everywhere, interrupted_at, places_of
-from zray import _global_state
+from zray.client import global_state
 from zray.util import kv
 
 pytestmark = [
@@ -69,7 +69,7 @@ def share_middle(echo: Any) -> list[Any]:
 
 def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
     """Run a round of tasks that appear short, so that they are split among leased workers."""
-    tasks = _global_state.runtime().session.tasks
+    tasks = global_state.runtime().session.tasks
     wait_until(lambda: zray.get(same.remote(0)) == 0 and tasks.leases.held)
     for task_class in tasks.classes:
         task_class.estimate_us, task_class.may_pipeline = 2000, True
@@ -79,7 +79,7 @@ def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
 
 def a_window() -> Any:
     """Pipeline several tasks to leased workers."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     wait_until(lambda: zray.get(same.remote(0)) == 0 and runtime.session.tasks.leases.held)
     refs = []
     for number in range(5):
@@ -123,7 +123,7 @@ def works(echo: Any, before: list[Any], made: Any) -> None:
         zray.get([each for each in made if isinstance(each, zray.ObjectRef)], timeout=TIMEOUT_S)
     assert zray.get([same.remote(1), echo.same.remote(2)], timeout=TIMEOUT_S) == [1, 2]
     assert zray.get(same.remote(3), timeout=TIMEOUT_S) == 3
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     with runtime.lock:
         runtime.session.check()
 
@@ -194,8 +194,8 @@ def test_a_finalizer_can_allocate_store_memory_while_its_thread_is_in_an_rpc(ech
 
     def finalizer() -> None:
         if (
-            zray._global_state.runtime().connection.rpc_stream.unsent
-            or zray._global_state.runtime().connection.rpc_lock.is_owned
+            zray.client.global_state.runtime().connection.rpc_stream.unsent
+            or zray.client.global_state.runtime().connection.rpc_lock.is_owned
         ):
             sent.append(send(fresh(len(sent))))
 
@@ -312,7 +312,7 @@ def test_a_signal_handler_can_call_get_while_the_program_is_blocked_in_get(echo)
 
     def send() -> None:
         # Signal only once get() blocks. Earlier, the handler would get ReentrantWaitError.
-        wait_until(_global_state.runtime().connection.read_lock.locked)
+        wait_until(global_state.runtime().connection.read_lock.locked)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, handler)

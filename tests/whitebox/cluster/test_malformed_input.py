@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 import zray
 from tests.cluster.programs import double
 from tests.waiting import wait_until
-from zray import _global_state
+from zray.client import global_state
 from zray.host.node_directory import new_process_id
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.direct_transport import DirectTransport
@@ -209,7 +209,7 @@ def test_a_connection_without_a_valid_hello_is_closed_and_counted(node, data):
 
 def test_a_process_with_an_id_of_another_node_is_rejected(node):
     """Its object metadata and its messages would be routed to that other node."""
-    before, own = malformed(), _global_state.runtime().connection.node
+    before, own = malformed(), global_state.runtime().connection.node
     neighbour = own[:3] + bytes((own[3] ^ 1,)) + ID[:4]
     for identity in (bytes(4) + ID[:4], neighbour, own):
         for role in ("driver", "observer", "worker", "calls"):
@@ -226,7 +226,7 @@ def test_a_hello_with_the_id_of_a_connected_process_is_rejected(node, member):
     for identity, role in [
         (member.identity, "driver"),
         (member.identity, "calls"),
-        (_global_state.runtime().connection.process, "driver"),
+        (global_state.runtime().connection.process, "driver"),
         (member.identity, "worker"),
     ]:
         with connect(node) as sock:
@@ -578,7 +578,7 @@ def test_a_member_cannot_free_or_replace_the_objects_of_others(node, member):
 
 def inboxes() -> list[str]:
     return [
-        _global_state.runtime().connection.process.hex(),
+        global_state.runtime().connection.process.hex(),
         *(row["worker"] for row in ask("workers")),
     ]
 
@@ -646,7 +646,7 @@ def framed_by_zmtp(flags: int, body: bytes) -> bytes:
 
 def test_results_from_an_unauthenticated_peer_are_ignored(node, tmp_path):
     """The peer runs as the same user, and knows all paths and the pending task's number."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     trap, go = str(tmp_path / "trap"), str(tmp_path / "go")
     ref = wait_for.remote(go)
     header, payload = results_of(ref.key, trap)
@@ -691,7 +691,7 @@ def test_the_node_rejects_messages_with_a_spoofed_sender(node, member):
     before = malformed()
     context = node_sockets.new_context()
     strangers = []
-    for identity in (member.identity, _global_state.runtime().connection.process):
+    for identity in (member.identity, global_state.runtime().connection.process):
         strangers.append(node_sockets.ProcessDealers(context, identity))
         strangers[-1].connect(b"node", member.welcome["endpoint"])
         for _ in range(3):

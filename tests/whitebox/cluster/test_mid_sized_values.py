@@ -7,7 +7,7 @@ import zray
 from tests.cluster.observing import wait_for_empty_store
 from tests.cluster.test_mid_sized_values import MANY, NUMBERS, Learner, change, look_into
 from tests.waiting import wait_until
-from zray import _global_state
+from zray.client import global_state
 from zray.protocol import outcome
 
 pytestmark = [
@@ -19,7 +19,7 @@ changed = zray.remote(change)
 
 
 def is_stored(ref):
-    return _global_state.runtime().results[ref.key][0] == outcome.STORED
+    return global_state.runtime().results[ref.key][0] == outcome.STORED
 
 
 def rollouts(call, weights):
@@ -70,7 +70,7 @@ def train(inside):
 
 
 def bytes_submitted(weights):
-    tasks = _global_state.runtime().session.tasks
+    tasks = global_state.runtime().session.tasks
     sizes, submit = [], tasks.submit
     tasks.submit = lambda of, data, *rest: sizes.append(len(data)) or submit(of, data, *rest)
     try:

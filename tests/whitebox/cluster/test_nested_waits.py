@@ -22,7 +22,7 @@ def at_sign(sign):
 @zray.remote
 def patiences(counter, signs):
     """Wait for actor calls and then for tasks, and return the `queued` flag of each wait."""
-    runtime, known = zray._global_state.runtime(), []
+    runtime, known = zray.client.global_state.runtime(), []
     patience = runtime.hooks.blocked_after_s
 
     def noted(queued):
@@ -54,7 +54,7 @@ def test_a_task_releases_its_cpu_immediately_only_when_it_waits_for_a_queued_tas
 @zray.remote(num_cpus=0)
 class Caller:
     def patience(self, queued):
-        return zray._global_state.runtime().hooks.blocked_after_s(queued)
+        return zray.client.global_state.runtime().hooks.blocked_after_s(queued)
 
 
 def test_an_actor_without_a_cpu_never_reports_that_it_is_blocked(node):

@@ -8,7 +8,7 @@ import pytest
 import zray
 from tests import probes
 from tests.waiting import wait_until
-from zray import _global_state
+from zray.client import global_state
 
 pytestmark = pytest.mark.usefixtures("node")
 STEP_S = 0.001
@@ -29,7 +29,7 @@ def appears(path):
 
 def on_leases():
     """Run a sliding window of tasks until both workers have a pipeline, then drain it."""
-    leases = _global_state.runtime().session.tasks.leases
+    leases = global_state.runtime().session.tasks.leases
     running = []
 
     def lie_there():

@@ -9,14 +9,14 @@ import pytest
 import zray
 from tests.cluster.test_recovery import Log, pid_of
 from tests.waiting import wait_until
-from zray import _global_state
+from zray.client import global_state
 from zray.errors import ReplayError
 
 
 def test_a_journal_is_deleted_with_its_actor(node):
     log = Log.remote()
     zray.get(log.add.remote("me", 1), timeout=20)
-    journal = Path(_global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
+    journal = Path(global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
     assert journal.exists()
     zray.kill(log)
     wait_until(lambda: not journal.exists())
@@ -26,7 +26,7 @@ def test_a_damaged_journal_fails_the_recovery(node):
     log = Log.remote()
     pid = pid_of(log)
     zray.get([log.add.remote("me", number) for number in range(10)], timeout=20)
-    path = Path(_global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
+    path = Path(global_state.runtime().connection.directory, f"{log._actor_id.hex()}.journal")
     content = path.read_bytes()
     path.write_bytes(content.replace(b"me", b"ME"))
     os.kill(pid, signal.SIGKILL)

@@ -9,7 +9,7 @@ import zray
 from tests.cluster.test_recovery_shared import Log, kill_worker
 from tests.waiting import wait_until
 from tests.whitebox.cluster import test_crash_points as crash_points
-from zray import _global_state
+from zray.client import global_state
 from zray.errors import ActorDiedError
 
 pytestmark = pytest.mark.node(num_cpus=1)  # With one CPU, all shared actors use one worker.
@@ -22,7 +22,7 @@ def test_the_exit_of_a_shared_actor_does_not_affect_the_others(node):
     with pytest.raises(ActorDiedError, match="exit_actor"):
         zray.get(leaves.leave.remote(), timeout=20)
     assert zray.get([stays.add.remote(), stays.pid.remote()], timeout=20) == [0, pid]
-    journals = Path(_global_state.runtime().connection.directory)
+    journals = Path(global_state.runtime().connection.directory)
     wait_until(lambda: len(list(journals.glob("*.journal"))) == 1)
     wait_until(lambda: zray.get(stays.__ray_call__.remote(count_open), timeout=20) == 1)
 

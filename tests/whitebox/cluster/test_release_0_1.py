@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import zray
-from zray import _global_state
 from zray.actor import ActorHandle
 from zray.actors.values import ValueIO
 from zray.cli import replay
+from zray.client import global_state
 from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
 from zray.serialization import blob
@@ -79,9 +79,9 @@ class RecordedValues(ValueIO):
 def runtime(node):
     """Return a driver whose node has the functions and classes of the recorded program."""
     for identity, code in FIXTURE["code"].items():
-        _global_state.runtime().functions.put(identity, code)
-    _global_state.runtime().sender.flush()
-    return _global_state.runtime()
+        global_state.runtime().functions.put(identity, code)
+    global_state.runtime().sender.flush()
+    return global_state.runtime()
 
 
 def comparable(value):

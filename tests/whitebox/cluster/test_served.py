@@ -12,7 +12,8 @@ import pytest
 import zray
 from tests.cluster.serving import NAMESPACE, Program
 from tests.cluster.test_served import got, prices, program, quoted
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 
 __all__ = ["prices", "program"]  # Fixtures.
 
@@ -38,7 +39,7 @@ def test_a_data_only_object_unpickles_nothing(program: Program, tmp_path: Path) 
     opened = tmp_path / "opened"
     with pytest.raises(errors.SerializationError, match="only data can be sent here"):
         prices.quote.remote(Opened(opened))
-    runtime, sent = _global_state.runtime(), pickle.dumps((Opened(opened),))
+    runtime, sent = global_state.runtime(), pickle.dumps((Opened(opened),))
     retries = prices.quote.options(retry_exceptions=[KeyError])._call_name
     for name, arguments in (("quote", sent), (retries, sent), ("__ray_call__", sent)):
         number = runtime.actors.call_encoded(prices._route, name, 1, arguments, None, 0)
@@ -50,7 +51,7 @@ def test_a_data_only_object_unpickles_nothing(program: Program, tmp_path: Path) 
 def test_a_served_object_rejects_ray_call_and_private_attributes(prices: Any) -> None:
     with pytest.raises(errors.SecurityError, match="__ray_call__"):
         got(prices.__ray_call__.remote(lambda value: value.table))
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     for name in ("_hidden", "__init__", "table"):
         number = runtime.actors.call_encoded(prices._route, name, 1, pickle.dumps(()), None, 0)
         with pytest.raises(errors.SecurityError, match=name):

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("node")
 
 
 def test_an_oversized_request_is_rejected_before_it_is_sent() -> None:
-    runtime = zray._global_state.runtime()
+    runtime = zray.client.global_state.runtime()
     with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
         runtime.rpc.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
     assert zray.get(task.remote(), timeout=20) == 1

@@ -8,14 +8,14 @@ import pytest
 
 import zray
 from tests.cluster.test_task_names import TIMEOUT_S, told
-from zray import _global_state
 from zray.actors.methods.instance import METHOD_CACHE_MAX
+from zray.client import global_state
 
 pytestmark = pytest.mark.usefixtures("node")
 
 
 def test_thousands_of_task_names_share_one_task_class() -> None:
-    classes = _global_state.runtime().session.tasks.classes
+    classes = global_state.runtime().session.tasks.classes
     before = len(classes)
     found = zray.get([told.options(name=f"task {i}").remote(i) for i in range(3000)])
     assert found == [(f"task {i}", (i,), {}) for i in range(3000)]

@@ -10,7 +10,7 @@ import pytest
 import zray
 from tests.cluster.test_value_contract import AsyncLog, Log, same
 from tests.whitebox.cluster.interrupting import calling_everywhere
-from zray import _global_state
+from zray.client import global_state
 
 pytestmark = [
     pytest.mark.node(object_store_memory=256 << 20),
@@ -21,7 +21,7 @@ pytestmark = [
 def test_a_deferred_call_copies_its_arguments_immediately_and_keeps_its_order():
     log, numbers, batch, refs = Log.remote(), itertools.count(), [], []
     zray.get(log.read.remote())
-    deferred = _global_state.runtime().deferred
+    deferred = global_state.runtime().deferred
     was_deferred = []
 
     def handler():
@@ -61,7 +61,7 @@ def _rebuild(padding, inside):
 
 
 def _is_inside():
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     return runtime.lock._is_owned() or runtime.connection.read_lock._is_owned()
 
 

@@ -5,7 +5,7 @@ import sys
 
 import zray as ray
 from tests.waiting import wait_until
-from zray import _global_state
+from zray.client import global_state
 
 
 def test_a_worker_that_retires_during_task_cleanup_keeps_its_pending_results(tmp_path):
@@ -19,14 +19,14 @@ def test_a_worker_that_retires_during_task_cleanup_keeps_its_pending_results(tmp
     class SlowLog(io.StringIO):
         def __del__(self):
             # The worker drops this stream after it has sent the task's result.
-            _global_state.runtime().sender.flush()
+            global_state.runtime().sender.flush()
             wait_until(lambda: self.worker.exiting, 10)
             may_end.touch()
 
     @ray.remote(max_calls=1)
     def outer():
         sys.stdout = SlowLog()
-        sys.stdout.worker = _global_state.runtime().hooks.on_work.__self__.context
+        sys.stdout.worker = global_state.runtime().hooks.on_work.__self__.context
         return [inner.remote()]
 
     (ref,) = ray.get(outer.remote(), timeout=20)

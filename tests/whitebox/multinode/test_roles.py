@@ -115,7 +115,7 @@ import sys
 from unittest.mock import Mock
 import numpy as np
 import zray
-from zray._global_state import runtime
+from zray.client.global_state import runtime
 from zray.embedding.serving import ServedObject, ServedObjects
 def serve():
     objects = ServedObjects(runtime(), bool)

@@ -10,8 +10,8 @@ import zray
 from tests.cluster.serving import NAMESPACE, Prices
 from tests.multinode.test_served import SERVE, beside_a_node, got, nodes, program
 from tests.waiting import wait_until
-from zray import _global_state
 from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
+from zray.client import global_state
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -36,7 +36,7 @@ def test_remote_callers_hold_back_their_calls_while_an_actor_is_busy(
     assert got(prices.length.remote(b"")) == 0
     busy = prices.wait_for.remote(str(tmp_path / "gate"))
     calls = [prices.length.remote(bytes(SIZE)) for _ in range(HIGH_WATER_BYTES // SIZE + 100)]
-    held = _global_state.runtime().session.actors.congested
+    held = global_state.runtime().session.actors.congested
     wait_until(lambda: bool(held), 20)
     calls += [prices.length.remote(bytes(SIZE)) for _ in range(100)]
     (tmp_path / "gate").touch()

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray._global_state import _SessionOptions
 from zray.client import script_modules
+from zray.client.global_state import _SessionOptions
 from zray.host import script_folder
 
 

@@ -19,8 +19,8 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray import _global_state
-from zray._syscalls import PeerCredentials
+from zray.client import global_state
+from zray.host.syscalls import PeerCredentials
 from zray.net import node_sockets, unix_stream
 
 NOBODY = 65534
@@ -113,7 +113,7 @@ def test_a_zeromq_socket_accepts_no_message_from_another_user(folder: Path) -> N
 
 def test_the_sockets_of_a_node_are_in_a_private_directory() -> None:
     with zray.init(num_cpus=1):
-        directory = Path(_global_state.runtime().connection.directory)
+        directory = Path(global_state.runtime().connection.directory)
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
         sockets = [each for each in directory.rglob("*") if stat.S_ISSOCK(each.lstat().st_mode)]
         assert sockets

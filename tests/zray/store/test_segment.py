@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from tests.waiting import wait_until
-from zray import _syscalls
 from zray.errors import ForkedProcessError, ObjectStoreFullError
+from zray.host import syscalls
 from zray.store.segment import Segment, default_capacity_bytes
 
 MIB = 1 << 20
@@ -60,14 +60,14 @@ def test_a_new_segment_takes_no_memory(segment: Segment) -> None:
 def test_a_segment_falls_back_if_the_kernel_rejects_memfd_create(
     monkeypatch: pytest.MonkeyPatch, refused: int, code: int, is_sealed: bool
 ) -> None:
-    create = _syscalls.memfd_create
+    create = syscalls.memfd_create
 
     def refusing(name: str, flags: int) -> int:
         if flags & refused == refused:
             raise OSError(code, os.strerror(code))
         return create(name, flags)
 
-    monkeypatch.setattr(_syscalls, "memfd_create", refusing)
+    monkeypatch.setattr(syscalls, "memfd_create", refusing)
     segment = Segment.create(MIB)
     segment.commit(0, MIB)
     segment.writable(0, 5)[:] = b"hello"
@@ -84,7 +84,7 @@ def test_descriptor_exhaustion_raises_instead_of_falling_back(
     def refusing(name: str, flags: int) -> int:
         raise OSError(errno.EMFILE, name)
 
-    monkeypatch.setattr(_syscalls, "memfd_create", refusing)
+    monkeypatch.setattr(syscalls, "memfd_create", refusing)
     with pytest.raises(OSError, match="zray-store"):
         Segment.create(MIB)
 

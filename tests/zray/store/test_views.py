@@ -18,8 +18,8 @@ import numpy as np
 import pytest
 
 from tests.waiting import wait_until
-from zray._syscalls import libc
 from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
+from zray.host.syscalls import libc
 from zray.serialization import blob
 from zray.store import cow_mapping, views
 from zray.store.memfd import PAGE_BYTES

@@ -16,7 +16,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from zray import _global_state, api
+from zray import api
+from zray.client import global_state
 from zray.context import get_runtime_context
 from zray.util.collective.communicator import Communicator
 from zray.util.collective.group import GroupState
@@ -46,7 +47,7 @@ def join(
     """
     deadline = time.monotonic() + limit_s
     context = get_runtime_context()
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     with listener:
         # Use an abstract socket, which leaves no file behind if this process dies.

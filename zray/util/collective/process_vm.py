@@ -12,7 +12,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
-from zray._syscalls import libc, peer_credentials
+from zray.host.syscalls import libc, peer_credentials
 from zray.util.collective.buffers import Array
 
 

@@ -11,8 +11,8 @@ import secrets
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from zray._decorators import remote
 from zray.context import get_runtime_context
+from zray.decorators import remote
 from zray.util.collective.group import LEFT
 from zray.util.collective.roster import Arrivals
 from zray.util.state import rows

@@ -14,7 +14,7 @@ import numpy as np
 from gymnasium.error import ClosedEnvironmentError, NoAsyncCallError
 
 from zray import api
-from zray._decorators import remote
+from zray.decorators import remote
 from zray.util.gymnasium.vector_env import (
     _CLOSE_S,
     EnvFactory,

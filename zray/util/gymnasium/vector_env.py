@@ -27,8 +27,9 @@ from gymnasium.spaces.utils import is_space_dtype_shape_equiv
 from gymnasium.vector import SyncVectorEnv
 from gymnasium.vector.utils import batch_differing_spaces, batch_space, create_empty_array
 
-from zray import _global_state, api, errors
-from zray._decorators import remote
+from zray import api, errors
+from zray.client import global_state
+from zray.decorators import remote
 from zray.options.timeout import seconds
 from zray.state import cluster_resources
 
@@ -221,7 +222,7 @@ def _partition(
     for name, limit in (("num_actors", num_actors), ("max_concurrency", max_concurrency)):
         if limit is not None and not (isinstance(cast(object, limit), Integral) and limit >= 1):
             raise ValueError(f"{name}={limit!r}: it must be 1 or more, or None")
-    _global_state.runtime()
+    global_state.runtime()
     if num_actors is None:
         num_actors = max(1, int(cluster_resources().get("CPU", 1)))
     count = min(num_actors, num_envs, max_concurrency or num_actors)

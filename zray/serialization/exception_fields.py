@@ -25,7 +25,7 @@ _HEAP_TYPE = 1 << 9
 _CHAIN_DESCRIPTORS = tuple(
     vars(BaseException)[name] for name in ("__cause__", "__context__", "__suppress_context__")
 )
-_PACKAGE = os.path.dirname(os.path.abspath(__file__)) + os.sep
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
 class Fields(NamedTuple):

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar
 
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.client.arguments import encode_arguments
 from zray.options.table import TaskOptions
 from zray.protocol.ids import NodeId, ObjectId, node_of
@@ -39,7 +40,7 @@ def _task(name: str, function: Callable[..., Any]) -> RemoteFunction:
 
 def refs_in(*args: Any, **kwargs: Any) -> list[ObjectRef[Any]]:
     """Return the distinct object references in these arguments, at any depth."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     arguments = encode_arguments(runtime, args, kwargs)
     refs = {id(ref): ref for ref in (*arguments.keepalive, *arguments.encoded.refs)}
     return [ref for ref in refs.values() if ref.id not in runtime.session.actors.routes]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from zray import _global_state
+from zray.client import global_state
 from zray.refs import ObjectRef
 
 
@@ -48,7 +48,7 @@ def collect(
         retried: the exception types that propagate, so that the task can be retried.
     """
     refs: list[ObjectRef[Any]] = []
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     generator = function(*args, **kwargs)
     if not hasattr(generator, "__next__"):
         raise ValueError(

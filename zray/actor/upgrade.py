@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from zray import _global_state, errors
+from zray import errors
 from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
+from zray.client import global_state
 from zray.options.table import ActorOptions
 from zray.protocol.specs import MethodSpec, UpgradeSpec
 from zray.serialization.fingerprint import inspect_code
@@ -31,7 +32,7 @@ def upgrade_actor(actor: Any, cls: Any) -> None:
     methods = info.method_specs(default)
     class_id, captured = runtime.functions.export(cls)
     spec = UpgradeSpec(class_id, cls.__name__, methods, main_class_ids(), inspect_code(cls).modules)
-    options = _global_state.session_options
+    options = global_state.session_options
     if options is not None and (packed := options.pack_modules(runtime.connection.directory)):
         runtime.functions.put(packed.modules.code_id, packed.data)
         spec = spec._replace(script_modules=packed.modules)

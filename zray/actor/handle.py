@@ -1,31 +1,28 @@
-"""Actor classes, actor handles and actor methods."""
+"""Actor handles and their methods: calls, pickling, and the lookup by name."""
 
 from __future__ import annotations
 
 import functools
-import inspect
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, partial
-from types import FunctionType, GenericAlias, SimpleNamespace
-from typing import TYPE_CHECKING, Any, NoReturn
+from functools import partial
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any
 
-from zray import _global_state, errors
-from zray._method_signature import ANY, check_arguments, parameters_of, positional_range
-from zray._ray_ids import ActorID
-from zray._special_methods import SHADOWED, is_remote, with_special_methods
+from zray import errors
+from zray.actor.special_methods import SHADOWED, with_special_methods
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
-from zray.client.name_lookup import find_actor, is_ordered, route_flags
-from zray.client.placement_groups import check_request, placement_of
+from zray.client.method_signature import ANY, check_arguments, positional_range
+from zray.client.name_lookup import find_actor, route_flags
 from zray.client.prepared_calls import PreparedCall, Target
-from zray.client.runtime_env import env_vars_for, portable_options
-from zray.errors import ActorExit
-from zray.options.table import JOURNALED, ActorOptions, MethodOptions
+from zray.client.ray_ids import ActorID
+from zray.options.table import MethodOptions
 from zray.protocol.deadlines import Deadline
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_size
-from zray.protocol.specs import ActorSpec, MethodSpec, RestartSpec
+from zray.protocol.specs import MethodSpec
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
     REFUSALS,
@@ -33,368 +30,15 @@ from zray.remote_function import (
     key_of,
     packed_retry_types,
     packed_spec,
-    positional,
     refs_of,
     refused,
     returns_of,
 )
-from zray.serialization.annotations import signature_of
-from zray.serialization.reducers import copy_function, reducers_of_refs
+from zray.serialization.reducers import reducers_of_refs
 from zray.session.routes import DEAD, ActorRoute
 
 if TYPE_CHECKING:
-    from zray.dag import ClassMethodNode, ClassNode
-
-METHOD_OPTIONS = "__zray_method_options__"
-_ACTOR_CLASS = "__zray_actor_class__"
-
-_NAME_ATTEMPTS_MAX = 200
-_NAME_TIMEOUT_S = 30.0
-"""get_if_exists gives up at either limit if it can neither find nor register the name."""
-_VARIANTS_MAX = 256
-_DEFAULT = -3
-"""In ClassInfo, the retries of a method that follows its actor's max_task_retries."""
-
-ActorClassInheritanceException = TypeError
-"""The name under which Ray programs catch an attempt to subclass an actor class."""
-
-
-class ClassInfo:
-    """The results of inspecting an actor class, shared by all its .options() variants."""
-
-    __slots__ = ("args_max", "args_min", "asynchronous", "exported", "methods")
-
-    def __init__(self, cls: type) -> None:
-        self.args_min, self.args_max = positional(cls)
-        self.exported: tuple[CoreWorker, bytes, list[Any]] | None = None
-        self.asynchronous = False
-        self.methods: dict[str, MethodSpec] = {}
-        for name, member in inspect.getmembers(cls, callable):
-            if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
-                self.asynchronous = True
-            if name.startswith("__") and not is_remote(name, member):
-                continue
-            if inspect.getattr_static(cls, name) is Actor.__dict__.get(name, cls):
-                continue  # Skip remote() and options() of the Actor base class.
-            parsed: MethodOptions = getattr(member, METHOD_OPTIONS, None) or MethodOptions.parse({})
-            self.methods[name] = MethodSpec(
-                returns_of(parsed.num_returns, member),
-                _DEFAULT if parsed.max_task_retries is None else parsed.max_task_retries,
-                parsed.concurrency_group or "",
-                parameters_of(cls, name),
-                parsed.timeout,
-            )
-
-    def method_specs(self, options: ActorOptions) -> dict[str, MethodSpec]:
-        default = options.max_task_retries
-        return {
-            name: spec._replace(max_retries=default) if spec.max_retries == _DEFAULT else spec
-            for name, spec in self.methods.items()
-        }
-
-
-class ActorClass(CalledWithOptions):
-    """A class whose instances are actors, created by ``@zray.remote``.
-
-    The constants, static methods and class methods of the original class remain available through
-    this object, both in the driver and in the class's own methods.
-    """
-
-    __class_getitem__: Any = classmethod(GenericAlias)
-
-    def __init__(self, cls: type, options: ActorOptions, facts: ClassInfo | None = None) -> None:
-        self._cls = cls
-        self._options = options
-        if facts is not None:
-            self._facts = facts
-        if options.recovery in JOURNALED and (facts or ClassInfo(cls)).asynchronous:
-            raise errors.OptionError(
-                f'recovery="{options.recovery}" replays calls one after the other, and'
-                f" {cls.__name__} has async methods",
-                option="recovery",
-            )
-        self._variants: dict[Any, ActorClass] = {}
-        self._details: ActorSpec
-        self._runtime: CoreWorker | None = None
-        self._group: list[Any] | None = None
-        """The placement group that the job had captured when _prepare() ran."""
-        self.__doc__ = cls.__doc__
-        self.__name__ = cls.__name__
-        self.__qualname__ = cls.__qualname__
-        self.__module__ = cls.__module__
-        self.__wrapped__ = cls
-
-    @cached_property
-    def _facts(self) -> ClassInfo:
-        """Inspect the class lazily: a self-referential class has no methods yet when unpickled."""
-        return ClassInfo(self._cls)
-
-    def __getattr__(self, name: str) -> Any:
-        cls = self.__dict__.get("_cls")
-        if cls is None:  # __init__ has not run yet.
-            raise AttributeError(name)
-        value = getattr(cls, name)
-        if not isinstance(value, FunctionType):
-            return value
-        if name.startswith("__"):
-            raise AttributeError(f"{name} is for instances of {self.__name__}")
-        return copy_function(value)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Forward other attributes to the wrapped class, whose methods may keep state there."""
-        if name in _OWN_FIELDS or hasattr(ActorClass, name):
-            object.__setattr__(self, name, value)
-        else:
-            setattr(self._cls, name, value)
-
-    def __delattr__(self, name: str) -> None:
-        if name in self.__dict__:
-            object.__delattr__(self, name)
-        else:
-            delattr(self._cls, name)
-
-    def __dir__(self) -> list[str]:
-        return sorted({*super().__dir__(), *dir(self._cls)})
-
-    def __instancecheck__(self, value: object) -> bool:
-        return isinstance(value, self._cls)
-
-    def __subclasscheck__(self, cls: type) -> bool:
-        return issubclass(cls, self._cls)
-
-    def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
-        """Raise TypeError, so that a local instance is not mistaken for an actor."""
-        raise TypeError(
-            f"actor class {self.__name__} cannot be instantiated directly: use"
-            f" {self.__name__}.remote(...), or {self.__name__}.__wrapped__(...)"
-            " for an instance in this process"
-        )
-
-    def __mro_entries__(self, bases: tuple[Any, ...]) -> tuple[type, ...]:
-        """Raise TypeError, because the subclass would inherit from this wrapper."""
-        raise TypeError(
-            f"a class can't derive from actor class {self.__name__}: derive from the"
-            " plain class and make both remote, or derive it from zray.Actor"
-        )
-
-    def options(self, **options: Any) -> ActorClass:
-        """Return a copy of this actor class with other options (see docs/reference/options.md)."""
-        try:
-            # Programs call Class.options(...).remote() in loops, and validation takes 20 us.
-            key = tuple((name, type(value), value) for name, value in options.items())
-            variant = self._variants.get(key)
-        except TypeError:  # An option is unhashable.
-            return ActorClass(self._cls, self._options.merged(options), self._facts)
-        if variant is None:
-            variant = ActorClass(self._cls, self._options.merged(options), self._facts)
-            if len(self._variants) < _VARIANTS_MAX:
-                self._variants[key] = variant
-        return variant
-
-    def remote(self, /, *args: Any, **kwargs: Any) -> ActorHandle:
-        """Create an actor and return its handle, without waiting for __init__.
-
-        Raises:
-            TypeError: the arguments do not match the signature of __init__.
-            NameTakenError: a live actor has this name, and get_if_exists is not set.
-            SerializationError: the class or an argument cannot be pickled.
-            UnschedulableError: no node can ever provide the requested resources.
-        """
-        runtime = _global_state.runtime_if_ready()
-        if (
-            runtime is None
-            or runtime is not self._runtime
-            or runtime.job.captured_group is not self._group
-        ):
-            runtime = self._prepare()
-        options, details = self._options, self._details
-        if type(options.durable) is str and runtime.is_remote_driver:
-            running = options.get_if_exists and named_handle(options.name or "", options.namespace)
-            if isinstance(running, ActorHandle):
-                return running
-            return self._in_cluster_directory().remote(*args, **kwargs)
-        if details["detached"] and runtime.is_remote_driver:
-            return self._create_in_cluster(args, kwargs)
-        if options.get_if_exists:
-            return self._get_or_create(runtime, args, kwargs)
-        return self._create(runtime, args, kwargs)
-
-    def bind(self, /, *args: Any, **kwargs: Any) -> ClassNode:
-        """Return a DAG node that creates the actor when the graph is executed."""
-        from zray.dag import ClassNode
-
-        return ClassNode(self.remote, args, kwargs)
-
-    @property
-    def __ray_metadata__(self) -> SimpleNamespace:
-        """The attribute through which Ray programs find the original class (``__wrapped__``)."""
-        return SimpleNamespace(modified_class=self._cls, class_name=self.__name__)
-
-    @property
-    def __ray_actor_class__(self) -> type:
-        """Ray's name for ``__wrapped__``."""
-        return self._cls
-
-    def _get_or_create(
-        self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> ActorHandle:
-        name, deadline = self._options.name or "", float("inf")
-        for _ in range(_NAME_ATTEMPTS_MAX):
-            handle = named_handle(name, self._options.namespace)
-            if handle is not None:
-                return handle
-            try:
-                return self._create(runtime, args, kwargs)
-            except errors.NameTakenError:
-                # Another process won the race. The next lookup finds its actor, unless it has died.
-                deadline = min(deadline, time.monotonic() + _NAME_TIMEOUT_S)
-                if time.monotonic() >= deadline:
-                    break
-        raise errors.ActorUnavailableError(
-            f"get_if_exists: the name {name!r} is taken, but no living actor is found under"
-            " it. If the actor's node was lost, the name is freed when that node's lease"
-            " expires: try again later, and check `zray-node status`",
-            reason="its name is taken",
-        )
-
-    def _create(
-        self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> ActorHandle:
-        facts, details = self._facts, self._details
-        if kwargs or not facts.args_min <= len(args) <= facts.args_max:
-            signature_of(self._cls).bind(*args, **kwargs)
-        assert facts.exported is not None
-        _runtime, class_id, refs = facts.exported
-        if details["resources"] and runtime.session.tasks.open:
-            runtime.sender.flush()  # Earlier tasks go first: the actor may take their resources.
-        if self._options.durable:
-            from zray._durable import create  # Few programs need it.
-
-            ref, route = create(runtime, self._options, (class_id, details, args, kwargs, refs))
-        else:
-            ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
-        route.is_journaled = details.get("recovery") in JOURNALED
-        route.has_order = is_ordered(details)
-        if details["name"] is not None:
-            route.name = details["namespace"] or "", details["name"]
-        return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
-
-    def _in_cluster_directory(self) -> ActorClass:
-        """Return this class with its `durable` directory resolved, for a remote driver."""
-        from dataclasses import replace
-
-        from zray._remote_durable import locate
-
-        options = replace(self._options, durable=locate(self._options))
-        return ActorClass(self._cls, options, self._facts)
-
-    def _create_in_cluster(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
-        """Create a detached actor from a task, because a remote driver's node exits with it."""
-        from zray._delegation import call_in_cluster, refs_in
-
-        pending = {ref.id for ref in refs_in(*args, **kwargs) if not ref.done()}
-        source = _global_state.runtime().connection.node
-        return call_in_cluster("create_detached", _create, self, args, kwargs, source, pending)
-
-    def _prepare(self) -> CoreWorker:
-        runtime = _global_state.runtime()
-        options = self._options
-        options.check_durable()
-        # A shared actor runs in a worker with other actors, so it has no placement of its own.
-        where = None if options.isolation == "shared" else placement_of(options, runtime)
-        check_request(runtime, where, options.placement_request(), self.__name__, actor=True)
-        facts = self._facts
-        if facts.exported is None or facts.exported[0] is not runtime:
-            facts.exported = (runtime, *runtime.functions.export(self._cls))
-        asynchronous, detached = facts.asynchronous, options.lifetime == "detached"
-        self._details = {
-            "class": self.__name__,
-            "resources": options.resource_request(),
-            "placement": options.placement_request(),
-            "where": where,
-            "restarts": options.restarts,
-            "recovery": options.recovery,
-            "checkpoint_every": options.checkpoint_every,
-            "survives": options.survives,
-            "concurrency": options.max_concurrency or (1000 if asynchronous else 1),
-            "groups": dict(options.concurrency_groups or {}),
-            "async": asynchronous,
-            "isolation": options.isolation,
-            "name": options.name,
-            "namespace": options.namespace or runtime.job.namespace,
-            "detached": detached,
-            "env": env_vars_for(
-                runtime, options.runtime_env, gpus=options.num_gpus, outlives_job=detached
-            ),
-            "methods": facts.method_specs(options),
-            "pending": options.max_pending_calls,
-            "writable": options.writable,
-            "learns": options.auto_resources,
-        }
-        if (policy := options.restart_policy) is not None:
-            classes = packed_retry_types(policy.on or False) or b""
-            spec = RestartSpec(policy.max_restarts, policy.window, *policy.backoff, classes)
-            self._details["restart_policy"] = spec
-        self._runtime, self._group = runtime, runtime.job.captured_group
-        return runtime
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        options = portable_options(_global_state.runtime_if_ready(), self._options)
-        return ActorClass, (self._cls, options)
-
-    def __repr__(self) -> str:
-        return f"<actor class {self.__name__}>"
-
-
-_OWN_FIELDS = frozenset(
-    (
-        *("_cls", "_options", "_facts", "_variants", "_details", "_runtime", "_group"),
-        *("__doc__", "__name__", "__qualname__", "__module__", "__wrapped__"),
-    )
-)
-
-
-def _create(
-    actor: ActorClass,
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-    source: bytes,
-    pending: set[bytes],
-) -> ActorHandle:
-    """Create a detached actor with arguments that outlive the node of its driver, ``source``."""
-    from zray._delegation import adopt_refs, refs_in
-
-    adopt_refs(refs_in(*args, **kwargs), source, pending)
-    return actor.remote(*args, **kwargs)
-
-
-class Actor:
-    """A base class for actors that type checkers understand: ``class Counter(zray.Actor)``.
-
-    ``Counter.remote(...)`` creates an actor, and ``Counter.options(...).remote(...)`` creates one
-    with other options. ``@zray.remote(...)`` on the class sets its default options.
-    ``Counter(...)`` creates an ordinary local instance, which is useful in tests.
-    """
-
-    @classmethod
-    def remote(cls, /, *args: Any, **kwargs: Any) -> ActorHandle:
-        """Create an actor of this class and return its handle. See ActorClass.remote()."""
-        return actor_class(cls).remote(*args, **kwargs)
-
-    @classmethod
-    def options(cls, **options: Any) -> ActorClass:
-        """Return an actor class for this class with other options."""
-        return actor_class(cls).options(**options)
-
-
-def actor_class(cls: type[Actor], options: ActorOptions | None = None) -> ActorClass:
-    """Return the ActorClass of a subclass of Actor. Passing ``options`` replaces it."""
-    wrapper: ActorClass | None = cls.__dict__.get(_ACTOR_CLASS)
-    if wrapper is None or options is not None:
-        wrapper = ActorClass(cls, options or ActorOptions.parse({}))
-        setattr(cls, _ACTOR_CLASS, wrapper)
-    return wrapper
-
+    from zray.dag import ClassMethodNode
 
 _SYSTEM_METHODS: dict[str, MethodSpec] = {
     name: MethodSpec(1, 0, "") for name in ("__ray_ready__", "__ray_call__", "__ray_terminate__")
@@ -546,7 +190,7 @@ class ActorMethod(CalledWithOptions):
 
     def _in_current_session(self) -> ActorMethod | None:
         """Return a method that calls the name's holder, if this one's session has been replaced."""
-        runtime, route = _global_state.runtime_if_ready(), self._route
+        runtime, route = global_state.runtime_if_ready(), self._route
         if runtime is None or route.name is None or not _is_replaced(self._runtime):
             return None
         if route.reconnected is None or route.reconnected[0] is not runtime:
@@ -800,7 +444,7 @@ def restore_handle(
     is_current: bool = False,
 ) -> ActorHandle:
     """Create the handle of an actor. Pickles of earlier releases name this function."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     flags = (data_only, is_journaled, has_order, durable, served_name)
     route = runtime.actors.route_to(actor, pending_calls_max, *flags, is_current=is_current)
     return ActorHandle(runtime, restore(actor), class_name, specs, route)
@@ -820,7 +464,7 @@ def _restore_weak_method(
     route_fields: list[Any], spec: list[Any], call_name: str | bytes
 ) -> ActorMethod:
     """Unpickle the result of ActorMethod._weak()."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     method = ActorMethod(runtime, None, runtime.actors.route_to(*route_fields), *spec)
     method._call_name = call_name
     return method
@@ -856,7 +500,7 @@ ActorProxy = ActorHandle
 
 def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
     """Return a handle to the live actor with this name, or None."""
-    runtime = _global_state.runtime()
+    runtime = global_state.runtime()
     strings = [name, namespace]
     check_size("an actor's name and namespace", strings, OPTION_BYTES_MAX, instead="shorten them")
     effective_namespace = runtime.job.namespace if namespace is None else namespace
@@ -874,7 +518,7 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
 
 def _is_replaced(runtime: CoreWorker) -> bool:
     """Return whether an embedding program has opened a new session after losing this one."""
-    current = _global_state.runtime_if_ready()
+    current = global_state.runtime_if_ready()
     is_embedded = current is not None and current.hooks.embedding_loop is not None
     return is_embedded and current is not runtime and runtime.connection.node_died is not None
 
@@ -885,30 +529,4 @@ def _current_holder(runtime: CoreWorker, route: ActorRoute) -> ActorHandle | Non
     if route.name is None or not follows:
         return None
     namespace, name = route.name
-    return named_handle(name, namespace) if _global_state.is_initialized() else None
-
-
-def exit_actor() -> NoReturn:
-    """Exit the current actor. Its unfinished calls fail with ActorDiedError.
-
-    Raises:
-        TypeError: the caller is not an actor method.
-    """
-    execution = _global_state.execution()
-    if execution is None or not execution.info.actor_id:
-        raise TypeError("exit_actor() can only be called from an actor's method")
-    raise execution.request_exit(ActorExit("exit_actor() was called"))
-
-
-__all__ = [
-    "Actor",
-    "ActorClass",
-    "ActorExit",
-    "ActorHandle",
-    "ActorMethod",
-    "ActorProxy",
-    "actor_class",
-    "exit_actor",
-    "named_handle",
-    "restore_handle",
-]
+    return named_handle(name, namespace) if global_state.is_initialized() else None

@@ -49,8 +49,8 @@ def create(
 def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
     """Delete the state of an actor that has been killed, on whichever machine it is."""
     if spec.directory and runtime.is_remote_driver:
-        from zray import _remote_durable
+        from zray.actor import remote_durable
 
-        _remote_durable.delete_state(spec)
+        remote_durable.delete_state(spec)
     else:
         runtime.actors.durable.delete_state(spec)

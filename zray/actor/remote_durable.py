@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from zray import _global_state, errors
+from zray import errors
+from zray.client import global_state
 from zray.host import durable_directory, durable_site
 from zray.host.durable_placement import ClusterDirectory, Site, Survey, choose_site
 from zray.host.state_directory import machine_id
@@ -108,7 +109,7 @@ def _nodes_by_preference() -> dict[str, dict[str, Any]]:
         is_head = "node:__internal_head__" in row["Resources"]
         return EPHEMERAL_LABEL in row["Labels"], not is_head, row["NodeID"]
 
-    rows = _global_state.runtime().rpc.request(messages.INSPECT, "nodes", {})
+    rows = global_state.runtime().rpc.request(messages.INSPECT, "nodes", {})
     return {row["NodeID"]: row for row in sorted(rows, key=rank) if row["State"] == "ALIVE"}
 
 
@@ -139,14 +140,14 @@ def _create_for(options: ActorOptions, name: str, suitable: list[str]) -> tuple[
 
 
 def _registered(name: str) -> Site | None:
-    data = _global_state.runtime().rpc.request(messages.KV, "get", [_NAMESPACE, os.fsencode(name)])
+    data = global_state.runtime().rpc.request(messages.KV, "get", [_NAMESPACE, os.fsencode(name)])
     return None if data is None else durable_site.unpack_site(data, "the GCS")
 
 
 def _register(name: str, site: Site, before: Site | None) -> bool:
     """Record a site in the GCS. Return False if another driver has recorded one first."""
     entry = [_NAMESPACE, os.fsencode(name), durable_site.pack_site(site), before is not None]
-    return bool(_global_state.runtime().rpc.request(messages.KV, "put", entry)) or bool(before)
+    return bool(global_state.runtime().rpc.request(messages.KV, "put", entry)) or bool(before)
 
 
 # -- Tasks ---------------------------------------------------------------------------------------
@@ -187,7 +188,7 @@ def _path_here(name: str) -> str:
 
 def _survey(name: str, paths: list[str]) -> Survey:
     # Release 0.2 resolved the directory of a detached actor in the worker's current directory.
-    has_copy = "working_dir" in parts_of(_global_state.runtime().job.env_vars)
+    has_copy = "working_dir" in parts_of(global_state.runtime().job.env_vars)
     sites = {
         _site(path, token): durable_directory.has_state(path)
         for path in (*paths, _path_here(name), *([] if has_copy else [os.path.abspath(name)]))
@@ -198,4 +199,4 @@ def _survey(name: str, paths: list[str]) -> Survey:
 
 def _create(name: str) -> tuple[str, Site]:
     spec = durable_directory.prepare(_path_here(name), "", "")
-    return _global_state.runtime().connection.node.hex(), _site(spec.directory, spec.token)
+    return global_state.runtime().connection.node.hex(), _site(spec.directory, spec.token)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from zray import _global_state
+from zray.client import global_state
 from zray.client.arguments import Arguments, encode_arguments
 from zray.client.hooks import is_unmetered
 from zray.protocol import messages
@@ -113,8 +113,8 @@ def is_interrupting(runtime: CoreWorker) -> bool:
 
 def session() -> CoreWorker:
     """Return the core worker, even if its node is lost and embed() reconnects."""
-    runtime = _global_state.runtime_if_ready()
-    return runtime if runtime is not None and is_disconnected(runtime) else _global_state.runtime()
+    runtime = global_state.runtime_if_ready()
+    return runtime if runtime is not None and is_disconnected(runtime) else global_state.runtime()
 
 
 def is_disconnected(runtime: CoreWorker) -> bool:
