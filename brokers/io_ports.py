@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from zray._records import define
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from zray.host.journal_store import JournalStore
@@ -31,8 +31,7 @@ if TYPE_CHECKING:
     from .transfer.io_thread import TransferThread
 
 
-@define
-class NodeIO:
+class NodeIO(Struct):
     """The sockets, memory, files and clocks of one node. Node closes them."""
 
     node_id: NodeId
@@ -63,8 +62,7 @@ class NodeIO:
     """None if the node restarts no detached jobs."""
 
 
-@define
-class ClusterIO:
+class ClusterIO(Struct):
     """The sockets and threads for talking to other nodes. Cluster closes them."""
 
     context: Context

@@ -19,7 +19,8 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol import outcome
 from zray.protocol.packing import packb, unpackb
 from zray.store import journal_reader
@@ -45,8 +46,7 @@ _NONE: dict[int, bytes] = {}
 _Calls = dict[ParentId, dict[int, bytes]]
 
 
-@define
-class FinishedCall:
+class FinishedCall(Struct):
     """A finished call in the table."""
 
     parent: ParentId

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from hashlib import blake2b
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.ids import object_id
 from zray.protocol.packing import packb, unpackb
 
@@ -29,8 +30,7 @@ POSITION_BYTES = 8
 so neither side packs or parses it for each call."""
 
 
-@define
-class IdempotencyKey:
+class IdempotencyKey(Struct):
     """The key of one call, and a piggybacked list of finished parents."""
 
     parent: ParentId
@@ -84,8 +84,7 @@ def parent_id_of(actor: bytes, caller: bytes, number: int, key: IdempotencyKey |
     return blake2b(packb([actor, key.parent, key.position]), digest_size=16).digest()
 
 
-@define
-class _ParentCalls:
+class _ParentCalls(Struct):
     """The calls that one parent has made."""
 
     counts: dict[bytes, int]

@@ -11,8 +11,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define
 from zray.protocol.method_names import name_of
 from zray.serialization import blob, stored_code
 from zray.serialization.instance_state import run_start_hook
@@ -27,8 +28,7 @@ from . import legacy_checkpoint, recorded_clocks, rng_state
 from .checksums import checksum_of, checksum_of_error, checksum_of_release_0_1
 
 
-@define
-class ReplayStep:
+class ReplayStep(Struct):
     """One replayed call."""
 
     number: int

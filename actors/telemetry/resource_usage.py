@@ -10,7 +10,7 @@ import os
 import resource
 from collections.abc import Callable, Iterable
 
-from zray._records import frozen
+from msgspec import Struct
 
 from ..work_queue import TaskRange
 
@@ -24,8 +24,7 @@ _CPU_KNOWN_S = 0.005
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-@frozen
-class Reading:
+class Reading(Struct, frozen=True):
     """A process's total CPU time, its current memory, and its peak since the last reading."""
 
     cpu_s: float

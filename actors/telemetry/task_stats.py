@@ -12,7 +12,8 @@ from threading import Lock
 from types import TracebackType
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import TaskCancelledError, TaskError
 from zray.protocol.events import OTHER
 from zray.protocol.limits import (
@@ -27,8 +28,7 @@ Run = tuple[str, bool, int, int, float]
 """(name, whether it is an actor call, number of runs, number of failures, seconds)."""
 
 
-@define
-class _ErrorGroup:
+class _ErrorGroup(Struct):
     """Errors of one type that one function raised at the same source line."""
 
     message: str
@@ -37,8 +37,7 @@ class _ErrorGroup:
     first_time: float
 
 
-@define
-class Totals:
+class Totals(Struct):
     """Cumulative counters for the runs of one function."""
 
     ran: int = 0

@@ -8,19 +8,18 @@ granted has expired. leases.py explains why that is sufficient.
 
 from __future__ import annotations
 
-from zray._records import define, frozen
+from msgspec import Struct
+
 from zray.protocol.ids import ActorId, ProcessId
 
 
-@frozen
-class Stopped:
+class Stopped(Struct, frozen=True):
     """The worker has stopped, so its actors may restart."""
 
     worker: ProcessId
 
 
-@frozen
-class FreeName:
+class FreeName(Struct, frozen=True):
     """The name of this dead actor may be reused."""
 
     actor: ActorId
@@ -29,8 +28,7 @@ class FreeName:
 Command = Stopped | FreeName
 
 
-@define
-class _RemoteWorker:
+class _RemoteWorker(Struct):
     """A worker on another node that runs actors of this node."""
 
     actors: set[ActorId]

@@ -23,7 +23,8 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.host.fsync import sync_directory
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
@@ -62,8 +63,7 @@ def _run_inline(job: Callable[[], None], done: Callable[[Exception | None], None
         done(None)
 
 
-@define
-class _Replica:
+class _Replica(Struct):
     worker: ProcessId = b""
     """The worker that waits for acknowledgements, or b"" if none has sent JOURNALED."""
     node: NodeId = b""

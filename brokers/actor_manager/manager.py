@@ -45,7 +45,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from zray._records import define, frozen
+from msgspec import Struct
+
 from zray.protocol import end_reasons, messages
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndReason
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
@@ -67,44 +68,38 @@ Cause = bytes | str
 _CLASSES_MAX = 1000
 
 
-@define
-class PublishActorState:
+class PublishActorState(Struct):
     """Send ACTOR_STATE to a process."""
 
     process: ProcessId
     actor: ActorId
 
 
-@define
-class Start:
+class Start(Struct):
     """Send START_ACTOR to the actor's worker."""
 
     actor: ActorId
 
 
-@define
-class ReleaseGrant:
+class ReleaseGrant(Struct):
     """Release the resources of an actor in a shared worker."""
 
     grant: Grant
 
 
-@define
-class CancelWorkerRequest:
+class CancelWorkerRequest(Struct):
     """Cancel the worker request of an actor that has ended before it got a worker."""
 
     actor: ActorId
 
 
-@define
-class RecordActorState:
+class RecordActorState(Struct):
     """Write the actor's changed state to the GCS."""
 
     actor: ActorId
 
 
-@define
-class TransferJournal:
+class TransferJournal(Struct):
     """Send an actor's journal to the node where the actor restarts."""
 
     actor: ActorId
@@ -112,8 +107,7 @@ class TransferJournal:
     journal_node: NodeId
 
 
-@define
-class IncarnationStopped:
+class IncarnationStopped(Struct):
     """A killed incarnation starts no more calls, so the replies that wait for that may be sent."""
 
     actor: ActorId
@@ -136,8 +130,7 @@ Command = (
 )
 
 
-@frozen
-class Crash:
+class Crash(Struct, frozen=True):
     """An exception that has ended an incarnation, as ACTOR_CRASHED reports it."""
 
     summary: str
@@ -147,8 +140,7 @@ class Crash:
     started_calls: dict[ProcessId, int]
 
 
-@frozen
-class _LoadFailures:
+class _LoadFailures(Struct, frozen=True):
     """The attempts to load an actor since its last start."""
 
     nodes: frozenset[NodeId]
@@ -158,8 +150,7 @@ class _LoadFailures:
     """The last incarnation that has failed."""
 
 
-@frozen
-class Death:
+class Death(Struct, frozen=True):
     """The record of a dead actor."""
 
     cause: Cause

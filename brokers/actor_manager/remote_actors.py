@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
 
@@ -23,8 +24,7 @@ OWNER_NODE_TIMEOUT_S = 10.0
 OnOwnerNode = Callable[[Exception | None], None]
 
 
-@define
-class _Waiter:
+class _Waiter(Struct):
     actor: ActorId
     deadline: float
     callback: OnOwnerNode

@@ -14,7 +14,8 @@ import math
 import zlib
 from collections import deque
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.protocol.end_reasons import KILLED, EndReason
 from zray.protocol.ids import ActorId, ProcessId
 from zray.protocol.specs import RestartSpec
@@ -29,8 +30,7 @@ _JITTER = 1.25
 _DOUBLINGS_MAX = 64
 
 
-@frozen
-class IncarnationEnd:
+class IncarnationEnd(Struct, frozen=True):
     """The facts about an incarnation that has ended."""
 
     reason: EndReason
@@ -51,8 +51,7 @@ class IncarnationEnd:
         return {caller: number for caller, number in (self.started_calls or {}).items() if number}
 
 
-@frozen
-class Restart:
+class Restart(Struct, frozen=True):
     """One restart in an actor's history."""
 
     at: float

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 
 from ..processes.jobs import Environment, job_of
 
 
-@frozen
-class SharedWorkerKind:
+class SharedWorkerKind(Struct, frozen=True):
     """The properties that actors must have in common to share a worker."""
 
     env: Environment

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import ActorUnavailableError
 from zray.protocol.ids import ActorId
 
@@ -25,8 +26,7 @@ OnSettled = Callable[[int, Exception | None], None]
 or with (0, error)."""
 
 
-@define
-class _Waiter:
+class _Waiter(Struct):
     deadline: float
     callback: OnSettled
 

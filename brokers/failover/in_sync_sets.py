@@ -12,7 +12,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder
 
@@ -20,8 +21,7 @@ Write = Callable[[ActorId, dict[str, Any], Callable[[bool], None]], None]
 """Changes fields of an actor's record, and reports whether the change is known to be committed."""
 
 
-@define
-class _Entry:
+class _Entry(Struct):
     wanted: dict[str, Any]
     """The fields that the record should have."""
     committed: dict[str, Any]

@@ -16,8 +16,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import frozen
 from zray.host.journal_store import JournalStore
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
@@ -38,8 +39,7 @@ OnClaimed = Callable[[JournalRecord | None, Exception | None], None]
 """Called with the new record, with an error, or with neither if another actor was faster."""
 
 
-@frozen
-class Claim:
+class Claim(Struct, frozen=True):
     """A request to make an actor the holder of a name's journal."""
 
     seen: Snapshot

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import frozen
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import (
     ENDED,
@@ -42,8 +43,7 @@ OnRegistered = Callable[[bool, Exception | None, NodeId], None]
 """Called with whether the name was free, an error, and the node that has the actor's journal."""
 
 
-@frozen
-class _Request:
+class _Request(Struct, frozen=True):
     actor: ActorId
     class_id: bytes
     job: str

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define
 from zray.host.journal_store import JournalStore
 from zray.protocol.ids import JOB_VARIABLE, ActorId, NodeId, external_process_id, object_id
 from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest, key_of
@@ -43,8 +44,7 @@ _RETRY_MAX_S = 16.0
 _NO_ARGUMENTS = pickle.dumps((), 5)
 
 
-@define
-class _Attempts:
+class _Attempts(Struct):
     """The recent attempts to revive one name, for an exponential backoff."""
 
     count: int = 0

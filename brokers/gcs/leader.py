@@ -41,7 +41,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import GcsUnavailableError, RemoteProtocolError
 from zray.protocol.packing import unpack_plain
 
@@ -84,8 +85,7 @@ _LOAD_TABLE = "load"
 _LEASE_EXPIRED = "it has not renewed its lease"
 
 
-@frozen
-class LeaderStatistics:
+class LeaderStatistics(Struct, frozen=True):
     """Counters for operators and metrics, since this Leader was created."""
 
     revision: int

@@ -25,7 +25,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from zray._records import define, frozen
+from msgspec import Struct
+
 from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import PEER_ROLES, Role
@@ -80,8 +81,7 @@ class Link(Protocol):
         ...
 
 
-@frozen
-class ClientMessage:
+class ClientMessage(Struct, frozen=True):
     """One frame from a client.
 
     `node` is the sender's node id if a proxy vouches for it, else b"". An authority may change the
@@ -95,23 +95,20 @@ class ClientMessage:
     is_authority: bool = False
 
 
-@frozen
-class Disconnected:
+class Disconnected(Struct, frozen=True):
     """The connection to a peer has closed. If `is_dead`, the peer will not return."""
 
     peer: bytes
     is_dead: bool
 
 
-@frozen
-class SubscribeLeader:
+class SubscribeLeader(Struct, frozen=True):
     """The node on this connection asks to be notified of leader changes."""
 
     connection: bytes
 
 
-@frozen
-class RaftFrame:
+class RaftFrame(Struct, frozen=True):
     """One frame from the GCS process of another node."""
 
     node: bytes
@@ -121,8 +118,7 @@ class RaftFrame:
 PeerEvent = ClientMessage | Disconnected | SubscribeLeader | RaftFrame
 
 
-@define
-class _ProxiedClient:
+class _ProxiedClient(Struct):
     """A proxied client's connection, and the data in flight to that client."""
 
     connection: bytes

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.protocol.packing import packb
 
@@ -67,8 +68,7 @@ _BACKUP_PAUSE_S = 60.0
 SendToVoter = Callable[[str, bytes], object]
 
 
-@define
-class _InFlight:
+class _InFlight(Struct):
     """The batch in flight. It completes when its entry is committed and its read is confirmed."""
 
     index: int

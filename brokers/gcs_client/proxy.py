@@ -18,7 +18,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import RemoteProtocolError
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
@@ -68,8 +69,7 @@ _GUESTS_MAX = 256
 _LINGER_MS = 200
 
 
-@frozen
-class _Guest:
+class _Guest(Struct, frozen=True):
     """A node that completed the handshake but was not admitted as a member."""
 
     link: bytes

@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import (
     GcsError,
     GcsFencedError,
@@ -71,8 +72,7 @@ _JOINING_COMMANDS = ("LEASE_SETTINGS", "JOIN")
 _NOOP = packb(("NOOP", ()))
 
 
-@define
-class _PendingRequest:
+class _PendingRequest(Struct):
     packed: bytes
     done: Done | None
     deadline: float

@@ -15,8 +15,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
@@ -41,8 +42,7 @@ _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
 
 
-@define
-class _OwnerQuery:
+class _OwnerQuery(Struct):
     """A request about an actor whose owner node is not linked yet."""
 
     actor: ActorId

@@ -16,14 +16,14 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import GcsError
 
 from ..storage.lineage_log import LineageLog, unpack_blob
 
 
-@frozen
-class FlushedRange:
+class FlushedRange(Struct, frozen=True):
     """The range [first, end) of a job's records that is on disk."""
 
     job: str

@@ -16,8 +16,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define
 from zray.net.peer_router import LINK_FRAME_BYTES_MAX, Payload
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ProcessId
@@ -39,8 +40,7 @@ SEALED_MAX = 16
 """The number of dead nodes whose lineage is retained. Beyond it the oldest is deleted."""
 
 
-@define
-class _Replica:
+class _Replica(Struct):
     """The replica of one job's lineage, from one incarnation of another node."""
 
     log: LineageLog

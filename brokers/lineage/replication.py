@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from zlib import crc32
 
-from zray._records import define, frozen
+from msgspec import Struct
+
 from zray.protocol.ids import NodeId
 
 SETTLE_S = 0.3
@@ -20,8 +21,7 @@ RETRY_S = 1.0
 """The delay before a backup that stored nothing of the last message is tried again."""
 
 
-@frozen
-class SendLineage:
+class SendLineage(Struct, frozen=True):
     """Send a job's records from a position on to a node, and then call on_sent()."""
 
     node: NodeId
@@ -29,8 +29,7 @@ class SendLineage:
     position: int
 
 
-@frozen
-class EndLineage:
+class EndLineage(Struct, frozen=True):
     """Tell a node to delete the replica of an ended job."""
 
     node: NodeId
@@ -40,8 +39,7 @@ class EndLineage:
 Command = SendLineage | EndLineage
 
 
-@define
-class _Backup:
+class _Backup(Struct):
     """The replication state of one backup."""
 
     acked: dict[str, int]

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.roles import Role
@@ -34,8 +35,7 @@ _ROWS_MAX = 500
 _BYTES_MAX = 1 << 20
 
 
-@define
-class _LostNode:
+class _LostNode(Struct):
     """The failover state of a lost node."""
 
     since: float

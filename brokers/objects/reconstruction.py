@@ -39,7 +39,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol import outcome
 from zray.protocol.ids import TASK_NUMBER_BITS, ObjectId, ProcessId, number_of, object_id, task_of
 from zray.protocol.purposes import Purpose
@@ -68,8 +69,7 @@ _INPUT_LOST = "an input of its task is no longer available: object "
 _NOT_PRODUCED = "its task ran again but did not produce it"
 
 
-@define
-class LineageBatch:
+class LineageBatch(Struct):
     """A batch of submitted tasks in the lineage log.
 
     Args:

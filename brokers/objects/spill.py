@@ -18,7 +18,8 @@ import tempfile
 import threading
 import zlib
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import ObjectLostError, OutOfDiskError
 
 _STEP_BYTES = 8 << 20
@@ -31,8 +32,7 @@ _LOCK_NAME = "lock"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-@frozen
-class SpilledFile:
+class SpilledFile(Struct, frozen=True):
     """A spilled object.
 
     Attributes:

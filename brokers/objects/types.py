@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol import outcome
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 
@@ -24,8 +25,7 @@ requester pays one more round trip."""
 # -- local commands ------------------------------------------------------------------------------
 
 
-@define
-class Locate:
+class Locate(Struct):
     """Send a process the outcome of an object."""
 
     process: ProcessId
@@ -33,58 +33,50 @@ class Locate:
     outcome: bytes
 
 
-@define
-class LocateTicket:
+class LocateTicket(Struct):
     """Stamp the following Locate commands for a process with the ticket of its latest LOCATE."""
 
     process: ProcessId
     ticket: int
 
 
-@define
-class FreeExtent:
+class FreeExtent(Struct):
     """Free an extent that no process can read any more."""
 
     offset: int
 
 
-@define
-class DeleteSpilled:
+class DeleteSpilled(Struct):
     """Delete a spill file."""
 
     object: ObjectId
     file: Any
 
 
-@define
-class Restore:
+class Restore(Struct):
     """Read a spilled object back into memory."""
 
     object: ObjectId
 
 
-@define
-class NotifyOrphaned:
+class NotifyOrphaned(Struct):
     """Send an owner the list of results that a dead producer stored for it."""
 
     owner: ProcessId
     objects: list[ObjectId]
 
 
-@define
-class Unreferenced:
+class Unreferenced(Struct):
     """Report that the last handle of an actor was released."""
 
     actor: ObjectId
 
 
-@define
-class Reconstruct:
+class Reconstruct(Struct):
     """Call Reconstruction.advance(), because objects were requested or lineage has changed."""
 
 
-@define
-class Resubmit:
+class Resubmit(Struct):
     """Run tasks [low, high) of a batch again, to recreate their first `returns` results."""
 
     batch: Any
@@ -96,31 +88,27 @@ class Resubmit:
 # -- commands that involve other nodes -----------------------------------------------------------
 
 
-@define
-class AddRemoteRef:
+class AddRemoteRef(Struct):
     """Add this node's reference to a foreign object at its owner node."""
 
     object: ObjectId
 
 
-@define
-class RemoveRemoteRef:
+class RemoveRemoteRef(Struct):
     """Release this node's reference to an object at another node."""
 
     node: NodeId
     object: ObjectId
 
 
-@define
-class LocateRemote:
+class LocateRemote(Struct):
     """Ask the owner node for the location of a foreign object."""
 
     object: ObjectId
     purpose: int
 
 
-@define
-class StoredHere:
+class StoredHere(Struct):
     """Tell an owner node that its object is stored here; nbytes is -1 for nested refs only."""
 
     object: ObjectId
@@ -128,15 +116,13 @@ class StoredHere:
     holder: ProcessId
 
 
-@define
-class CopyDropped:
+class CopyDropped(Struct):
     """Tell an owner node that this node has no copy of an object."""
 
     object: ObjectId
 
 
-@define
-class LocateReply:
+class LocateReply(Struct):
     """Reply to another node's LOCATE_REMOTE with an outcome or with the sources of the value."""
 
     node: NodeId
@@ -146,8 +132,7 @@ class LocateReply:
     sources: tuple[NodeId, ...]
 
 
-@define
-class Replicate:
+class Replicate(Struct):
     """Ask a node to keep a replica of an object."""
 
     node: NodeId
@@ -155,24 +140,21 @@ class Replicate:
     """(object, nested references, inline outcome or None)."""
 
 
-@define
-class AckReplicated:
+class AckReplicated(Struct):
     """Tell a node that the replica it asked for is here."""
 
     node: NodeId
     object: ObjectId
 
 
-@define
-class Replicated:
+class Replicated(Struct):
     """Report that the objects of an actor's requests up to this one are on two nodes."""
 
     actor: ActorId
     request: int
 
 
-@define
-class Pull:
+class Pull(Struct):
     """Pull an object from these sources. A repeated command raises the pull's priority."""
 
     object: ObjectId
@@ -181,15 +163,13 @@ class Pull:
     purpose: int
 
 
-@define
-class CancelPull:
+class CancelPull(Struct):
     """Cancel the pull of an object that is no longer needed."""
 
     object: ObjectId
 
 
-@define
-class Serve:
+class Serve(Struct):
     """Tell the transfer thread where an object is, so that it can send it."""
 
     object: ObjectId
@@ -197,8 +177,7 @@ class Serve:
     nbytes: int
 
 
-@define
-class Absent:
+class Absent(Struct):
     """Tell the transfer thread that this node cannot send an object."""
 
     object: ObjectId

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.ids import NodeId
 
 _BYTES_MAX = 64 << 20
@@ -29,8 +30,7 @@ Message = tuple[_Sender, bytes, Sequence[Any]]
 """The sender, the header and the payloads."""
 
 
-@define
-class _Buffer:
+class _Buffer(Struct):
     """The buffered messages of one node."""
 
     messages: list[Message]

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import Payload
 from zray.protocol import frames, peer_messages
@@ -31,8 +32,7 @@ _LANES = {
 """The messages that may overtake those of Lane.WORK."""
 
 
-@define
-class Member:
+class Member(Struct):
     """Another node of the cluster."""
 
     node: bytes
@@ -48,8 +48,7 @@ class Member:
     """The public key that the node has presented."""
 
 
-@define
-class LostNode:
+class LostNode(Struct):
     """The record of a lost member."""
 
     at: float

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S_MIN
 from zray.protocol.roles import Role
@@ -32,38 +33,33 @@ REDIAL_S = 1.0
 """The interval between two attempts to reach a live node."""
 
 
-@frozen
-class Dial:
+class Dial(Struct, frozen=True):
     """Connect to a node that is in the table."""
 
     node: NodeId
     address: str
 
 
-@frozen
-class StopDialling:
+class StopDialling(Struct, frozen=True):
     """Stop dialling an address, because its node is dead."""
 
     address: str
 
 
-@frozen
-class DropMember:
+class DropMember(Struct, frozen=True):
     """Drop a member that the GCS has declared dead, even if its link still works."""
 
     node: NodeId
     reason: str
 
 
-@frozen
-class TakeOver:
+class TakeOver(Struct, frozen=True):
     """Take over a dead node, including the nodes that it had taken over itself."""
 
     node: NodeId
 
 
-@frozen
-class EndIncarnation:
+class EndIncarnation(Struct, frozen=True):
     """End this incarnation with its actors and workers, because the cluster considers it dead."""
 
     reason: str
@@ -72,8 +68,7 @@ class EndIncarnation:
 Command = Dial | StopDialling | DropMember | TakeOver | EndIncarnation
 
 
-@frozen
-class NodeRow:
+class NodeRow(Struct, frozen=True):
     """A row of the GCS node table.
 
     Args:

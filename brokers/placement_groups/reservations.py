@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 
-from zray._records import define, frozen
+from msgspec import Struct
+
 from zray.protocol.ids import NodeId
 
 from ..resources.bundles import ResourcePools
@@ -28,8 +29,7 @@ _SETTLED_MAX = 10_000
 """The number of groups whose last settled attempt is remembered, to reject a late PREPARE."""
 
 
-@define
-class Bundle:
+class Bundle(Struct):
     """A bundle that is reserved on this node."""
 
     group: bytes
@@ -44,8 +44,7 @@ class Bundle:
     """The group has been removed. The bundle is released when its workers have ended."""
 
 
-@frozen
-class Prepared:
+class Prepared(Struct, frozen=True):
     """Reply to a PREPARE."""
 
     group: bytes
@@ -53,8 +52,7 @@ class Prepared:
     ok: bool
 
 
-@frozen
-class Committed:
+class Committed(Struct, frozen=True):
     """Reply to a COMMIT or an UNDO. If not `ok`, this node has no bundle of the attempt."""
 
     group: bytes
@@ -62,8 +60,7 @@ class Committed:
     ok: bool
 
 
-@frozen
-class Inquire:
+class Inquire(Struct, frozen=True):
     """Ask the coordinator for the result of an attempt, or settle it if no coordinator can."""
 
     group: bytes
@@ -71,16 +68,14 @@ class Inquire:
     coordinator: NodeId
 
 
-@frozen
-class Evict:
+class Evict(Struct, frozen=True):
     """End the tasks and actors in these bundles, then call evicted()."""
 
     group: bytes
     indexes: tuple[int, ...]
 
 
-@frozen
-class Removed:
+class Removed(Struct, frozen=True):
     """Reply to a REMOVE: this node has no bundle of the group any more."""
 
     group: bytes

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import OptionError, RemoteProtocolError
 from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import NodeId, node_of
@@ -36,8 +37,7 @@ TERM, SPEC, RECORD, REMOVAL, _NAME = b"e", b"g", b"r", b"x", b"n"
 _NAME_BYTES_MAX = 400
 
 
-@frozen
-class Term:
+class Term(Struct, frozen=True):
     """The current coordinator and the number of its term, which only grows."""
 
     epoch: int
@@ -48,8 +48,7 @@ class Term:
         return packb([self.epoch, self.node])
 
 
-@frozen
-class GroupSpec:
+class GroupSpec(Struct, frozen=True):
     """The immutable request for a placement group.
 
     Args:
@@ -149,8 +148,7 @@ def unpack_spec(packed: bytes) -> GroupSpec:
     return GroupSpec(group, name, namespace, strategy, read, job, *owner)
 
 
-@frozen
-class Decision:
+class Decision(Struct, frozen=True):
     """The stored part of a GroupRecord: the coordinator's decisions so far."""
 
     locations: Mapping[int, BundleLocation]

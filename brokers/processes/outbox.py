@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar
 
-from zray._records import define
+from msgspec import Struct
 
 Command = TypeVar("Command")
 
 
-@define
-class Notify:
+class Notify(Struct):
     """A message on a process's control channel."""
 
     peer: bytes
@@ -23,8 +22,7 @@ class Notify:
     fields: tuple[Any, ...]
 
 
-@define
-class Send:
+class Send(Struct):
     """A message to a process's transport, or to another node."""
 
     peer: bytes

@@ -15,15 +15,15 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.protocol.packing import packb, unpackb
 
 VOTERS_MAX = 5
 _CLUSTERS_MAX = 8
 
 
-@frozen
-class RaftMember:
+class RaftMember(Struct, frozen=True):
     """A voter or a learner. `address` is the address of the node that runs it."""
 
     voter_id: bytes

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from zray._records import frozen
+from msgspec import Struct
 
 VOTER_ID_BYTES = 8
 
@@ -24,8 +24,7 @@ ENTRY_CONF_CHANGE = 3
 as the entry is in the log, even before it is committed."""
 
 
-@frozen
-class LogEntry:
+class LogEntry(Struct, frozen=True):
     """One log entry. `body` holds the serialized changes to the tables."""
 
     index: int
@@ -34,8 +33,7 @@ class LogEntry:
     kind: int = ENTRY_NORMAL
 
 
-@frozen
-class HardState:
+class HardState(Struct, frozen=True):
     """The Raft state that must survive a restart: the current term and the vote (b"": none)."""
 
     term: int = 0

@@ -24,7 +24,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import RemoteProtocolError
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.validators import Check, is_count, is_flag, list_of, or_none
@@ -48,8 +49,7 @@ RESPONSES = frozenset((HEARTBEAT_RESPONSE, APPEND_ENTRIES_RESPONSE, INSTALL_SNAP
 """The kinds that a follower sends only to its leader."""
 
 
-@frozen
-class RaftMessage:
+class RaftMessage(Struct, frozen=True):
     """A Raft message with the routing fields that it has on the wire."""
 
     sender: bytes

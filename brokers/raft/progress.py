@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zray._records import define
+from msgspec import Struct
 
 RESEND_S = 0.4
 RESEND_BYTES_PER_S = 16 << 20
 """The assumed throughput, which extends the retransmission timeout of large messages."""
 
 
-@define
-class Progress:
+class Progress(Struct):
     """The replication state of one follower.
 
     `match_index` is the index up to which the follower's log matches the leader's. `sent_index` is

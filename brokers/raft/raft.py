@@ -43,7 +43,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from zray._records import frozen
+from msgspec import Struct
 
 from .configuration import Configuration
 from .log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry, RaftLog
@@ -83,8 +83,7 @@ Role = Literal["follower", "trial", "candidate", "leader"]
 """The role "trial" is that of a pre-candidate, which runs PreVote."""
 
 
-@frozen
-class Message:
+class Message(Struct, frozen=True):
     """An outgoing message to another member."""
 
     to: bytes

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import InternalError
 from zray.protocol.units import VISIBLE_DEVICES_VARIABLES
 
@@ -75,8 +76,7 @@ def without_group(amounts: Mapping[str, int]) -> dict[str, int]:
     return plain
 
 
-@define
-class _OpenBundle:
+class _OpenBundle(Struct):
     """A bundle that is open for requests."""
 
     pool: ResourceSet

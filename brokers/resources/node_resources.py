@@ -14,13 +14,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import InternalError, OptionError, RemoteProtocolError
 from zray.protocol.units import CPU, GPU, RESOURCE_UNITS, device_kind, is_amounts
 
 
-@frozen
-class Grant:
+class Grant(Struct, frozen=True):
     """The resources of one holder: units by name, and the devices that it may use.
 
     `gpu_ids` are entries for CUDA_VISIBLE_DEVICES: several whole GPUs, or the one GPU of which the

@@ -10,7 +10,8 @@ from collections import OrderedDict, deque
 from collections.abc import Mapping
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.limits import FUNCTION_NAME_CHARACTERS_MAX, FUNCTIONS_COUNTED_MAX
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
@@ -29,8 +30,7 @@ _ADVICE_MEMORY_DIVISOR = 32
 _ADVICE_MAX = 20
 
 
-@define
-class Usage:
+class Usage(Struct):
     """The request and the usage samples of one function or class."""
 
     requested: Mapping[str, int]

@@ -11,15 +11,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.protocol.ids import NodeId, ProcessId
 
 TAKEOVER_TIMEOUT_S = 10.0
 """A successor that has not named its workers by then cannot reach this node."""
 
 
-@frozen
-class _Orphan:
+class _Orphan(Struct, frozen=True):
     """An orphaned worker's former owner node, when it was lost, and when its lease expires."""
 
     owner_node: NodeId

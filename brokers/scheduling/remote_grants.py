@@ -14,7 +14,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import RemoteProtocolError
 from zray.protocol.peer_messages import REVOKE_WORKER
 from zray.protocol.runtime_env import preload_of
@@ -41,8 +42,7 @@ this node). Groups count separately, because a worker in a bundle is of no use o
 _THIS_NODE = b""
 
 
-@define
-class PendingRequest:
+class PendingRequest(Struct):
     """Another node's request that waits for a worker."""
 
     requester: bytes
@@ -53,8 +53,7 @@ class PendingRequest:
     preloads: bool
 
 
-@define
-class RemoteLease:
+class RemoteLease(Struct):
     """The lease of a local worker to another node."""
 
     requester: bytes

@@ -19,7 +19,8 @@ from collections import deque
 from copy import copy
 from typing import Any, Protocol
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol import messages
 from zray.protocol.limits import SPECULATION_SHARE, STRAGGLER_S, STRAGGLER_TIMES
 
@@ -47,8 +48,7 @@ _SLOW_FACTOR = 2
 """
 
 
-@define
-class _Race:
+class _Race(Struct):
     """The state of a task that has two attempts."""
 
     first_worker: bytes

@@ -6,7 +6,7 @@ whether the worker used its CPU meanwhile. Time spent blocked in get() does not 
 
 from __future__ import annotations
 
-from zray._records import define
+from msgspec import Struct
 
 from .state import SchedulerState
 from .types import SampleCpuTime, TaskClass, WorkerState
@@ -38,8 +38,7 @@ class _RobustMean:
         self.mean_s += (took_s - self.mean_s) * min(1.0, count / min(self.count, _WINDOW))
 
 
-@define
-class _BlockedTime:
+class _BlockedTime(Struct):
     """The time that a worker's current task has spent blocked."""
 
     reported: float
@@ -48,8 +47,7 @@ class _BlockedTime:
     total_s: float = 0.0
 
 
-@define
-class _CpuSample:
+class _CpuSample(Struct):
     """The first sample of a worker's CPU time during its current task."""
 
     reported: float

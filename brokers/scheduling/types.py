@@ -11,7 +11,8 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.limits import (
     DIRECT_BACKLOG_BYTES_MAX,
@@ -330,8 +331,7 @@ def without(ranges: Iterable[Range], task: Task) -> list[Range]:
     return remaining
 
 
-@define
-class Superseded:
+class Superseded(Struct):
     """An attempt that must be aborted in favor of the task's other attempt."""
 
     task: Task
@@ -458,8 +458,7 @@ class WorkerState:
         return without(self.outstanding, self.superseded.task)
 
 
-@define
-class WorkerRequest:
+class WorkerRequest(Struct):
     """An actor's request for resources and for a worker, or for a place in a shared worker."""
 
     actor: bytes
@@ -484,8 +483,7 @@ class WorkerRequest:
         return self.placement | larger
 
 
-@define
-class Run:
+class Run(Struct):
     """Send a range to a worker. With ``introduce``, include the task class, which is new to it."""
 
     worker: bytes
@@ -496,22 +494,19 @@ class Run:
     gpu_ids: tuple[str, ...]
 
 
-@define
-class SampleCpuTime:
+class SampleCpuTime(Struct):
     """Read a local worker's CPU time and pass it to TaskDurations.on_cpu_sample()."""
 
     worker: bytes
 
 
-@define
-class ProbeWorker:
+class ProbeWorker(Struct):
     """Check an unresponsive worker. If it is stopped, call Scheduler.steal_from_stopped()."""
 
     worker: bytes
 
 
-@define
-class LeaseReply:
+class LeaseReply(Struct):
     """Reply to a LEASE. `worker` is None for a refusal."""
 
     client: bytes
@@ -521,24 +516,21 @@ class LeaseReply:
     """Other clients or tasks wait for the worker, so the lease lasts for one turn only."""
 
 
-@define
-class Fork:
+class Fork(Struct):
     """Start workers with this environment."""
 
     env: Environment
     count: int
 
 
-@define
-class Kill:
+class Kill(Struct):
     """Kill a worker, whatever it is running."""
 
     worker: bytes
     reason: str
 
 
-@define
-class Fail:
+class Fail(Struct):
     """Fail items of a batch that have no retries left."""
 
     client: bytes
@@ -554,8 +546,7 @@ class Fail:
     """The outcome from the last worker, if no node could load the tasks."""
 
 
-@define
-class WorkerAssigned:
+class WorkerAssigned(Struct):
     """Give an actor a worker or, with `in_shared_worker`, resources within a shared worker."""
 
     actor: bytes
@@ -565,16 +556,14 @@ class WorkerAssigned:
     in_shared_worker: bool = False
 
 
-@define
-class Cancelled:
+class Cancelled(Struct):
     """Tell the submitter that these items of a range were cancelled before they ran."""
 
     work: Range
     items: list[int]
 
 
-@define
-class RequestRemoteWorker:
+class RequestRemoteWorker(Struct):
     """Request a worker from another node."""
 
     node: bytes
@@ -591,8 +580,7 @@ class RequestRemoteWorker:
     """See SchedulingKey."""
 
 
-@define
-class ReturnWorker:
+class ReturnWorker(Struct):
     """Return a remote worker to its node. If `spent`, the worker must exit."""
 
     worker: bytes
@@ -600,8 +588,7 @@ class ReturnWorker:
     spent: bool = False
 
 
-@define
-class GrantWorker:
+class GrantWorker(Struct):
     """Reply to another node's worker request. `worker` is None for a refusal."""
 
     node: bytes
@@ -610,15 +597,13 @@ class GrantWorker:
     gpu_ids: tuple[str, ...] = ()
 
 
-@define
-class MoveActors:
+class MoveActors(Struct):
     """Restart a remote worker's actors on another node, because the worker's node is draining."""
 
     worker: bytes
 
 
-@define
-class GrantedWorkerDied:
+class GrantedWorkerDied(Struct):
     """Tell the requester that a granted worker has died, possibly killed by the OOM policy."""
 
     node: bytes
@@ -627,15 +612,13 @@ class GrantedWorkerDied:
     out_of_memory: bool = False
 
 
-@define
-class Offer:
+class Offer(Struct):
     """Tell a node with queued work that this node has free workers."""
 
     node: bytes
 
 
-@define
-class Unschedulable:
+class Unschedulable(Struct):
     """Fail items of a batch that require a node or a placement group that does not exist."""
 
     client: bytes
@@ -649,8 +632,7 @@ class Unschedulable:
     """The tasks were to run for lineage reconstruction, so their submitter is not notified."""
 
 
-@define
-class WorkerRequestRefused:
+class WorkerRequestRefused(Struct):
     """Fail an actor that requires a node or a placement group that does not exist."""
 
     actor: bytes

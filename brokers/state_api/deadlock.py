@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.protocol.units import CPU
 
 REPORT_DELAY_S = 2.0
@@ -15,8 +16,7 @@ REPORT_DELAY_S = 2.0
 _KEYS_MAX = 1000
 
 
-@frozen
-class ResourceHolder:
+class ResourceHolder(Struct, frozen=True):
     """A process that holds resources.
 
     Args:

@@ -12,8 +12,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define, frozen
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.limits import (
@@ -40,16 +41,14 @@ QueryHandler = Callable[[dict[str, Any], Done], None]
 """The handler for one kind of query about this node."""
 
 
-@define
-class _BufferedReply:
+class _BufferedReply(Struct):
     """The pages of a reply that another node has not fetched yet."""
 
     pages: deque[list[Any]]
     until: float
 
 
-@frozen
-class ClockOffset:
+class ClockOffset(Struct, frozen=True):
     """The offset of another node's clock.
 
     Args:

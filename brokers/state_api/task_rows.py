@@ -10,7 +10,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.ids import OBJECT_ID_BYTES, is_external_process, node_of, number_of, owner_of
 from zray.protocol.units import RESOURCE_UNITS
 
@@ -35,8 +36,7 @@ _SUMMED = ("name", "func_or_class_name", "type", "state")
 """The columns that the per-function statistics can supply."""
 
 
-@define
-class Block:
+class Block(Struct):
     """One row, or one row for each of ``count`` consecutive tasks of a client.
 
     Args:

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import ClassVar, Self
 
 import lmdb
+from msgspec import Struct
 
-from zray._records import define, frozen
 from zray.errors import GcsError, GcsUnavailableError
 
 from .lmdb_env import DirectoryLock, Durability, LmdbEnvironment, translate_error
@@ -32,8 +32,7 @@ _POSITION = struct.Struct(">Q")
 _PAGE_BYTES = 4096
 
 
-@frozen
-class LineageLogStatistics:
+class LineageLogStatistics(Struct, frozen=True):
     """The counters of a lineage log. Sizes are in bytes.
 
     `first_position` is the oldest retained record. `dropped_records` counts the records lost to the
@@ -52,8 +51,7 @@ class LineageLogStatistics:
     damaged_blobs: int
 
 
-@define
-class _Segment:
+class _Segment(Struct):
     """One LMDB directory, and the position of its first record."""
 
     first: int

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import GcsError
 from zray.protocol.limits import KV_VALUE_BYTES_MAX
 
@@ -29,8 +30,7 @@ class DamagedError(GcsError):
         return GcsError, self.args
 
 
-@frozen
-class Entry:
+class Entry(Struct, frozen=True):
     """The value of a key, with its revisions."""
 
     # LMDB's own limit is 511 bytes. A round number below it also suits other engines.
@@ -113,8 +113,7 @@ class Row(NamedTuple):
     entry: Entry
 
 
-@frozen
-class ScanResult:
+class ScanResult(Struct, frozen=True):
     """The entries of a range in key order at `revision`. `more` means the limit was reached."""
 
     revision: int

@@ -46,7 +46,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol, Self, TypeVar
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import GcsError, GcsUnavailableError, InternalError
 from zray.protocol.packing import packb, unpackb
 
@@ -116,8 +117,7 @@ class Tables(Writable, Protocol):
         ...
 
 
-@frozen
-class _LogMetadata:
+class _LogMetadata(Struct, frozen=True):
     """The metadata that LMDB stores with the index of its last entry.
 
     `term` is that entry's term. Log files before `first_file` are obsolete, because a snapshot has

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, cast
 
 import msgpack
+from msgspec import Struct
 
-from zray._records import frozen
 from zray.errors import GcsError
 from zray.protocol.events import EVENT_FIELDS, fields_by_name
 
@@ -38,8 +38,7 @@ _READ_BYTES = 64 * 1024
 Scalar = bytes | str | int | float | bool | None
 
 
-@frozen
-class SchedulingEvent:
+class SchedulingEvent(Struct, frozen=True):
     """One event. `number` counts all events of this node since its ring was created."""
 
     number: int
@@ -48,8 +47,7 @@ class SchedulingEvent:
     fields: dict[str, Any]
 
 
-@frozen
-class EventStatistics:
+class EventStatistics(Struct, frozen=True):
     """The counters of a ring, in events unless the name says otherwise.
 
     `dropped` counts the events that newer ones displaced: from the disk since the ring was created,

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.limits import METRIC_SERIES_MAX
 from zray.protocol.metrics import GAUGE
 
 
-@define
-class Series:
+class Series(Struct):
     """One series: its row in the format of METRICS, and the process and time of its last update."""
 
     row: list[Any]

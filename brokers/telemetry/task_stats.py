@@ -9,7 +9,8 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.events import OTHER
 from zray.protocol.limits import (
     ERRORS_KEPT_MAX,
@@ -20,8 +21,7 @@ from zray.protocol.limits import (
 RAISED, WORKER_DIED, ACTOR_DIED = "RAISED", "WORKER_DIED", "ACTOR_DIED"
 
 
-@define
-class FunctionTotals:
+class FunctionTotals(Struct):
     """The number of runs and failures of one function, and their total time."""
 
     ran: int = 0
@@ -53,8 +53,7 @@ class FunctionStats:
             self.add(name, is_method, ran=ran, failed=failed, busy_s=busy_s)
 
 
-@define
-class Failure:
+class Failure(Struct):
     """One kind of error or death.
 
     Args:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Message
@@ -14,8 +15,7 @@ Peer = bytes
 # -- for the node --------------------------------------------------------------------------------
 
 
-@define
-class Allocate:
+class Allocate(Struct):
     """Allocate an extent for a pull, and reply with allocated() or refused()."""
 
     pull: int
@@ -24,15 +24,13 @@ class Allocate:
     priority: Purpose
 
 
-@define
-class FreeExtent:
+class FreeExtent(Struct):
     """Free the extent of a failed pull, which is no longer read or written."""
 
     offset: int
 
 
-@define
-class Arrived:
+class Arrived(Struct):
     """The object is complete, and its extent now belongs to the node.
 
     Attributes:
@@ -46,32 +44,28 @@ class Arrived:
     pinned: bool
 
 
-@define
-class Failed:
+class Failed(Struct):
     """The pull has failed. `reason` is shown to the user."""
 
     object: ObjectId
     reason: str
 
 
-@define
-class Locate:
+class Locate(Struct):
     """Another node wants this object: pin it and call located(), or call absent()."""
 
     object: ObjectId
     nbytes: int
 
 
-@define
-class Unpin:
+class Unpin(Struct):
     """Release the pin from located() or Arrived, because the object is no longer being sent."""
 
     object: ObjectId
     offset: int
 
 
-@define
-class SendOnLink:
+class SendOnLink(Struct):
     """Send a message over the peer link, because the peer's bulk port is not connected."""
 
     peer: Peer
@@ -82,16 +76,14 @@ class SendOnLink:
 # -- for the transfer thread ---------------------------------------------------------------------
 
 
-@define
-class Send:
+class Send(Struct):
     """Send a message without a payload."""
 
     peer: Peer
     message: Message
 
 
-@define
-class SendChunk:
+class SendChunk(Struct):
     """Send a range of the segment, and call sent(serial) when ZeroMQ has released it."""
 
     peer: Peer

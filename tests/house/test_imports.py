@@ -20,7 +20,6 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     (
         "zray.errors",
         "zray.serialization.exception_fields",
-        "zray._records",
         "zray.alias.import_hooks",
         "zray.interrupts*",
     ),
@@ -57,7 +56,7 @@ PACKAGE_ORDER = (
 # Brokers and actors must not import each other. A broker also must not import the client or
 # anything that unpickles. Both sides share the layout of the store's segment.
 BROKERS_ALLOWED = (
-    *("zray.brokers", "zray.protocol", "zray.net", "zray.errors", "zray._records"),
+    *("zray.brokers", "zray.protocol", "zray.net", "zray.errors"),
     "zray.serialization.exceptions",  # Only to encode the node's own errors.
     *("zray.store", "zray.host"),
 )
@@ -71,7 +70,6 @@ PURE = (
     *(
         "zray.errors",
         "zray.serialization.exception_fields",
-        "zray._records",
         "zray.interrupts.atomic",
     ),
     *("zray.options*", "zray.session*", "zray.protocol*"),

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import frozen
 from zray.autoscaler.config import TypeConfig
 from zray.autoscaler.ledger import LaunchRecord
 from zray.autoscaler.providers import PROVIDERS, output_of
@@ -23,24 +24,21 @@ _KEY_TIMEOUT_S, _KEY_POLL_S = 30.0, 0.05
 _PROVIDER_ERRORS = (errors.ZrayError, OSError)
 
 
-@frozen
-class Queued:
+class Queued(Struct, frozen=True):
     """A launch waits in the provider's queue."""
 
     launch: str
     reason: str
 
 
-@frozen
-class Failed:
+class Failed(Struct, frozen=True):
     """A launch has ended, or could not be made."""
 
     launch: str
     error: str
 
 
-@frozen
-class Stopped:
+class Stopped(Struct, frozen=True):
     """A stop has ended. `error` is "" if it has succeeded."""
 
     launch: str

@@ -35,6 +35,7 @@ _PACKAGES = {
     "pyzmq": (27, 3),
     "lmdb": (3, 0),
     "msgpack": (1, 1),
+    "msgspec": (0, 23),
     "cloudpickle": (3, 1),
     "numpy": (1, 26),
     "pathspec": (1, 0),

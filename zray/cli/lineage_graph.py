@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import RemoteProtocolError
 from zray.protocol.arguments import UNKNOWN_ITEM, references_in_batch
 from zray.protocol.ids import node_of, number_of, object_id, owner_of, task_of
@@ -27,8 +28,7 @@ TAKES, AFTER, BY = "takes", "after", "submitted by"
 """The kinds of link: an argument, the actor's previous call, and the submitting task."""
 
 
-@define
-class Step:
+class Step(Struct):
     """A vertex of the graph: a task, a call, an actor, or an object from put()."""
 
     id: bytes

@@ -7,16 +7,16 @@ import sys
 import time
 from typing import Any
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import frozen
 from zray.util import state
 
 _TEXT_MAX = 100
 _WIDTH_MAX = 1000
 
 
-@frozen
-class ListRequest:
+class ListRequest(Struct, frozen=True):
     """The arguments of the command."""
 
     table: str

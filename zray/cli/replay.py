@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec import Struct
+
 from zray import errors
-from zray._records import define
 from zray.cli import nodes
 from zray.protocol.packing import packb, unpackb
 
@@ -32,8 +33,7 @@ _short_repr = reprlib.Repr()
 _short_repr.maxstring = _short_repr.maxother = 60
 
 
-@define
-class ReplayRequest:
+class ReplayRequest(Struct):
     """The options of the command."""
 
     to: int | None = None

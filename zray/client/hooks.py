@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
-from zray._records import define
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
@@ -117,8 +117,7 @@ class Recorder(Protocol):
         ...
 
 
-@define
-class ReaderLoop:
+class ReaderLoop(Struct):
     """An event loop that receives the process's messages in place of the I/O thread.
 
     Args:
@@ -136,8 +135,7 @@ class ReaderLoop:
     before_shutdown: Callable[[], None] = _noop
 
 
-@define
-class Hooks:
+class Hooks(Struct):
     """The callbacks of one process. None means that the process does not need the call."""
 
     # These stay the same while the process executes work.

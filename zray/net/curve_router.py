@@ -12,8 +12,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection
 
 import zmq
-
-from zray._records import frozen
+from msgspec import Struct
 
 from .addresses import advertised, check_binding
 from .curve import PEER_ROLES, ClusterKeys, Role, ZapHandler, secure_server
@@ -39,8 +38,7 @@ _RECONNECT_MS_MAX = 400
 Socket = zmq.Socket[bytes]
 
 
-@frozen
-class PeerInfo:
+class PeerInfo(Struct, frozen=True):
     """The authenticated peer of a connection.
 
     Args:

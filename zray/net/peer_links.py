@@ -21,7 +21,8 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from zray._records import define
+from msgspec import Struct
+
 from zray.errors import SecurityError
 from zray.protocol import link_packets as packets
 from zray.protocol.ids import NodeId
@@ -47,8 +48,7 @@ _CLOSE_POLL_S = 0.001
 _WORK, _LEASE = Lane.WORK, Lane.LEASE
 
 
-@define
-class ReturnPath:
+class ReturnPath(Struct):
     """The routes by which the packets of an incoming stream have last arrived."""
 
     route: Route

@@ -10,9 +10,9 @@ from collections import Counter, deque
 from collections.abc import Sequence
 
 import zmq
+from msgspec import Struct
 from zmq.backend import Socket as _Backend
 
-from zray._records import frozen
 from zray.net.curve import ClusterKeys, Role
 from zray.net.curve_router import CurveRouter
 from zray.net.tcp_connections import CONNECTIONS_MAX, Connection
@@ -44,8 +44,7 @@ Payload = bytes | memoryview
 """A large payload is a memoryview that keeps libzmq's buffer alive."""
 
 
-@frozen
-class Sender:
+class Sender(Struct, frozen=True):
     """The sender of a message.
 
     Args:

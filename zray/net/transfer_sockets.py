@@ -19,9 +19,9 @@ from collections.abc import Callable
 from typing import Any
 
 import zmq
+from msgspec import Struct
 from zmq.backend import Socket as _Backend
 
-from zray._records import define
 from zray.host.syscalls import libc
 from zray.protocol.limits import HELLO_TIMEOUT_S
 from zray.protocol.link_packets import is_outbound_only
@@ -64,8 +64,7 @@ Detour = Callable[[bytes, bytes, memoryview | None], object]
 """Takes a node's name, a header, and a chunk or None."""
 
 
-@define
-class _Outbound:
+class _Outbound(Struct):
     """The socket to one node, and the keys with which it was connected."""
 
     socket: Socket | None
@@ -77,8 +76,7 @@ class _Outbound:
     dialled_at: float
 
 
-@define
-class _Inbound:
+class _Inbound(Struct):
     """An inbound connection. Its messages are dropped if ``peer_info`` is None."""
 
     connection: Connection

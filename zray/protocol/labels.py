@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from zray._records import frozen
+from msgspec import Struct
+
 from zray.errors import OptionError
 
 NODE_ID_LABEL = "ray.io/node-id"
 """The label that holds every node's id in hex. Programs written for Ray select nodes by it."""
 
 
-@frozen
-class LabelCondition:
+class LabelCondition(Struct, frozen=True):
     """One condition on a node's label: ``=``, ``!=``, ``in``, ``!in``, ``exists``, ``!exists``."""
 
     key: str

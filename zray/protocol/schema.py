@@ -3,15 +3,14 @@
 from collections.abc import Mapping
 from typing import Any
 
-from zray._records import frozen
+from msgspec import Struct
 
 from .authorization import Authorizer
 from .roles import Role
 from .validators import Check, anything
 
 
-@frozen
-class PeerMessage:
+class PeerMessage(Struct, frozen=True):
     """A row in the table of peer messages.
 
     Args:
@@ -46,8 +45,7 @@ class PeerMessage:
     sender = receiver = "node"
 
 
-@frozen
-class Message:
+class Message(Struct, frozen=True):
     """A row in the table of messages within a node.
 
     Args:

@@ -13,7 +13,7 @@ import fcntl
 import os
 import struct
 
-from zray._records import frozen
+from msgspec import Struct
 
 from .journal import (
     DURABLE_MAGIC,
@@ -50,8 +50,7 @@ def drop_partial(path: str) -> None:
         os.unlink(partial_path(path))
 
 
-@frozen
-class JournalPart:
+class JournalPart(Struct, frozen=True):
     """A range of bytes that a replica of a journal lacks."""
 
     file: int
