@@ -15,7 +15,7 @@ from zray.client.core_worker import CoreWorker
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.ids import node_of, object_id
-from zray.protocol.limits import CALLS_MAX, PROTOCOL_VERSION, RESULT_DELAY_MAX_US, RESULT_DELAY_US
+from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_MAX_US, RESULT_DELAY_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.session.outbox import QueuedMessage, pack_message
 
@@ -116,7 +116,7 @@ class ResultBatcher:
                 payloads: tuple[bytes, ...] = ()
                 if len(result) < _SEPARATE_BYTES_MIN:
                     fields = ([number], [result], special)
-                    header = packb((PROTOCOL_VERSION, messages.REPLIES, 0, *fields))
+                    header = packb((messages.REPLIES, *fields))
                 else:
                     row = _replies_message(client, [number], [result], special, node=self._node)
                     _client, header, payloads = row

@@ -413,9 +413,9 @@ class Node:
             return
         try:
             message = frames.unpack(header)
-            _version, kind, payload_count, *fields = message
+            _version, kind, _payload_count, *fields = message
             handler = MESSAGE_HANDLERS.get(kind)
-            if handler is None or payload_count != len(payloads):
+            if handler is None:
                 raise errors.RemoteProtocolError("not a message for a node")
             check_fields(message)
             cluster = self.cluster

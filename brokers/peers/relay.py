@@ -31,7 +31,7 @@ _ENVELOPES_MAX = 256
 """The limit per RELAY, so that the receiving node can serve others in between."""
 _PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
 _RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
-_KIND_AT = slice(2, 3)
+_KIND_AT = slice(1, 2)
 """The position of the message kind in a packed RPC."""
 _FORWARD = bytes((messages.FORWARD,))
 RELAY_ONE = frames.pack(peer_messages.RELAY, payloads=1)

@@ -65,7 +65,7 @@ def check_link_message(
     if row is None:
         raise BreachError(f"{NAMES.get(kind, kind)} is not for a node")
     least, most = row.payloads
-    if message[frames.PAYLOAD_COUNT] != payload_count or not least <= payload_count <= most:
+    if not least <= payload_count <= most:
         raise BreachError(f"{row.name} with {payload_count} payloads")
     if not row.fields:
         return row

@@ -1,7 +1,6 @@
 """Encodes and decodes message headers.
 
-A header is the msgpack array ``[version, kind, payload_count, *fields]``. The decoder checks the
-version, the kind and the number of fields, so a handler never sees a truncated message.
+A header is the msgpack array ``[kind, *fields]``, as in codec.py.
 """
 
 from functools import partial
@@ -13,7 +12,7 @@ from zray.interrupts.atomic import succeeds_on_retry
 from .limits import CHANNEL_MESSAGE_BYTES_MAX, PROTOCOL_VERSION
 from .messages import MESSAGES
 from .packing import packb, unpackb
-from .peer_messages import PEER_MESSAGES
+from .peer_messages import LINK_HELLO, PEER_MESSAGES
 from .schema import Message, PeerMessage
 from .sizes import check_size
 
@@ -23,12 +22,6 @@ KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)
 _ROWS: tuple[Message | PeerMessage, ...] = (*MESSAGES, *PEER_MESSAGES)
 _FIELD_COUNT = {row.kind: len(row.fields) for row in _ROWS}
 _NAMES = {row.kind: row.name for row in _ROWS}
-_VALID_PREFIXES = {
-    packb([PROTOCOL_VERSION, kind, 0, *[None] * count])[:3]
-    for kind, count in _FIELD_COUNT.items()
-    if kind < 0x80 and count < 13
-}
-"""The first three bytes (array length, version, kind) of headers with the right field count."""
 _unpack = unpackb
 
 
@@ -39,7 +32,7 @@ def pack(kind: int, *fields: Any, payloads: int = 0) -> bytes:
         LocalProtocolError: the header is too large. The receiver would close the connection.
     """
     # A shared Packer would save 0.2 us, but the garbage collector may run a __del__ that packs.
-    header = packb((PROTOCOL_VERSION, kind, payloads, *fields))
+    header = packb((PROTOCOL_VERSION, kind, 0, *fields) if kind == LINK_HELLO else (kind, *fields))
     if len(header) > CHANNEL_MESSAGE_BYTES_MAX:
         check_size(
             _NAMES[kind], len(header), CHANNEL_MESSAGE_BYTES_MAX, error_type=LocalProtocolError
@@ -66,7 +59,7 @@ def parse_other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None
 
 def packed_kind(header: bytes) -> int | None:
     """Return the kind, if it is below 128, even for a header that unpack() rejects."""
-    return header[2] if len(header) > 2 else None
+    return header[1] if len(header) > 1 else None
 
 
 def unpack(header: bytes) -> list[Any]:
@@ -76,16 +69,17 @@ def unpack(header: bytes) -> list[Any]:
         RemoteProtocolError: the bytes are not a header of this protocol version.
     """
     try:
-        # Fast path: implies the checks below.
-        if header[:3] in _VALID_PREFIXES and header[3] < 0x80:
-            message: list[Any] = _unpack(header, strict_map_key=False)
-            return message
         message = _unpack(header, strict_map_key=False)
     except Exception as error:  # msgpack raises a dozen types for malformed input.
         if succeeds_on_retry(partial(_unpack, header)):
             raise
         raise RemoteProtocolError(f"a header that is not msgpack: {error}") from None
-    if type(message) is not list or len(message) < 3 or message[0] != PROTOCOL_VERSION:
+    if type(message) is not list or not message:
+        raise RemoteProtocolError(f"not a zray header of version {PROTOCOL_VERSION}")
+    is_handshake = len(message) == 4 and message[1:3] == [LINK_HELLO, 0]
+    if not (is_handshake and (message[0] == PROTOCOL_VERSION or type(message[-1]) is dict)):
+        message = [PROTOCOL_VERSION, message[0], 0, *message[1:]]
+    elif message[0] != PROTOCOL_VERSION:
         raise RemoteProtocolError(f"not a zray header of version {PROTOCOL_VERSION}")
     kind = message[KIND]
     expected = _FIELD_COUNT.get(kind) if type(kind) is int else None

@@ -1,31 +1,40 @@
-"""The table of messages within a node; peer_messages.py has those between nodes.
+"""The messages within a node; peer_messages.py has those between nodes.
 
-A message is the msgpack array ``[version, kind, payload_count, *fields]``, followed by
-``payload_count`` frames that only the final receiver decodes. Each row of the table gives the
-sender, the receiver, the channel and the fields. Six of the messages are also sent between nodes,
-and have a row in that table too.
-
-A new field needs a change to its row, to the sender and to the handler. The node's handlers are in
-brokers/handlers/process_rpc.py and process_messages.py, a worker's in actors/worker_loop.py.
-
-mailbox   The transport, in ZeroMQ's wire format. The node uses ZeroMQ sockets, and other
-          processes implement the format themselves.
-calls     The RPC stream, a Unix stream from a process to its node. It is ordered, and bytes that
-          the kernel has accepted survive a SIGKILL of the sender.
-lifeline  The control channel, a Unix stream from the node to a process. The thread that reads it
-          never runs user code.
-zygote    A Unix stream between a node and the process that forks its workers.
+A message's base class gives its channel, and its docstring is its entry in the protocol reference.
+The node's handlers are in brokers/handlers/process_rpc.py and process_messages.py, a client's in
+zray/session/session.py, and a worker's in actors/worker_loop.py.
 """
 
-from .end_reasons import is_end_reason
-from .metrics import is_metrics
-from .purposes import is_purpose
+from collections.abc import Sequence
+from typing import Annotated, Any, ClassVar
+
+from msgspec import Meta
+
+from .codec import Message
+from .end_reasons import EndReason, is_end_reason
+from .fields import (
+    ActorId,
+    Count,
+    CountOrMinusOne,
+    Integer,
+    NodeId,
+    ObjectId,
+    Positive,
+    ProcessId,
+    Seconds,
+    TaskNumber,
+)
+from .limits import EVENTS_BATCH_BYTES_MAX, METRIC_ROWS_MAX
+from .metrics import Metric, is_metrics
+from .purposes import Purpose, is_purpose
+from .rows import ActorStart, ActorStatus, Batch, MethodCall, Report, TaskStats, check_range
 from .schema import control_row as _control
 from .schema import row as _row
 from .schema import rows as _rows
 from .schema import rpc_row as _rpc
 from .schema import transport_row as _transport
 from .schema import unchecked as _unchecked
+from .specs import OpenActorSpec, ScriptModulesRow, TaskSpec, check_actor_spec, check_task_spec
 from .task_validators import (
     is_actor_spec,
     is_batch,
@@ -54,6 +63,1043 @@ from .validators import (
     or_none,
     row_of,
 )
+
+
+class LocalMessage(Message):
+    """The base of the four channels."""
+
+    channel: ClassVar[str]
+    sender: ClassVar[str] = "process"
+    receiver: ClassVar[str] = "process"
+
+
+class OnTransport(LocalMessage):
+    """The transport, in ZeroMQ's wire format, to the node or directly to another process.
+
+    The node uses ZeroMQ sockets, and other processes implement the format themselves.
+    """
+
+    channel = "messages"
+
+
+class OnRpcStream(LocalMessage):
+    """A Unix stream from a process to its node.
+
+    It is ordered, and bytes that the kernel has accepted survive a SIGKILL of the sender.
+    """
+
+    channel = "RPC stream"
+
+
+class Control(LocalMessage):
+    """A Unix stream from the node to a process. The thread that reads it never runs user code."""
+
+    channel = "control channel"
+    sender = "node"
+
+
+class OnZygoteStream(LocalMessage):
+    """A Unix stream between a node and the process that forks its workers."""
+
+    channel = "zygote stream"
+
+
+# -- messages for the node -------------------------------------------------------------------------
+
+
+class ToNode(OnTransport):
+    """A message for the node."""
+
+    receiver = "node"
+
+
+class Submit(ToNode, tag=1):
+    """Submits task batches to the local scheduler."""
+
+    sender = "client"
+    payload = "one frame per batch"
+    batches: list[Batch]
+
+
+class Finished(ToNode, tag=5):
+    """Reports finished items."""
+
+    sender = "worker"
+    reports: list[Report]
+
+
+class ActorStarted(ToNode, tag=14):
+    """Reports that constructors have finished. Each is [actor, incarnation, error or null]."""
+
+    sender = "worker"
+    started: list[tuple[ActorId, Count, bytes | None]]
+
+
+class Reconcile(ToNode, tag=20):
+    """Asks which of the ranges [first, low, high] the node still knows.
+
+    It knows the tasks that are queued, are running, or have finished on a worker that is alive.
+    """
+
+    sender = "client"
+    tasks: list[tuple[Count, Count, Count]]
+
+    def __post_init__(self) -> None:
+        for _first, low, high in self.tasks:
+            check_range(low, high)
+
+
+class Reconstructed(ToNode, tag=24):
+    """The outcomes of count tasks of batch `first`, starting at item low.
+
+    The tasks ran for lineage reconstruction, so the outcomes go to the owner node, not to the
+    original submitter.
+    """
+
+    sender = "worker"
+    client: ProcessId
+    first: Count
+    low: Count
+    count: Positive
+    outcomes: list[bytes]
+
+
+# -- messages for a worker -------------------------------------------------------------------------
+
+
+class ToWorker(OnTransport):
+    """Work for a worker, or for a program that serves objects."""
+
+    receiver = "worker"
+
+
+class Run(ToWorker, tag=2):
+    """Runs items low..high of a batch.
+
+    spec is null if the worker already has it. mode is 1 for a map; for lineage reconstruction, 2 *
+    (the highest return index needed + 1) is added. transferred has the [object, outcome] pairs
+    whose references a lease holder has transferred.
+    """
+
+    sender = "node or lease holder"
+    payload = "the batch's arguments"
+    client: ProcessId
+    class_no: Count
+    spec: TaskSpec | None
+    first: Count
+    count: Count
+    low: Count
+    high: Count
+    mode: Count
+    gpus: Sequence[str] = ()
+    transferred: Sequence[tuple[ObjectId, bytes]] = ()
+
+
+class Call(ToWorker, tag=6):
+    """Actor calls for this incarnation, in order."""
+
+    sender = "client"
+    payload = "for a single call within a node: [object, outcome] for each object of TRANSFER_REFS"
+    calls: list[MethodCall]
+    incarnation: int
+
+
+class StartActor(ToWorker, tag=13):
+    """Starts actors."""
+
+    sender = "node"
+    actors: list[ActorStart]
+
+
+class Consumed(ToWorker, tag=18):
+    """The consumer has taken the items up to index, so the generator may continue."""
+
+    sender = "client"
+    number: Count
+    index: CountOrMinusOne
+
+
+# -- messages for a client -------------------------------------------------------------------------
+
+
+class ToClient(OnTransport):
+    """A message for the session of a driver or worker."""
+
+    receiver = "client"
+
+
+class Results(ToClient, tag=3):
+    """The outcomes of count tasks of batch `first`, starting at item low.
+
+    special is true if any is not a plain value. busy_us is their running time, or 0 if none ran.
+    The node sends this message for outcomes that a dead worker had recorded.
+    """
+
+    sender = "worker"
+    payload = "a msgpack array of outcomes, or one frame per outcome"
+    first: Count
+    low: Count
+    count: Count
+    special: bool
+    busy_us: int
+
+
+class MapResults(ToClient, tag=26):
+    """The values of count items of a map batch."""
+
+    sender = "worker"
+    payload = "one pickled list of plain values"
+    first: Count
+    low: Count
+    count: Count
+
+
+class Replies(ToClient, tag=7):
+    """The outcomes of actor calls, by object number."""
+
+    sender = "worker"
+    payload = "the outcomes, if they are large"
+    numbers: Sequence[int]
+    outcomes: Sequence[bytes]
+    special: bool
+
+
+class ActorState(ToClient, tag=8):
+    """Publishes actor states."""
+
+    sender = "node"
+    states: list[ActorStatus]
+
+
+class ProcessDied(ToClient, tag=9):
+    """A process that the receiver has communicated with has died."""
+
+    sender = "node"
+    process: ProcessId
+    reason: str
+
+
+class Reconciled(ToClient, tag=10):
+    """The reply to RECONCILE: the ranges [first, low, high] that were lost."""
+
+    sender = "node"
+    unknown: list[tuple[Count, Count, Count]]
+
+
+class TaskFailed(ToClient, tag=11):
+    """The node fails these items because they crashed, were cancelled or can never run."""
+
+    sender = "node"
+    first: Count
+    items: list[Count]
+    outcome: bytes
+
+
+class Leased(ToClient, tag=12):
+    """Grants a worker lease: the client may send RUN to this idle worker directly.
+
+    worker is null if the request was refused. If revoked is true, other work is waiting and the
+    lease lasts for only one time slice.
+    """
+
+    sender = "node"
+    class_no: Count
+    worker: ProcessId | None
+    endpoint: str
+    revoked: bool
+
+
+class TasksReturned(ToClient, tag=15):
+    """The worker returns these items to the lease holder, because they are queued after a long
+    task.
+    """
+
+    sender = "worker"
+    first: Count
+    low: Count
+    high: Count
+
+
+class Located(ToClient, tag=16):
+    """The replies to LOCATE.
+
+    Each is [object, outcome, the latest ticket that the node had seen].
+    """
+
+    sender = "node"
+    objects: list[tuple[ObjectId, bytes, Count]]
+
+
+class Yielded(ToClient, tag=17):
+    """Item `index` of a generator."""
+
+    sender = "worker"
+    number: Count
+    index: Count
+    outcome: bytes
+
+
+class Ping(ToClient, tag=19):
+    """Opens a connection or wakes a poll."""
+
+
+class FlowControl(ToClient, tag=21):
+    """Backpressure: whether a process on the sender's node keeps up with its callers.
+
+    While it does not, the client holds back calls to it.
+    """
+
+    sender = "node"
+    process: ProcessId
+    keeps_up: bool
+
+
+class Forwarded(ToClient, tag=22):
+    """A message from a process on another node."""
+
+    sender = "node"
+    payload = "an envelope (zray/protocol/relay.py)"
+
+
+class CancelRequest(ToClient, tag=25):
+    """A process that was given a reference asks the owner to cancel the task or call."""
+
+    sender = "client"
+    number: int
+    force: bool
+    recursive: bool
+
+
+class OrphanedResults(ToClient, tag=23):
+    """A dead worker had stored these results for the client, but may not have reported them.
+
+    The client releases those that it has not received and never will.
+    """
+
+    sender = "node"
+    objects: list[ObjectId]
+
+
+# -- one-way RPCs ----------------------------------------------------------------------------------
+
+
+class Rpc(OnRpcStream):
+    """A call to the node, which is one-way unless its description names a reply."""
+
+    receiver = "node"
+
+
+class Hello(Rpc, tag=32):
+    """The first message on either Unix stream, which identifies the process."""
+
+    process: ProcessId
+    role: str
+    pid: Positive
+    details: dict[str, Any]
+
+
+class RegisterTaskSpec(Rpc, tag=33):
+    """Registers a function with its options. Later batches refer to it by class_no."""
+
+    sender = "client"
+    class_no: Count
+    spec: TaskSpec
+
+    def __post_init__(self) -> None:
+        check_task_spec(self.spec)
+
+
+class PutFunction(Rpc, tag=34):
+    """Stores code, or its source text, in the GCS under its content hash."""
+
+    sender = "client"
+    function: bytes
+    code: bytes
+
+
+class Free(Rpc, tag=37):
+    """Frees extents."""
+
+    offsets: list[Count]
+
+
+class Register(Rpc, tag=38):
+    """Registers a sealed object in this extent. The node owns the extent from now on."""
+
+    object: ObjectId
+    offset: Count
+    nbytes: Count
+    contained: list[ObjectId]
+    holder: ProcessId
+
+
+class LeasedTask(Rpc, tag=71):
+    """Records the lineage of a large object that a leased task has produced, with arguments as in
+    RUN. It is sent only in a cluster, after the object's REGISTER.
+    """
+
+    sender = "worker"
+    object: ObjectId
+    class_no: Count
+    arguments: bytes
+
+
+class Share(Rpc, tag=39):
+    """Registers an object that is not in shared memory, or supplies its outcome.
+
+    If first is true, the reference is leaving its owner and the object directory starts to track
+    it; outcome is null if the object is pending.
+    """
+
+    object: ObjectId
+    outcome: bytes | None
+    contained: list[ObjectId]
+    first: bool
+
+
+class AddRef(Rpc, tag=40):
+    """Adds a reference of the sender to each object.
+
+    If certain is true, the message is a request, and the reply lists the objects that no longer
+    exist.
+    """
+
+    objects: list[ObjectId]
+    certain: bool
+
+
+class AddNestedRefs(Rpc, tag=41):
+    """A result that is being sent directly to its holder contains references to these objects."""
+
+    object: ObjectId
+    objects: list[ObjectId]
+    holder: ProcessId
+
+
+class TransferRefs(Rpc, tag=58):
+    """Adds a reference to each object on behalf of another process, which is about to receive them
+    as arguments.
+    """
+
+    sender = "client"
+    process: ProcessId
+    objects: list[ObjectId]
+
+
+class RemoveRef(Rpc, tag=55):
+    """Releases references.
+
+    deltas has [object or actor, count] pairs. results lists the results stored for this process
+    that it releases or never received; releasing those is idempotent. The node applies the message
+    after everything that any process wrote before it.
+    """
+
+    deltas: list[tuple[ObjectId, Integer]]
+    results: list[ObjectId]
+
+
+class Forward(Rpc, tag=64):
+    """A message for a process on another node (zray/protocol/relay.py)."""
+
+    sender = "client"
+    envelope: bytes
+
+
+class Locate(Rpc, tag=42):
+    """Asks for the locations of objects.
+
+    The node replies with LOCATED on the transport as each object becomes local or, if the purpose
+    is PLACE, exists anywhere. purpose is 0 for get, 1 for argument, 2 for prefetch and 3 for place.
+    ticket increases with each LOCATE of the process.
+    """
+
+    objects: list[ObjectId]
+    purpose: Purpose
+    ticket: Count
+
+
+class Unpinned(Rpc, tag=43):
+    """The sender has forgotten the locations of these objects, so they may be moved or spilled."""
+
+    objects: list[ObjectId]
+
+
+class Blocked(Rpc, tag=44):
+    """The running task is blocked and releases its CPU."""
+
+    sender = "worker"
+
+
+class Unblocked(Rpc, tag=45):
+    """The task is running again."""
+
+    sender = "worker"
+
+
+class CreateActor(Rpc, tag=46):
+    """Creates an actor.
+
+    The message is a request if the actor has a name, and one-way otherwise. If arguments is null,
+    they follow in ACTOR_ARGUMENTS.
+    """
+
+    sender = "client"
+    actor: ActorId
+    class_id: bytes
+    options: OpenActorSpec
+    arguments: bytes | None
+
+    def __post_init__(self) -> None:
+        check_actor_spec(self.options)
+
+
+class ActorArguments(Rpc, tag=63):
+    """Supplies the resolved arguments of an actor's constructor.
+
+    If arguments is null, one of them failed with this error, and the actor will never start.
+    """
+
+    sender = "client"
+    actor: ActorId
+    arguments: bytes | None
+    error: bytes
+
+
+class WatchActor(Rpc, tag=47):
+    """The sender has a handle: the node adds a reference to the actor and sends its ACTOR_STATE."""
+
+    actor: ActorId
+
+
+class Cancel(Rpc, tag=51):
+    """Cancels a task of the sender.
+
+    worker is the leased worker that has the task, or null if the node has it. name is used in the
+    error.
+    """
+
+    worker: ProcessId | None
+    first: TaskNumber
+    item: Count
+    force: bool
+    recursive: bool
+    name: str
+
+
+class StealReply(Rpc, tag=52):
+    """The reply to STEAL_REQUEST: unstarted ranges [client, first, low, high] that the worker gives
+    up.
+    """
+
+    sender = "worker"
+    ranges: list[tuple[ProcessId, Count, Count, Count]]
+
+    def __post_init__(self) -> None:
+        for _client, _first, low, high in self.ranges:
+            check_range(low, high)
+
+
+class LoadFailed(Rpc, tag=108):
+    """The worker returns the unstarted items [low, high), because it cannot load the code or the
+    arguments of those before failed_high. error is their outcome if no other node can.
+    """
+
+    sender = "worker"
+    client: ProcessId
+    first: Count
+    low: Count
+    high: Count
+    failed_high: Count
+    is_code: bool
+    reason: str
+    error: bytes
+
+
+class ActorLoadFailed(Rpc, tag=109):
+    """The worker lacks the actor's class, arguments or directory, and has run none of its calls.
+
+    error is the cause of its death if no other node has them.
+    """
+
+    sender = "worker"
+    actor: ActorId
+    incarnation: Count
+    error: bytes
+
+
+class Lease(Rpc, tag=53):
+    """Requests an idle worker to call directly."""
+
+    sender = "client"
+    class_no: Count
+
+
+class ReturnLease(Rpc, tag=54):
+    """Returns a worker lease."""
+
+    sender = "client"
+    worker: ProcessId
+
+
+class ActorExit(Rpc, tag=60):
+    """The actor has ended, either by itself or after END_ACTOR.
+
+    The cause is the error for its callers, and is empty after END_ACTOR.
+    """
+
+    sender = "worker"
+    actor: ActorId
+    cause: bytes
+    reason: EndReason
+
+
+class ActorCrashed(Rpc, tag=105):
+    """An incarnation has raised an exception that its RestartPolicy lists, and starts no more
+    calls. calls has the [caller, number] of each call that raised it, and is empty for __init__.
+    started has each caller's last call that had started.
+    """
+
+    sender = "worker"
+    actor: ActorId
+    incarnation: Count
+    summary: str
+    error: bytes
+    calls: list[tuple[ProcessId, Count]]
+    started: dict[ProcessId, Count]
+
+
+class ActorUpgraded(Rpc, tag=74):
+    """The actor runs another class from now on."""
+
+    sender = "worker"
+    actor: ActorId
+    class_id: bytes
+    class_name: str
+    methods: dict[str, Any]
+    script_modules: ScriptModulesRow | None
+
+
+class ActorKilled(Rpc, tag=66):
+    """The reply to END_ACTOR with killed set: that incarnation starts no more calls."""
+
+    sender = "worker"
+    actor: ActorId
+    incarnation: Count
+
+
+class Journaled(Rpc, tag=69):
+    """An actor's journal has grown.
+
+    The node replicates it to the owner node, or from there to the successor, and also replicates
+    these objects to a second node. The reply is JOURNAL_ACK.
+    """
+
+    sender = "worker"
+    actor: ActorId
+    request: Count
+    objects: list[ObjectId]
+
+
+class Goodbye(Rpc, tag=61):
+    """Announces a clean disconnect.
+
+    A driver reports whether its program failed, and whether its process is about to exit. done is
+    true if all its submissions have an outcome. The node replies once it has forwarded the output
+    of the driver's tasks.
+    """
+
+    failed: bool
+    done: bool
+    exiting: bool
+
+
+class Events(Rpc, tag=62):
+    """Reports errors, and work that bypassed the node.
+
+    events is a packed array for the ring buffer, or empty. stats has the totals. request is the
+    EVENTS_REQUEST that this message completes, or null.
+    """
+
+    sender = "worker"
+    events: Annotated[bytes, Meta(max_length=EVENTS_BATCH_BYTES_MAX)]
+    stats: TaskStats
+    request: Count | None = None
+
+
+class LineageRecords(Rpc, tag=75):
+    """Lineage records for work that bypassed the node, as a packed array.
+
+    dropped counts the records that did not fit into the buffer.
+    """
+
+    sender = "client"
+    records: bytes
+    dropped: Count
+
+
+class Metrics(Rpc, tag=76):
+    """User-defined metrics. Counters and histograms carry the change since the last message."""
+
+    sender = "client"
+    rows: Annotated[list[Metric], Meta(max_length=METRIC_ROWS_MAX)]
+
+
+class State(Rpc, tag=65):
+    """The reply to STATE_REQUEST."""
+
+    request: Count
+    state: dict[str, Any]
+
+
+class Stop(Rpc, tag=59):
+    """Stops the node."""
+
+    reason: str
+
+
+class DrainNode(Rpc, tag=70):
+    """Asks this node or another one to drain and leave its cluster."""
+
+    node: NodeId
+    timeout_s: Seconds
+    force: bool
+
+
+# -- requests --------------------------------------------------------------------------------------
+
+
+class Request(Rpc):
+    """A call whose sender always waits for an RPC_REPLY."""
+
+
+class Preload(Request, tag=107):
+    """Starts the template for the job's workers, before any of them is needed."""
+
+    sender = "client"
+    env_vars: dict[str, str]
+
+
+class GetFunction(Request, tag=35):
+    """Requests code by its hash.
+
+    The reply, [code, job], is sent once the code is available. On a worker's first request, job has
+    the import path of its driver.
+    """
+
+    sender = "worker"
+    function: bytes
+
+
+class Allocate(Request, tag=36):
+    """Requests an extent. The reply is [offset, bytes, fresh, offsets of spare extents]."""
+
+    nbytes: Positive
+
+
+class Spares(Request, tag=68):
+    """Requests spare extents of this size for the process's next objects.
+
+    The reply, [offsets, offsets of fresh extents], is sent at once, and is empty unless memory is
+    plentiful.
+    """
+
+    nbytes: Positive
+
+
+class KillActor(Request, tag=48):
+    """Kills an actor.
+
+    The reply is sent once the incarnation has ended, and counts the incarnations as ACTOR_REPLY
+    does.
+    """
+
+    actor: ActorId
+    no_restart: bool
+
+
+class NamedActor(Request, tag=49):
+    """Looks up a named actor.
+
+    The reply is [actor, options] or null. The sender's object `holder_ref` references the actor
+    until that object is released.
+    """
+
+    name: str
+    namespace: str
+    holder_ref: ObjectId
+
+
+class ListNamed(Request, tag=50):
+    """Requests the names of the live actors in a namespace, or in all if namespace is null."""
+
+    namespace: str | None
+
+
+class Kv(Request, tag=56):
+    """Requests an operation on the GCS key-value table: put, get, delete, exists or keys."""
+
+    op: str
+    arguments: list[Any]
+
+
+class Group(Request, tag=67):
+    """Requests an operation on placement groups."""
+
+    op: str
+    arguments: list[Any]
+
+
+class HasDurableState(Request, tag=77):
+    """Asks whether an actor of this name has state from durable=True, whether or not it runs."""
+
+    namespace: str
+    name: str
+
+
+class DeleteDurableState(Request, tag=78):
+    """Deletes all copies of the journal of a named actor that is not running, including those on
+    nodes that return later. The reply is null.
+    """
+
+    namespace: str
+    name: str
+
+
+class Inspect(Request, tag=57):
+    """Queries the node's nodes, resources, actors, tasks, objects, workers, events or status."""
+
+    what: str
+    arguments: dict[str, Any]
+
+
+class Voters(Request, tag=72):
+    """Requests the list of GCS voters, or adds a voter on a node, removes it, or makes it the
+    leader.
+    """
+
+    op: str
+    node: NodeId | None
+
+
+class Backup(Request, tag=73):
+    """Requests one part of the GCS tables.
+
+    The reply has the cursor of the next part; the first cursor is b''.
+    """
+
+    cursor: bytes
+
+
+class RpcReply(OnRpcStream, tag=81):
+    """The reply to the pending request on this connection."""
+
+    sender = "node"
+    error: bytes | None
+    value: Any
+
+
+# -- control channel -------------------------------------------------------------------------------
+
+
+class Welcome(Control, tag=80):
+    """The node's id, endpoint and store capacity.
+
+    The message carries the segment's two descriptors.
+    """
+
+    details: dict[str, Any]
+
+
+class StealRequest(Control, tag=82):
+    """Work stealing: asks for up to count unstarted tasks back, or for all if count is null."""
+
+    receiver = "worker"
+    count: int | None
+
+
+class Interrupt(Control, tag=83):
+    """Cancels a running or queued task."""
+
+    receiver = "worker"
+    client: ProcessId
+    first: Count
+    item: Count
+    recursive: bool
+
+
+class Superseded(Control, tag=91):
+    """Another attempt at this task has finished first.
+
+    The worker stops its attempt and sends no outcome.
+    """
+
+    receiver = "worker"
+    client: ProcessId
+    first: Count
+    item: Count
+
+
+class RevokeLease(Control, tag=84):
+    """Asks the client to return the lease as soon as the worker's task has finished."""
+
+    receiver = "client"
+    worker: ProcessId
+
+
+class Unpin(Control, tag=85):
+    """Asks the process to forget the locations of these objects unless they are in use.
+
+    The reply is UNPINNED.
+    """
+
+    objects: list[ObjectId]
+
+
+class Exit(Control, tag=86):
+    """Asks the process to exit once its tasks have finished."""
+
+    reason: str
+
+
+class Log(Control, tag=87):
+    """Output of workers. Each line is [label, is_stderr, text]."""
+
+    receiver = "driver"
+    lines: list[tuple[str, bool, str]]
+
+
+class EndActor(Control, tag=88):
+    """Ends the actor after the calls that have arrived or, if killed is true, before them."""
+
+    receiver = "worker"
+    actor: ActorId
+    incarnation: int
+    killed: bool
+
+
+class ReleaseActor(Control, tag=106):
+    """Lets a shared worker release the objects that an actor's journal names.
+
+    END_ACTOR has killed that actor, and it has since recovered or died.
+    """
+
+    receiver = "worker"
+    actor: ActorId
+
+
+class JournalAck(Control, tag=95):
+    """A second node has the actor's journal, and the objects that JOURNALED named.
+
+    calls and started count the finished and the started calls in that copy.
+    """
+
+    receiver = "worker"
+    actor: ActorId
+    calls: int
+    started: int
+    request: int
+
+
+class IncarnationsEnded(Control, tag=94):
+    """Stops calls to these ended incarnations, each [actor, incarnation]."""
+
+    receiver = "client"
+    incarnations: list[tuple[ActorId, Count]]
+
+
+class ReclaimStore(Control, tag=89):
+    """Memory is short: asks the process to free idle extents and register its private objects."""
+
+
+class EventsRequest(Control, tag=90):
+    """Asks the worker to send its EVENTS now, the last of them with this request number."""
+
+    receiver = "worker"
+    request: Count
+
+
+class StateRequest(Control, tag=93):
+    """Asks the process to report its running work."""
+
+    request: Count
+    about: bytes | None
+
+
+# -- zygote stream ---------------------------------------------------------------------------------
+
+
+class ToZygote(OnZygoteStream):
+    """A command for the zygote."""
+
+    sender = "node"
+    receiver = "zygote"
+
+
+class Fork(ToZygote, tag=96):
+    """Forks a worker. The message carries the descriptors of its stdout and stderr."""
+
+    process: ProcessId
+    env: dict[str, str]
+    region: int
+
+
+class FenceWorker(ToZygote, tag=100):
+    """Fencing: this worker runs actors, and must be paused while its slot in the lease table is
+    expired. The first such message carries the descriptor of that table.
+    """
+
+    process: ProcessId
+    slot: Count
+
+
+class StartTemplate(ToZygote, tag=101):
+    """Starts the process that imports the modules of `preload`.
+
+    Without a job, it serves all jobs.
+    """
+
+    env_vars: dict[str, str]
+
+
+class StopTemplates(ToZygote, tag=102):
+    """Stops the templates of a job that has ended."""
+
+    job: str
+
+
+class FromZygote(OnZygoteStream):
+    """A report of the zygote."""
+
+    sender = "zygote"
+    receiver = "node"
+
+
+class Forked(FromZygote, tag=97):
+    """The worker's pid, or -errno if fork failed."""
+
+    process: ProcessId
+    pid: int
+
+
+class ChildExited(FromZygote, tag=98):
+    """The zygote has reaped a child. status is as in waitpid(2)."""
+
+    pid: int
+    status: int
+
+
+class ZygoteReady(FromZygote, tag=99):
+    """The zygote has finished its imports, so a fork now takes 2 ms."""
+
+    pid: int
+
+
+class Preloaded(FromZygote, tag=103):
+    """A template's imports have ended. The warning is empty if the template can fork workers."""
+
+    job: str
+    warning: str
+
 
 # -- transport -----------------------------------------------------------------------------------
 
@@ -103,7 +1149,7 @@ RESULTS = _transport(
     payload="a msgpack array of outcomes, or one frame per outcome",
 )
 MAP_RESULTS = _transport(
-    4,
+    26,
     "MAP_RESULTS",
     "worker",
     "client",

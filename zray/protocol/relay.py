@@ -71,8 +71,8 @@ def kind_of(envelope: bytes | memoryview) -> int | None:
     """Return the kind of the message in an envelope, or None if this is not the first fragment."""
     if int.from_bytes(envelope[_FRAGMENT_AT:_HEADER_BYTES], "little") >> 1:
         return None
-    # The body is a list of frames, and the first frame is the packed list [version, kind, ...].
-    kind_at = _HEADER_BYTES + 1 + _BIN_HEADER_BYTES[envelope[_HEADER_BYTES + 1]] + 2
+    # The body is a list of frames, and the first frame is the packed list [kind, ...].
+    kind_at = _HEADER_BYTES + 1 + _BIN_HEADER_BYTES[envelope[_HEADER_BYTES + 1]] + 1
     return envelope[kind_at]
 
 

@@ -8,7 +8,17 @@ the shorter rows of older releases. ActorSpec is packed as a map.
 import re
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
+
+from msgspec import Meta, Struct, field
+
+from zray.errors import OptionError
+
+from .codec import Row, convert
+from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
+from .ids import PROCESS_ID_BYTES
+from .labels import parse_selector
+from .limits import BUNDLES_MAX
 
 GROUP_CLASS_PREFIX = "ActorGroup["
 """The start of the class name of a group's coordinator. No class statement can produce it."""
@@ -19,7 +29,7 @@ class TaskSpec(NamedTuple):
 
     function_id: bytes
     name: str
-    resources: dict[str, int]
+    resources: Amounts
     returns: int
     """The number of return values; -1 for a streaming generator."""
     max_retries: int
@@ -146,3 +156,77 @@ class ActorSpec(HandleSpec):
     is_revived: NotRequired[bool]  # The node has created it again, from its journal.
     generation: NotRequired[int]  # Set by the owner node if it is in the journal catalog.
     has_journal: NotRequired[bool]  # Set by the owner node: a restart needs the journal.
+
+
+# msgspec drops the unknown keys of a TypedDict, but a node must pass on and store all of them.
+if TYPE_CHECKING:
+    OpenActorSpec = ActorSpec
+else:
+    OpenActorSpec = dict[str, Any]
+
+ScriptModulesRow = Annotated[Sequence[str], Meta(min_length=3, max_length=3)]
+
+
+# -- what a node requires of a spec ----------------------------------------------------------------
+
+_AutoResources = Annotated[list[Literal["CPU", "memory"]], Meta(max_length=2)]
+
+
+class _Placement(Row, forbid_unknown_fields=True):
+    """Placement constraints, as zray/options/placement.py writes them."""
+
+    strategy: Literal["DEFAULT", "SPREAD"]
+    node: bytes
+    soft: bool
+    selector: dict[str, str]
+    group: tuple[GroupId, Annotated[int, Meta(ge=-1, lt=BUNDLES_MAX)], bool] | None = None
+    soft_selector: dict[str, str] | None = None
+
+    def __post_init__(self) -> None:
+        if len(self.node) not in (0, PROCESS_ID_BYTES):
+            raise ValueError("the placement has a malformed node id")
+        try:
+            parse_selector(self.selector)
+            parse_selector(self.soft_selector or {})
+        except OptionError as error:
+            raise ValueError(str(error)) from None
+
+
+class _ActorRequirements(Struct):
+    """The keys of an ActorSpec on which a node's state machines rely."""
+
+    class_name: str = field(name="class")
+    name: str | None
+    namespace: str | None
+    restarts: Integer
+    detached: bool
+    isolation: Literal["process", "shared", "service"]
+    env: dict[str, str]
+    placement: Amounts
+    resources: Amounts
+    where: _Placement | None = None
+    learns: _AutoResources = []
+    pins: list[ObjectId] = []
+    load_failures: Count = 0
+    durable: tuple[str, str, str, str] | None = None
+    restart_policy: tuple[Integer, Seconds | None, Seconds, Seconds, bytes] | None = None
+    creator: ObjectId = b""
+    data_only: bool = False
+
+    def __post_init__(self) -> None:
+        is_managed = self.restarts or self.detached or self.placement or self.resources
+        if self.isolation == "service" and (is_managed or self.where is not None):
+            raise ValueError("no node places or restarts an object that a program serves")
+
+
+def check_actor_spec(spec: object) -> None:
+    """Raise ValueError unless a node can place and restart an actor with this ActorSpec."""
+    convert(spec, _ActorRequirements)
+
+
+def check_task_spec(spec: TaskSpec) -> None:
+    """Raise ValueError unless a node can place tasks with this spec."""
+    if spec.where is not None:
+        convert(spec.where, _Placement)
+    if spec.auto_resources:
+        convert(spec.auto_resources, _AutoResources)

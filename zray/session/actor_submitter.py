@@ -45,7 +45,6 @@ from zray.protocol.ids import (
 from zray.protocol.limits import (
     CALLS_BYTES_MAX,
     CALLS_MAX,
-    PROTOCOL_VERSION,
 )
 from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
@@ -289,7 +288,7 @@ class ActorSubmitter:
                 and not (calls[0][_ARGUMENTS][:1] == _WITH_OBJECTS and self._may_transfer(calls))
             ):
                 # Inlines _send(), Outbox.message() and atomically(): every call passes here.
-                row = (worker, packb((PROTOCOL_VERSION, messages.CALL, 0, calls, incarnation)), ())
+                row = (worker, packb((messages.CALL, calls, incarnation)), ())
                 run_all(map(called, (self.outbox.messages.append, calls.__delitem__), (row, _ALL)))
                 continue
             self._send(worker, incarnation, routes, calls)

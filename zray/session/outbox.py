@@ -10,7 +10,6 @@ from typing import Any
 
 from zray.interrupts.atomic import atomically
 from zray.protocol import frames
-from zray.protocol.limits import PROTOCOL_VERSION
 from zray.protocol.packing import packb
 
 QueuedMessage = tuple[bytes, bytes, tuple[bytes, ...]]
@@ -21,7 +20,7 @@ def pack_message(
 ) -> QueuedMessage:
     """Return a message in the form in which the outbox stores it."""
     # frames.pack() is inlined because every call passes through here.
-    return peer, packb((PROTOCOL_VERSION, kind, len(payloads), *fields)), payloads
+    return peer, packb((kind, *fields)), payloads
 
 
 class Outbox:

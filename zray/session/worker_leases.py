@@ -42,7 +42,6 @@ from zray.protocol.limits import (
     BATCH_TASKS,
     LEASED_BACKLOG_US,
     LEASED_TASK_US,
-    PROTOCOL_VERSION,
     WORKER_WAKEUP_US,
 )
 from zray.protocol.packing import packb
@@ -250,7 +249,7 @@ class WorkerLeases:
             lease.transferred = keys
             steps += notify_node
         header = packb((
-            PROTOCOL_VERSION, messages.RUN, 1, references.process, task_class.number, spec,
+            messages.RUN, references.process, task_class.number, spec,
             batch.first, batch.count, 0, batch.count, batch.mode, (), transferred,
         ))  # fmt: skip
         row = (lease.worker, header, (batch.payload,))

@@ -91,7 +91,7 @@ class World:
         """Return the envelopes sent to a node, and check each RELAY header."""
         found: list[bytes] = []
         for to, header, sealed in self.sent:
-            assert frames.unpack(header)[1:3] == [peer_messages.RELAY, len(sealed)]
+            assert frames.unpack(header)[1] == peer_messages.RELAY
             if to == node:
                 found += sealed
         return found

@@ -1,0 +1,33 @@
+"""The types of message fields, with the constraints that the decoder checks.
+
+To a type checker, each id is the same type as its namesake in ids.py.
+"""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from .ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, PROCESS_ID_BYTES, TASK_NUMBER_MAX
+from .units import RESOURCE_UNITS_MAX
+
+COUNT_MAX = 1 << 62
+"""Integers stay below this, so that sums of them fit a header."""
+
+Count = Annotated[int, Meta(ge=0, lt=COUNT_MAX)]
+Positive = Annotated[int, Meta(gt=0, lt=COUNT_MAX)]
+CountOrMinusOne = Annotated[int, Meta(ge=-1, lt=COUNT_MAX)]
+Integer = Annotated[int, Meta(gt=-COUNT_MAX, lt=COUNT_MAX)]
+TaskNumber = Annotated[int, Meta(ge=0, le=TASK_NUMBER_MAX)]
+Seconds = Annotated[float, Meta(ge=0, lt=COUNT_MAX)]
+"""A duration, or a time on the sender's clock."""
+
+ProcessId = Annotated[bytes, Meta(min_length=PROCESS_ID_BYTES, max_length=PROCESS_ID_BYTES)]
+NodeId = ProcessId
+ObjectId = Annotated[bytes, Meta(min_length=OBJECT_ID_BYTES, max_length=OBJECT_ID_BYTES)]
+ActorId = ObjectId
+GroupId = Annotated[bytes, Meta(min_length=GROUP_ID_BYTES, max_length=GROUP_ID_BYTES)]
+JobId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
+"""The id of the job's driver in hex."""
+
+Amounts = dict[str, Annotated[int, Meta(ge=0, le=RESOURCE_UNITS_MAX)]]
+"""The units of each resource."""

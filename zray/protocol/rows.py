@@ -1,0 +1,164 @@
+"""The records inside the messages of messages.py."""
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from .codec import Row
+from .deadlines import Deadline
+from .end_reasons import EndReason
+from .fields import ActorId, Count, CountOrMinusOne, ObjectId, ProcessId, Seconds, TaskNumber
+from .limits import (
+    ERROR_KINDS_MAX,
+    ERROR_MESSAGE_CHARACTERS_MAX,
+    ERROR_TRACEBACK_BYTES_MAX,
+    FUNCTION_NAME_CHARACTERS_MAX,
+    FUNCTIONS_COUNTED_MAX,
+    MAP_CHUNK_TASKS,
+    USAGE_ROWS_MAX,
+)
+from .specs import OpenActorSpec
+
+# -- tasks -----------------------------------------------------------------------------------------
+
+
+def check_range(low: int, high: int) -> None:
+    """Raise ValueError unless [low, high) can be items of a batch."""
+    if not low < high <= MAP_CHUNK_TASKS:
+        raise ValueError(f"a batch has no items from {low} to {high}")
+
+
+class Batch(Row):
+    """The items [low, high) of `count` tasks that are numbered from `first`.
+
+    mode is 1 for a map. inputs has the large arguments that are on other nodes.
+    """
+
+    class_no: Count
+    first: TaskNumber
+    count: Annotated[int, Meta(le=MAP_CHUNK_TASKS)]
+    low: Count
+    high: Count
+    mode: Annotated[int, Meta(ge=0, le=1)]
+    retries: CountOrMinusOne
+    inputs: Sequence[ObjectId] = ()
+
+    def __post_init__(self) -> None:
+        if not self.low < self.high <= self.count:
+            raise ValueError(f"a batch of {self.count} has no items from {self.low} to {self.high}")
+
+    def stored(self) -> list[Any]:
+        """Return the row as the lineage log stores it."""
+        row = [self.class_no, self.first, self.count, self.low, self.high, self.mode, self.retries]
+        return [*row, self.inputs] if self.inputs else row
+
+
+Usage = tuple[Count, CountOrMinusOne, Count]
+"""The wall time in us, the CPU time in us or -1 if it is unknown, and the peak memory in bytes."""
+
+
+class Report(Row):
+    """The finished items [low, high) of a batch.
+
+    failed has the items that raised. For a long task, usage is [wall us, CPU us, peak bytes].
+    """
+
+    client: ProcessId
+    first: Count
+    low: Count
+    high: Count
+    busy_us: Count
+    failed: Sequence[int] = ()
+    usage: Usage | None = None
+
+    def __post_init__(self) -> None:
+        low, high, failed = self.low, self.high, self.failed
+        check_range(low, high)
+        if failed and (len(failed) > high - low or min(failed) < low or max(failed) >= high):
+            raise ValueError("the failed items are not among the finished ones")
+
+
+_Name = Annotated[str, Meta(max_length=FUNCTION_NAME_CHARACTERS_MAX)]
+FunctionStats = tuple[_Name, bool, Count, Count, Seconds]
+ErrorStats = tuple[
+    _Name,
+    _Name,
+    Annotated[str, Meta(max_length=FUNCTION_NAME_CHARACTERS_MAX + 20)],
+    Annotated[str, Meta(max_length=ERROR_MESSAGE_CHARACTERS_MAX)],
+    Annotated[str, Meta(max_length=ERROR_TRACEBACK_BYTES_MAX)],
+    Count,
+    Seconds,
+]
+
+
+class TaskStats(Row):
+    """The totals of a worker.
+
+    A function is [name, is an actor method, ran, failed, seconds]. An error is [function, type,
+    location, message, traceback, count, first time]. usage has [name, is a class, usage] for long
+    tasks and actors.
+    """
+
+    events_dropped: Count = 0
+    functions: Annotated[Sequence[FunctionStats], Meta(max_length=FUNCTIONS_COUNTED_MAX + 2)] = ()
+    errors: Annotated[Sequence[ErrorStats], Meta(max_length=ERROR_KINDS_MAX)] = ()
+    errors_dropped: Count = 0
+    usage: Annotated[Sequence[tuple[_Name, bool, Usage]], Meta(max_length=USAGE_ROWS_MAX)] = ()
+
+
+# -- actors ----------------------------------------------------------------------------------------
+
+
+class MethodCall(Row, gc=False):
+    """One actor call.
+
+    method is a name, or bytes that also have the call's options and its idempotency key. If later
+    calls have overtaken this one, oldest is the lowest number that may still arrive. deadline is
+    [node, time on that node, seconds left].
+    """
+
+    actor: ActorId
+    number: TaskNumber
+    method: Any  # msgspec has no union of str and bytes.
+    returns: CountOrMinusOne
+    arguments: bytes
+    oldest: int | None = None
+    deadline: Deadline | None = None
+
+
+class ActorStart(Row):
+    """An incarnation to start. owner is the [id, endpoint] of the actor's creator."""
+
+    actor: ActorId
+    incarnation: Count
+    class_id: bytes
+    details: OpenActorSpec
+    arguments: bytes
+    owner: tuple[bytes, str]
+
+
+class CrashedCalls(Row):
+    """The error of ACTOR_CRASHED, and the [caller, number] of each call that raised it."""
+
+    error: bytes
+    calls: list[tuple[ProcessId, Count]]
+
+
+class ActorStatus(Row):
+    """The state and the location of an actor.
+
+    cause is the error for lost calls. started is the client's last call that had started in the
+    previous incarnation (by client, if the receiver is a node), null if that is unknown, and -1 if
+    no call was lost. A DEAD actor has the reason that zray.watch() reports.
+    """
+
+    actor: ActorId
+    state: str
+    process: ProcessId | None
+    endpoint: str | None
+    incarnation: Count
+    cause: bytes
+    started: CountOrMinusOne | dict[ProcessId, Count] | None = None
+    crash: CrashedCalls | None = None
+    reason: EndReason | None = None
