@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from zray.host.fsync import write_atomically
+
 if TYPE_CHECKING:
     from .cluster import Cluster
 
@@ -36,9 +38,7 @@ class LocalReplica:
     def remember(self, *, is_wanted: bool) -> None:
         """Save the operator's choice for the next start of this node."""
         try:
-            with open(f"{self._path}.new", "w") as file:
-                file.write("yes" if is_wanted else "no")
-            os.replace(f"{self._path}.new", self._path)
+            write_atomically(self._path, b"yes" if is_wanted else b"no", sync=False)
         except OSError as error:
             print(
                 f"{self._path} can't be written, the next start will not know: {error}", flush=True

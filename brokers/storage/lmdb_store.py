@@ -19,7 +19,7 @@ import lmdb
 
 from zray.errors import GcsError, InternalError
 
-from .lmdb_env import MAP_BYTES, Durability, LmdbEnvironment, translate_error
+from .lmdb_env import MAP_BYTES, Durability, LmdbEnvironment
 from .store import Change, Entry, Row, ScanResult
 from .watch_history import History, HistoryWatch
 
@@ -393,17 +393,6 @@ class LmdbStore:
         with self._lock:
             self._directory.reopen()
             self._load()
-
-    def backup(self, path: str | Path) -> None:
-        """Write a compacted copy of the store, as of one revision, into an empty directory."""
-        target = Path(path)
-        try:
-            target.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._directory.environment().copy(str(target), compact=True)
-        except OSError as error:
-            raise GcsError(f"{target} cannot take a copy of the store: {error}") from error
-        except lmdb.Error as error:
-            raise translate_error(error, target) from error
 
     def statistics(self) -> StoreStatistics:
         environment = self._directory.environment()

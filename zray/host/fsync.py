@@ -25,9 +25,14 @@ def make_directory(path: str, mode: int) -> None:
         sync_directory(path)
 
 
-def write_atomically(path: str, data: bytes, *, sync: bool) -> None:
-    """Replace a private file. With `sync`, the new content survives a power loss."""
-    temporary = f"{path}.new"
+def write_atomically(path: str, data: bytes, *, sync: bool, is_shared: bool = False) -> None:
+    """Replace a private file.
+
+    Args:
+        sync: whether the new content must survive a power loss.
+        is_shared: whether other processes may replace the file at the same time.
+    """
+    temporary = f"{path}.{os.urandom(4).hex()}.new" if is_shared else f"{path}.new"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with open(descriptor, "wb") as file:
         file.write(data)

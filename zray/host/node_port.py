@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 
+from zray.host.fsync import write_atomically
+
 _FILE = "node.port"
 
 
 def save(directory: str, port: int) -> None:
     """Save the port. Raises OSError if the write fails."""
-    path = os.path.join(directory, _FILE)
-    with open(f"{path}.new", "w") as file:
-        file.write(f"{port}\n")
-    os.replace(f"{path}.new", path)
+    write_atomically(os.path.join(directory, _FILE), f"{port}\n".encode(), sync=False)
 
 
 def load(directory: str) -> int:

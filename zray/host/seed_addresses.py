@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 import os
-import tempfile
 from collections.abc import Iterable, Sequence
+
+from zray.host.fsync import write_atomically
 
 _NAME = "voters.json"
 _ADDRESSES_MAX = 32
@@ -21,10 +22,8 @@ def save(key_directory: str, voters: Sequence[str]) -> None:
     known = list(dict.fromkeys((*voters, *before)))[:_ADDRESSES_MAX]
     if known == before:
         return
-    # The file has mode 0600.
-    with tempfile.NamedTemporaryFile("w", dir=key_directory, delete=False) as file:
-        json.dump(known, file)
-    os.replace(file.name, os.path.join(key_directory, _NAME))
+    path = os.path.join(key_directory, _NAME)
+    write_atomically(path, json.dumps(known).encode(), sync=False, is_shared=True)
 
 
 def load(key_directory: str, matching: Iterable[str] | None = None) -> list[str]:

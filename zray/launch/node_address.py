@@ -10,11 +10,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import tempfile
 from typing import Any
 
 from zray import errors
 from zray.host import node_directory
+from zray.host.fsync import write_atomically
 from zray.launch.config import SETTINGS
 from zray.options.validators import WrongValueError
 
@@ -52,11 +52,8 @@ def unregister(directory: str) -> None:
 
 
 def _write(directories: list[str]) -> None:
-    path = registry_path()
-    with tempfile.NamedTemporaryFile("w", dir=os.path.dirname(path), delete=False) as file:
-        # The file has mode 0600.
-        json.dump({"directory": directories[0], "earlier": directories[1:]}, file)
-    os.replace(file.name, path)
+    content = json.dumps({"directory": directories[0], "earlier": directories[1:]})
+    write_atomically(registry_path(), content.encode(), sync=False, is_shared=True)
 
 
 def last_started() -> str | None:

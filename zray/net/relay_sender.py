@@ -9,45 +9,18 @@ descriptor.
 from __future__ import annotations
 
 import errno
-import socket
-from collections import deque
 from collections.abc import Callable, Sequence
 
 from . import tokens
 from .endpoints import listener_path
 from .peer_router import Payload
-from .poller import READABLE, WRITABLE, new_poller
+from .poller import WRITABLE, new_poller
+from .retry import is_transient
+from .unix_stream import Channel, connect
 from .zmtp import MORE, frame, prefix, ready
 
 _READ_BYTES = 4096
-_PIECE_BYTES = 128 * 1024
-_PIECES_MAX = 32
-"""The buffers written to one process before the others get their turn."""
 _NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
-
-
-class _RelayStream:
-    """The stream to one process."""
-
-    __slots__ = ("endpoint", "nbytes", "on_flushed", "outbound", "process", "socket")
-
-    def __init__(self, process: bytes, endpoint: str, sock: socket.socket | None) -> None:
-        self.endpoint = endpoint
-        self.process = process
-        self.socket = sock
-        """None until a descriptor is free."""
-        self.outbound: deque[bytearray] = deque()
-        """The unsent bytes, in several buffers because a busy process may have a large backlog."""
-        self.nbytes = 0
-        """The total size of ``outbound``."""
-        self.on_flushed: list[Callable[[], None]] = []
-        """The callbacks to run once ``outbound`` is empty."""
-
-    def buffer(self, data: bytes | memoryview) -> None:
-        if not self.outbound or len(self.outbound[-1]) >= _PIECE_BYTES:
-            self.outbound.append(bytearray())
-        self.outbound[-1] += data
-        self.nbytes += len(data)
 
 
 class RelaySender:
@@ -64,8 +37,11 @@ class RelaySender:
     def __init__(self, node: bytes, secret: bytes, header: bytes) -> None:
         self._first = frame(MORE, header)
         self._hello = ready(node, tokens.token(secret, node))
-        self._streams: dict[bytes, _RelayStream] = {}
-        self._by_descriptor: dict[int, _RelayStream] = {}
+        self._streams: dict[bytes, Channel] = {}
+        self._by_descriptor: dict[int, bytes] = {}
+        self._unconnected: dict[bytes, tuple[str, bytearray]] = {}
+        """The endpoint and the messages of each process for which no descriptor was free."""
+        self._on_flushed: dict[bytes, list[Callable[[], None]]] = {}
         self._poller = new_poller()
         self.descriptor = self._poller.fileno()
 
@@ -76,140 +52,90 @@ class RelaySender:
             endpoint: the process's "ipc://" endpoint.
             envelopes: the envelopes as received (zray/protocol/relay.py).
         """
-        stream = self._streams.get(process) or self._open(process, endpoint)
-        if stream is None:
-            return False
-        if len(envelopes) == 1:  # This is the common case.
-            (envelope,) = envelopes
-            parts: list[Payload] = [self._first, prefix(0, len(envelope)), envelope]
-        else:
-            parts = []
-            for envelope in envelopes:
-                parts += (self._first, prefix(0, len(envelope)), envelope)
-        self._write(stream, b"".join(parts))
-        return True
+        parts: list[Payload] = []
+        for envelope in envelopes:
+            parts += (self._first, prefix(0, len(envelope)), envelope)
+        stream = self._streams.get(process)
+        if stream is not None:
+            stream.write(b"".join(parts))
+            return True
+        _endpoint, unsent = self._unconnected.setdefault(process, (endpoint, bytearray()))
+        unsent += b"".join(parts)
+        return self._connect(process)
 
-    def _open(self, process: bytes, endpoint: str) -> _RelayStream | None:
-        stream = _RelayStream(process, endpoint, None)
+    def _connect(self, process: bytes) -> bool:
+        """Open a stream if a descriptor is free. Return False if the process is dead."""
+        endpoint, unsent = self._unconnected[process]
         try:
-            self._connect(stream)
+            sock = connect(listener_path(endpoint)).socket
         except OSError as error:
             if error.errno not in _NO_DESCRIPTORS:
-                return None  # The process has died, and its control channel is about to report it.
-        self._streams[process] = stream
-        self._write(stream, self._hello)
-        return stream
-
-    def _connect(self, stream: _RelayStream) -> None:
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            sock.connect(listener_path(stream.endpoint))
-        except OSError:
-            sock.close()
-            raise
+                self.drop(process)  # Its control channel is about to report its death.
+            return process in self._unconnected
         sock.setblocking(False)
-        stream.socket = sock
-        self._by_descriptor[sock.fileno()] = stream
-        self._poller.register(sock.fileno(), READABLE)
+        del self._unconnected[process]
+        self._streams[process] = stream = Channel(sock, poller=self._poller)
+        self._by_descriptor[sock.fileno()] = process
+        stream.write(self._hello + unsent)
+        self._flush(process)
+        return True
 
     def retry(self) -> None:
         """Retry the connects that found no free descriptor. Call it several times a second."""
-        for stream in [each for each in self._streams.values() if each.socket is None]:
-            try:
-                self._connect(stream)
-            except OSError as error:
-                if error.errno not in _NO_DESCRIPTORS:
-                    self.drop(stream.process)
-                continue
-            if stream.socket is not None and stream.outbound:
-                self._poller.modify(stream.socket.fileno(), READABLE | WRITABLE)
-                self._flush(stream)
-
-    def _write(self, stream: _RelayStream, data: bytes) -> None:
-        if stream.outbound or stream.socket is None:
-            stream.buffer(data)
-            return
-        try:
-            sent = stream.socket.send(data)
-        except (BlockingIOError, InterruptedError):
-            sent = 0
-        except OSError:
-            self.drop(stream.process)
-            return
-        if sent < len(data):
-            stream.buffer(memoryview(data)[sent:])
-            self._poller.modify(stream.socket.fileno(), READABLE | WRITABLE)
+        for process in list(self._unconnected):
+            if process in self._unconnected:  # A callback may have sent to it.
+                self._connect(process)
 
     def serve(self) -> None:
         """Flush the writable streams, and drop those of dead processes."""
         for descriptor, events in self._poller.poll(0):
-            stream = self._by_descriptor.get(descriptor)
-            if stream is None:
+            process = self._by_descriptor.get(descriptor)
+            if process is None:
                 continue
-            if events & WRITABLE:
-                self._flush(stream)
-            if events & ~WRITABLE:
-                self._read(stream)
+            if events & ~WRITABLE and not _is_open(self._streams[process]):
+                self.drop(process)
+            else:
+                self._flush(process)
 
-    def _flush(self, stream: _RelayStream) -> None:
-        assert stream.socket is not None
-        outbound = stream.outbound
-        for _ in range(_PIECES_MAX):
-            try:
-                sent = stream.socket.send(outbound[0])
-            except (BlockingIOError, InterruptedError):
-                return
-            except OSError:
-                self.drop(stream.process)
-                return
-            stream.nbytes -= sent
-            if sent < len(outbound[0]):
-                del outbound[0][:sent]
-                return
-            outbound.popleft()
-            if not outbound:
-                self._poller.modify(stream.socket.fileno(), READABLE)
-                callbacks, stream.on_flushed = stream.on_flushed, []
-                for callback in callbacks:
-                    callback()
-                return
-
-    def _read(self, stream: _RelayStream) -> None:
-        """Discard the process's READY command, or detect the end of the stream."""
-        assert stream.socket is not None
-        try:
-            data = stream.socket.recv(_READ_BYTES)
-        except (BlockingIOError, InterruptedError):
-            return
-        except OSError:
-            data = b""
-        if not data:
-            self.drop(stream.process)
+    def _flush(self, process: bytes) -> None:
+        stream = self._streams[process]
+        if stream.flush() and not stream.is_broken:
+            for callback in self._on_flushed.pop(process, ()):
+                callback()
 
     def drop(self, process: bytes) -> None:
+        self._unconnected.pop(process, None)
+        self._on_flushed.pop(process, None)
         stream = self._streams.pop(process, None)
-        if stream is not None and stream.socket is not None:
-            descriptor = stream.socket.fileno()
-            del self._by_descriptor[descriptor]
-            self._poller.unregister(descriptor)
-            stream.socket.close()
+        if stream is not None:
+            del self._by_descriptor[stream.fileno()]
+            stream.close()
 
     def call_when_flushed(self, process: bytes, callback: Callable[[], None]) -> None:
         """Call back once the kernel has accepted everything sent to a process so far.
 
         That is usually immediately. The callback is dropped if the process dies first.
         """
-        stream = self._streams.get(process)
-        if stream is None or not stream.outbound:
-            callback()
+        if self.backlog_bytes(process):
+            self._on_flushed.setdefault(process, []).append(callback)
         else:
-            stream.on_flushed.append(callback)
+            callback()
 
     def backlog_bytes(self, process: bytes) -> int:
-        stream = self._streams.get(process)
-        return 0 if stream is None else stream.nbytes
+        if process in self._streams:
+            return self._streams[process].outbound_bytes
+        _endpoint, unsent = self._unconnected.get(process, ("", b""))
+        return len(unsent)
 
     def close(self) -> None:
         for process in list(self._streams):
             self.drop(process)
         self._poller.close()
+
+
+def _is_open(stream: Channel) -> bool:
+    """Discard the process's READY command, and return False at the end of the stream."""
+    try:
+        return bool(stream.socket.recv(_READ_BYTES))
+    except OSError as error:
+        return is_transient(error)

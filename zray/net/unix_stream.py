@@ -1,4 +1,4 @@
-"""Unix streams between a process and its node, with a 4-byte length before each message.
+"""Unix streams between the processes of a node, with a 4-byte length before each message.
 
 These streams offer three things that ZeroMQ does not: bytes that the kernel has accepted reach the
 node even if the sender is killed at once, descriptors can be passed, and EOF reports a death within
@@ -8,15 +8,18 @@ a millisecond.
 import array
 import contextlib
 import os
+import select
 import socket
 import struct
 from collections import deque
 from functools import partial
+from itertools import islice
 from operator import call, itemgetter
 
 from zray.errors import RemoteProtocolError
 from zray.host.syscalls import peer_credentials
 from zray.net.fds import is_scarce
+from zray.net.poller import READABLE, WRITABLE
 from zray.net.retry import is_resource_error, is_transient, retry_on_resource_error
 from zray.net.send_buffer import READ_BYTES
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
@@ -26,6 +29,8 @@ _DRAIN_BYTES_MAX = 64 << 20
 """The limit for one drain(). It far exceeds a socket's buffer, so all earlier messages are read,
 yet it ends the loop if the peer writes as fast as this process reads."""
 _DESCRIPTORS_MAX = 8
+_GATHERED_MAX = 512
+"""The number of buffered writes that one system call sends."""
 _first = itemgetter(0)
 _stream_of = partial(socket.SocketType, socket.AF_UNIX, socket.SOCK_STREAM, 0)
 _CLOSE_ON_EXEC = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
@@ -39,16 +44,31 @@ class Channel:
         sock: a connected unix stream socket.
         takes_descriptors: whether to keep received descriptors in ``descriptors``. Otherwise they
             are closed, so that a peer cannot fill the descriptor table.
+        poller: watches the socket until close(): for reading, and for writing while flush() has
+            work.
     """
 
-    def __init__(self, sock: socket.socket, *, takes_descriptors: bool = True) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        *,
+        takes_descriptors: bool = True,
+        poller: select.epoll | None = None,
+    ) -> None:
         self.socket = sock
         self.descriptors: deque[int] = deque()
         self.message_bytes_max = CHANNEL_MESSAGE_BYTES_MAX
         """A larger length prefix is a protocol error."""
         self._takes_descriptors = takes_descriptors
         self._inbound = bytearray()
-        self._outbound = bytearray()
+        self.outbound: deque[bytes | memoryview] = deque()
+        """The writes that the kernel has not accepted, because the peer does not read."""
+        self.outbound_bytes = 0
+        self.is_broken = False
+        """Whether a write has failed. The reading side will see the EOF."""
+        self._poller = poller
+        if poller is not None:
+            poller.register(sock.fileno(), READABLE)
 
     def fileno(self) -> int:
         return self.socket.fileno()
@@ -84,52 +104,83 @@ class Channel:
             if not self._read():
                 return None
 
-    def queue(self, message: bytes, descriptors: tuple[int, ...] = ()) -> None:
-        """Send without blocking. flush() sends the bytes that the kernel does not accept."""
+    def queue(
+        self, message: bytes, descriptors: tuple[int, ...] = (), *, first: bool = False
+    ) -> None:
+        """Send a message as write() does. Descriptors need an empty buffer."""
         data = _LENGTH.pack(len(message)) + message
-        if descriptors and not self._outbound:
+        if descriptors and not self.outbound:
+            send = partial(socket.send_fds, self.socket, [data], list(descriptors))
             try:
-                sent = retry_on_resource_error(
-                    partial(socket.send_fds, self.socket, [data], list(descriptors))
-                )
+                data = data[retry_on_resource_error(send) :]
             except (BrokenPipeError, ConnectionResetError):
-                return  # The reading side will see the EOF.
-            self._outbound += data[sent:]
+                self.is_broken = True
+                return
+        if data:
+            self.write(data, first=first)
+
+    def write(self, data: bytes, *, first: bool = False) -> None:
+        """Send bytes without blocking. flush() sends those that the kernel does not accept.
+
+        Args:
+            first: whether they overtake all buffered writes except the one that has begun.
+        """
+        if self.outbound:
+            self.outbound.insert(1 if first else len(self.outbound), data)
+            self.outbound_bytes += len(data)
             return
-        self._outbound += data
-        self.flush()
+        try:
+            sent = self.socket.send(data)
+        except OSError as error:
+            sent = self._on_send_error(error, len(data))
+        if sent < len(data):
+            self.outbound.append(memoryview(data)[sent:])
+            self.outbound_bytes = len(data) - sent
+            if self._poller is not None:
+                self._poller.modify(self.fileno(), READABLE | WRITABLE)
 
     def flush(self) -> bool:
         """Write the buffer, or drop it if the peer is dead. Return whether it is empty."""
-        while self._outbound:
+        outbound = self.outbound
+        while outbound:
             try:
-                sent = self.socket.send(self._outbound)
+                sent = self.socket.sendmsg(islice(outbound, _GATHERED_MAX))
             except OSError as error:
-                if is_transient(error):
-                    return False
-                self._outbound.clear()  # The reading side will see the EOF.
-                return True
-            del self._outbound[:sent]
+                sent = self._on_send_error(error, self.outbound_bytes)
+            if not sent:
+                return False
+            self.outbound_bytes -= sent
+            while outbound and sent >= len(outbound[0]):
+                sent -= len(outbound.popleft())
+            if sent:
+                outbound[0] = memoryview(outbound[0])[sent:]
+                return False
+            if not outbound and self._poller is not None:
+                self._poller.modify(self.fileno(), READABLE)
         return True
+
+    def _on_send_error(self, error: OSError, nbytes: int) -> int:
+        """Return how many of the bytes count as sent: all if the peer is dead, or else none."""
+        if is_transient(error):
+            return 0
+        self.is_broken = True
+        return nbytes
 
     @property
     def inbound_bytes(self) -> int:
         """The number of received bytes that have not been returned as messages."""
         return len(self._inbound)
 
-    @property
-    def outbound_bytes(self) -> int:
-        """The number of bytes buffered because the peer does not read."""
-        return len(self._outbound)
-
-    def drain(self, messages_max: int = 1 << 30) -> tuple[list[bytes], bool]:
+    def drain(
+        self, messages_max: int = 1 << 30, bytes_max: int = _DRAIN_BYTES_MAX
+    ) -> tuple[list[bytes], bool]:
         """Read without blocking. Return the messages, and whether the stream is still open.
 
         Messages beyond messages_max stay buffered, and the descriptor does not signal them. Raises
         RemoteProtocolError if a message is larger than message_bytes_max.
         """
         alive = True
-        budget = min(_DRAIN_BYTES_MAX, self.message_bytes_max)
+        budget = min(bytes_max, self.message_bytes_max)
         discards = not self._takes_descriptors
         try:
             while budget > 0:
@@ -186,6 +237,8 @@ class Channel:
         return message
 
     def close(self) -> None:
+        if self._poller is not None:
+            self._poller.unregister(self.fileno())
         self.socket.close()
         while self.descriptors:
             os.close(self.descriptors.popleft())
@@ -235,13 +288,8 @@ class Listener:
     def fileno(self) -> int:
         return self.socket.fileno()
 
-    def accept(self) -> Channel | None:
+    def accept(self, poller: select.epoll | None = None) -> Channel | None:
         """Accept a process of the same user, or return None if no connection is pending."""
-        sock = self.accept_socket()
-        return None if sock is None else Channel(sock, takes_descriptors=False)
-
-    def accept_socket(self) -> socket.socket | None:
-        """Accept a connection like accept(), but return the bare non-blocking socket."""
         while True:
             try:
                 sock, _address = self.socket.accept()
@@ -259,7 +307,7 @@ class Listener:
                 continue
             if same_user(sock):
                 sock.setblocking(False)
-                return sock
+                return Channel(sock, takes_descriptors=False, poller=poller)
             sock.close()
 
     def accept_atomically(self) -> bool:

@@ -470,14 +470,6 @@ def test_a_directory_that_cannot_be_created_raises_a_typed_error(tmp_path):
         LmdbStore(tmp_path / "file" / "gcs")
 
 
-def test_a_backup_opens_as_an_independent_store(store, tmp_path):
-    put(store, b"a", b"1")
-    store.backup(tmp_path / "copy")
-    put(store, b"a", b"2")
-    with LmdbStore(tmp_path / "copy") as copy:
-        assert (copy.get("kv", b"a"), copy.revision) == (Entry(b"1", 1, 1), 1)
-
-
 def test_statistics_count_entries_by_table(store):
     put(store, b"a", b"1")
     put(store, b"b", b"1")

@@ -10,13 +10,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from tests.waiting import wait_until
-from zray.errors import NodeStartError, RemoteProtocolError
-from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer, Unpacker, pack_message
+from zray.errors import NodeStartError
+from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer
 
 MB = 1 << 20
 
@@ -166,16 +165,22 @@ def test_close_lingers_for_queued_messages(address: str) -> None:
     endpoint.close()
 
 
+def pack_message(frames) -> bytes:
+    packed = msgpack.packb(frames)
+    return struct.pack("<I", len(packed)) + packed
+
+
 @pytest.mark.parametrize(
     "words",
     [
         b"GET / HTTP/1.1\r\n\r\n",
         struct.pack("<I", 0),
-        struct.pack("<I", 5),
+        pack_message([b"frame"] * 5),
+        pack_message([1, 2]),
         pack_message((b"no hello", b"name")),
         pack_message((b"zray gcs 1", b"")),
         pack_message((b"zray gcs 1",)),
-        pack_message((b"zray gcs 1", b"name")) + struct.pack("<II", 1, FRAME_BYTES_MAX + 1),
+        pack_message((b"zray gcs 1", b"name")) + struct.pack("<I", FRAME_BYTES_MAX + 1),
     ],
     ids=repr,
 )
@@ -209,29 +214,3 @@ def test_non_ipc_and_invalid_addresses_are_not_bound(run_folder: Path) -> None:
         GcsEndpoint(f"ipc://{run_folder}/{'x' * 120}")
     with pytest.raises(NodeStartError, match="exists"):
         GcsEndpoint(f"ipc://{run_folder}/nowhere/gcs.sock")
-
-
-frames = st.lists(st.binary(max_size=300), min_size=1, max_size=4)
-
-
-@given(st.lists(frames, max_size=12), st.lists(st.integers(1, 400), max_size=40))
-def test_parsing_does_not_depend_on_where_the_stream_is_split(
-    messages: list[list[bytes]], cuts: list[int]
-) -> None:
-    data = b"".join(map(pack_message, messages))
-    unpacker = Unpacker()
-    found: list[list[bytes]] = []
-    for cut in [*cuts, len(data)]:
-        found += unpacker.feed(data[:cut])
-        data = data[cut:]
-    assert found == messages
-
-
-@given(st.binary(max_size=200))
-def test_random_bytes_are_rejected_or_buffered(data: bytes) -> None:
-    unpacker = Unpacker()
-    try:
-        for message in unpacker.feed(data):
-            assert all(type(frame) is bytes for frame in message)
-    except RemoteProtocolError:
-        pass

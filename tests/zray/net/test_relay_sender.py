@@ -34,7 +34,7 @@ def test_messages_wait_in_order_for_a_free_descriptor(
     ways = RelaySender(NODE, b"secret", b"header")
     endpoint = f"ipc://{tmp_path / 'p'}"
     with monkeypatch.context() as patched:
-        patched.setattr("zray.net.relay_sender.socket.socket", none_left)
+        patched.setattr("zray.net.unix_stream.socket.socket", none_left)
         assert ways.send(PROCESS, endpoint, [b"first"])
         ways.retry()
         assert ways.send(PROCESS, endpoint, [b"second"])
