@@ -68,7 +68,9 @@ class ActorClient:
         self._slab = slab
         self.after_interrupt = client.connection.after_interrupt
         self._lineage = lineage
-        self.names = NameResolver(client, self.reply_holder, self.route_to)
+        self.names = NameResolver(
+            client, self.reply_holder, self.route_to, lambda route: self.durable.serve(route)
+        )
         client.connection.control_handlers[messages.INCARNATIONS_ENDED] = (
             self._on_incarnations_ended
         )
@@ -82,6 +84,7 @@ class ActorClient:
                 vars(self)["durable"] = DurableRoutes(
                     self._client, self._job, self.call, self.reply_holder
                 )
+                self.names.wake()  # A thread cannot start while the interpreter exits.
         return cast("DurableRoutes", vars(self)["durable"])
 
     def is_durable(self, ref: ObjectRef[Any]) -> bool:
@@ -89,8 +92,11 @@ class ActorClient:
         return "durable" in vars(self) and id(ref) in self.durable.handle_refs
 
     def close(self) -> None:
-        if "durable" in vars(self):
-            self.durable.close()
+        try:
+            if "durable" in vars(self):
+                self.durable.close()
+        finally:
+            self.names.close()
 
     @property
     def current_actor(self) -> bytes:

@@ -1,7 +1,7 @@
 """Keeps the handles of durable actors working after the actor has resumed under a new id.
 
 All handles of one durable actor in a process share one route. When the actor dies, that route
-becomes *unbound*, and the next call makes a thread look the actor up by name. If it is not running,
+becomes *unbound*, and the next call makes NameResolver look the actor up. If it is not running,
 the call fails. Only a call from a journaled actor waits, because it must take effect exactly once.
 """
 
@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import queue
-import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -18,7 +16,6 @@ from weakref import WeakValueDictionary
 
 from zray import errors
 from zray.host import durable_directory
-from zray.net.retry import start_thread
 from zray.protocol import messages, outcome
 from zray.protocol.specs import DurableSpec
 from zray.refs import ObjectRef, restore
@@ -30,7 +27,6 @@ if TYPE_CHECKING:
     from zray.client.parts import Client
 
 _log = logging.getLogger("zray")
-_POLL_MIN_S, _POLL_MAX_S = 0.02, 0.5
 _WARN_AFTER_S = 10.0
 _IDLE_EXIT_S, _BUSY_EXIT_S = 120.0, 2.0
 """The longest waits for the last checkpoints: of idle actors, and of busy ones."""
@@ -52,11 +48,8 @@ class DurableRoutes:
         """The actors of this process that end with its job."""
         self.handle_refs: WeakValueDictionary[int, ObjectRef[Any]] = WeakValueDictionary()
         """The references inside the handles, by id(). They have no value, and need not survive."""
-        self._wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self._waiting_since: dict[bytes, float] = {}
-        self._submitter.on_unbound_call = lambda: self._wakeups.put(True)
-        thread = threading.Thread(target=self._run, name="zray-durable-routes", daemon=True)
-        start_thread(thread, client.connection.retry_s)
+        self._waiting_since: dict[bytes, tuple[int, float]] = {}
+        """For each unbound route, its oldest call and the time of that call's first lookup."""
 
     def route(self, spec: DurableSpec, actor: bytes, *, is_current: bool) -> ActorRoute:
         """Return the route of a durable actor.
@@ -109,32 +102,15 @@ class DurableRoutes:
         else:
             self._client.rpc.request(messages.DELETE_DURABLE_STATE, spec.namespace, spec.name)
 
-    # -- The thread ------------------------------------------------------------------------------
-
-    def _run(self) -> None:
-        connection, delay_s = self._client.connection, _POLL_MIN_S
-        while not connection.closed and connection.node_died is None:
-            waiting = [each for each in [*self._submitter.durable.values()] if _is_waiting(each)]
-            since = self._waiting_since
-            self._waiting_since = {each.identity: since.get(each.identity, 0.0) for each in waiting}
-            for route in waiting:
-                with contextlib.suppress(errors.ZrayError, OSError):  # The session has ended.
-                    self._serve(route)
-            with contextlib.suppress(queue.Empty):
-                if not self._wakeups.get(timeout=delay_s if waiting else None):
-                    return
-                while not self._wakeups.empty():
-                    if not self._wakeups.get():
-                        return
-            delay_s = min(2 * delay_s, _POLL_MAX_S) if waiting else _POLL_MIN_S
-
-    def _serve(self, route: ActorRoute) -> None:
+    def serve(self, route: ActorRoute) -> None:
+        """Bind a route on which calls wait, or else fail those that need not wait."""
         client, spec = self._client, route.durable
         assert spec is not None
         with client.lock:
             numbers = [*route.pending]  # A later call gets a lookup of its own.
         try:
-            if self.resolve(route):
+            if not numbers or self.resolve(route):
+                self._waiting_since.pop(route.identity, None)
                 return
             is_deleted = not self.has_state(spec)
         except errors.ClusterError:
@@ -143,15 +119,15 @@ class DurableRoutes:
             if route.state == UNBOUND:
                 self._submitter.fail_calls(route, numbers, even_persistent=is_deleted)
                 client.session.after_arrival()
-        client.sender.flush()
-        client.connection.wake_waiters()
-        self._warn_if_late(route, spec)
+        self._warn_if_late(route, spec, numbers[0])
 
-    def _warn_if_late(self, route: ActorRoute, spec: DurableSpec) -> None:
+    def _warn_if_late(self, route: ActorRoute, spec: DurableSpec, oldest: int) -> None:
         now = time.monotonic()
-        since = self._waiting_since[route.identity] = self._waiting_since[route.identity] or now
-        if route.pending and now - since > _WARN_AFTER_S:
-            self._waiting_since[route.identity] = float("inf")
+        number, since = self._waiting_since.get(route.identity, (0, now))
+        if number != oldest:
+            self._waiting_since[route.identity] = oldest, now
+        elif route.pending and now - since > _WARN_AFTER_S:
+            self._waiting_since[route.identity] = oldest, float("inf")
             _log.warning(
                 "zray: calls wait for durable actor %r, which is not running. Create it again, or"
                 " delete its state with zray.kill(actor, delete_state=True)",
@@ -161,15 +137,9 @@ class DurableRoutes:
     # -- The end of the session ------------------------------------------------------------------
 
     def close(self) -> None:
-        """Have the actors that end with this job write a checkpoint, and stop the thread."""
-        client = self._client
-        try:
-            if not client.connection.closed and client.connection.node_died is None:
-                self._checkpoint_created()
-        finally:
-            self._wakeups.put(False)
-
-    def _checkpoint_created(self) -> None:
+        """Have the actors that end with this job write a checkpoint."""
+        if self._client.connection.closed or self._client.connection.node_died is not None:
+            return
         started_at, requests = time.monotonic(), list[Any]()
         for route in self.created.values():
             if route.state != UNBOUND:
@@ -190,10 +160,6 @@ class DurableRoutes:
                     route.durable.name,
                     reason,
                 )
-
-
-def _is_waiting(route: ActorRoute) -> bool:
-    return route.state == UNBOUND and bool(route.pending)
 
 
 def _not_running(spec: DurableSpec, actor: bytes) -> bytes:

@@ -1,18 +1,21 @@
 """Finds the actor that has a name, or one of the name's replicas.
 
-NameResolver does that for the calls that wait on BY_NAME routes (zray/session/actor_submitter.py).
+NameResolver does that for the calls that wait on unbound routes (zray/session/actor_submitter.py).
 It uses a thread, because those calls may have been made on an event loop.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import queue
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.net.retry import start_thread
 from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
 from zray.protocol.replicas import replica_namespace
@@ -24,6 +27,8 @@ from zray.session.routes import DEAD, ActorRoute
 if TYPE_CHECKING:
     from zray.client.parts import Client
     from zray.client.rpc import RpcClient
+
+_POLL_MIN_S, _POLL_MAX_S = 0.02, 0.5
 
 
 def find_actor(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> list[Any] | None:
@@ -64,23 +69,26 @@ def route_flags(details: ActorSpec, namespace: str, name: str) -> tuple[Any, ...
 
 
 class NameResolver:
-    """Looks up the names of BY_NAME routes. `reply_holder` and `route_to` are ActorClient's."""
+    """Looks up the names of unbound routes. `reply_holder` and `route_to` are ActorClient's."""
 
     def __init__(
         self,
         client: Client,
         reply_holder: Callable[[], AbstractContextManager[bytes]],
         route_to: Callable[..., ActorRoute],
+        serve_durable: Callable[[ActorRoute], None],
     ) -> None:
+        self._serve_durable = serve_durable
         self._client, self._reply_holder, self._route_to = client, reply_holder, route_to
         self._submitter = client.session.actors
         self._thread: threading.Thread | None = None
-        """Runs while calls wait. The session's lock guards this field."""
-        self._submitter.on_call_by_name = self._start
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._is_closed = False
+        self._submitter.on_unbound_call = self.wake
         self._submitter.last_accepted = self._last_accepted
 
     def route_after(self, lost: ActorRoute) -> ActorRoute:
-        """Return the BY_NAME route that replaces a named route of a lost session."""
+        """Return the unbound route that replaces a named route of a lost session."""
         assert lost.name is not None
         namespace, name = lost.name
         reason = "its node was lost, and no actor has its name now"
@@ -100,23 +108,36 @@ class NameResolver:
         accepted = error._last_accepted if isinstance(error, errors.ActorDiedError) else None
         return None if accepted is None else accepted.get(self._client.connection.process, 0)
 
-    def _start(self) -> None:
+    def wake(self) -> None:
+        """Start or wake the thread. The caller holds the session's lock."""
+        self._wakeups.put(None)
         if self._thread is None or not self._thread.is_alive():
             self._thread = threading.Thread(target=self._run, name="zray-names", daemon=True)
-            self._thread.start()
+            start_thread(self._thread, self._client.connection.retry_s)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._wakeups.put(None)
 
     def _run(self) -> None:
-        client, connection = self._client, self._client.connection
-        while not connection.closed and connection.node_died is None:
+        client, connection, delay_s = self._client, self._client.connection, _POLL_MIN_S
+        while not (self._is_closed or connection.closed) and connection.node_died is None:
             with client.lock:
-                waiting = [route for route in self._submitter.by_name.values() if route.outgoing]
-                if not waiting:
-                    self._thread = None
-                    return
-            for route in waiting:
-                self._resolve(route)
-            client.sender.flush()
-            connection.wake_waiters()
+                waiting = self._submitter.awaiting_lookup()
+            timeout_s = delay_s if waiting else None
+            delay_s = min(2 * delay_s, _POLL_MAX_S) if waiting else _POLL_MIN_S
+            while waiting:  # A loop variable would keep the last route's actor alive.
+                self._serve(waiting.pop(0))
+            with contextlib.suppress(queue.Empty):
+                self._wakeups.get(timeout=timeout_s)
+                while True:
+                    self._wakeups.get_nowait()
+
+    def _serve(self, route: ActorRoute) -> None:
+        with contextlib.suppress(errors.ZrayError, OSError):  # The session has ended.
+            (self._resolve if route.durable is None else self._serve_durable)(route)
+            self._client.sender.flush()
+            self._client.connection.wake_waiters()
 
     def _resolve(self, route: ActorRoute) -> None:
         client, submitter = self._client, self._submitter

@@ -17,7 +17,7 @@ connection was lost, all calls without an outcome are sent again.
 The route of a durable actor outlives the actor's id. Its calls then wait until the I/O layer has
 looked for the actor under its name (zray/client/durable_routes.py).
 
-If a served object dies, the calls that it has certainly not run move to a BY_NAME route, and from
+If a served object dies, the calls that it has certainly not run move to an unbound route, and from
 there to the route of the name's next holder (zray/client/name_lookup.py).
 """
 
@@ -53,7 +53,6 @@ from zray.protocol.specs import DurableSpec
 from .outbox import Outbox
 from .reference_counter import Key, ReferenceCounter
 from .routes import (
-    BY_NAME,
     CALL_BATCH_SIZE,
     DEAD,
     PENDING,
@@ -93,9 +92,7 @@ class ActorSubmitter:
         self.on_unbound_call: Callable[[], None] = lambda: None
         """Called if a call waits on an unbound route."""
         self.by_name: WeakValueDictionary[ActorName, ActorRoute] = WeakValueDictionary()
-        """The BY_NAME routes. Their predecessors and their calls keep them alive."""
-        self.on_call_by_name: Callable[[], None] = lambda: None
-        """Called if a call waits for the lookup of a name."""
+        """The routes that stand for names. Their predecessors and their calls keep them alive."""
         self.last_accepted: Callable[[bytes], int | None] = lambda _cause: None
         """Returns this process's last call that a served object had accepted, if its cause of
         death says so. Set by the I/O layer, because a session never unpickles."""
@@ -256,8 +253,6 @@ class ActorSubmitter:
             self.unlocated[route.actor] = route
             if route.state == UNBOUND:
                 self.on_unbound_call()
-            elif route.state == BY_NAME:
-                self.on_call_by_name()
 
     def _update_unlocated(self, route: ActorRoute) -> None:
         """Update `unlocated` after a route's process or outgoing calls have changed."""
@@ -467,12 +462,17 @@ class ActorSubmitter:
 
     # -- Following a name ------------------------------------------------------------------------
 
+    def awaiting_lookup(self) -> list[ActorRoute]:
+        """Return the unbound routes that have calls."""
+        durable = [each for each in self.durable.values() if each.state == UNBOUND and each.pending]
+        return durable + [each for each in self.by_name.values() if each.outgoing]
+
     def route_by_name(self, name: ActorName, actor: ActorId, cause: bytes) -> ActorRoute:
-        """Return the BY_NAME route of a name. Its calls fail with `cause` if it has no holder."""
+        """Return the unbound route of a name. Its calls fail with `cause` if it has no holder."""
         route = self.by_name.get(name)
         if route is None:
             route = self.by_name[name] = ActorRoute(actor, -1)
-            route.state, route.name = BY_NAME, name
+            route.state, route.name = UNBOUND, name
         if not route.pending:
             route.cause = cause
         return route
@@ -497,7 +497,7 @@ class ActorSubmitter:
     def _pass_on(self, route: ActorRoute, calls: list[ActorCall]) -> bool:
         """Move ready calls to the route's successor. Return False if that has died."""
         target = route.successor
-        if target is not None and target.state == BY_NAME and target.successor is not None:
+        if target is not None and target.state == UNBOUND and target.successor is not None:
             target = target if target.successor.state == DEAD else target.successor
         if target is None or target.state == DEAD:
             route.successor = None
@@ -522,8 +522,6 @@ class ActorSubmitter:
         self._update_unlocated(target)
         if target.process is not None:
             self.dirty[target.actor] = target
-        elif target.state == BY_NAME:
-            self.on_call_by_name()
         elif target.state == UNBOUND:
             self.on_unbound_call()
         return True
@@ -686,8 +684,6 @@ class ActorSubmitter:
                 self.dirty[route.actor] = route
             elif route.state == UNBOUND:
                 self.on_unbound_call()
-            elif route.state == BY_NAME:
-                self.on_call_by_name()
             self._update_unlocated(route)
         finished = [
             number for number, route in self.by_number.items() if number not in route.pending

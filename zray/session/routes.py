@@ -17,9 +17,8 @@ _BATCH_SIZE_MAX, _BATCH_DIVISOR = 512, 4
 """A batch may grow to a quarter of the pending calls, because the actor has enough work."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 UNBOUND = "UNBOUND"
-"""Replaces DEAD for a durable actor, which may resume under another id."""
-BY_NAME = "BY_NAME"
-"""The state of a route that stands for a name, and passes its calls to the name's holder."""
+"""The state of a route whose calls wait for the lookup of a name. A durable actor's route is then
+bound to the new id. Any other stands for the name, and passes its calls to the holder's route."""
 ActorName = tuple[str, str]
 """A namespace and a name."""
 RETRY_UNTIL_DELETED = -2
@@ -116,9 +115,9 @@ class ActorRoute:
         self.is_served = False
         """A program serves the actor, so the route's calls follow its name after its death."""
         self.successor: ActorRoute | None = None
-        """The BY_NAME route that takes a dead route's calls, or the route that takes those."""
+        """The unbound route that takes a dead route's calls, or the route that takes those."""
         self.reconnected: tuple[object, ActorRoute] | None = None
-        """A later session of this process, and its BY_NAME route for this name."""
+        """A later session of this process, and its unbound route for this name."""
         self.class_name = ""
         """Set by its handles, for the state API."""
         self.state = PENDING
@@ -172,7 +171,7 @@ class ActorRoute:
         if successor.state == DEAD:
             self.successor = None  # The name must be looked up again.
             return self
-        if successor.state == BY_NAME and not successor.pending:
+        if successor.state == UNBOUND and successor.durable is None and not successor.pending:
             successor.cause = self.cause  # Handles of several dead actors may share it.
         return successor.destination()
 
