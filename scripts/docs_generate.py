@@ -327,6 +327,18 @@ def state_page() -> str:
     return page("State", "zray/protocol/state_schema.py", *body)
 
 
+def patches_page() -> str:
+    """Return the page of the workers' patches of the standard library."""
+    from zray.host import stdlib_patches
+
+    rows = [
+        (", ".join(f"`{name}`" for name in each.names), each.where, each.why)
+        for each in stdlib_patches.PATCHES
+    ]
+    body = (about(stdlib_patches)[0], "", *table(("names", "where", "why"), rows))
+    return page("Patches", "zray/host/stdlib_patches.py", *body)
+
+
 def whole_api_page() -> str:
     from scripts.docs_api import api_page
 
@@ -340,6 +352,7 @@ PAGE_MAKERS: dict[str, Callable[[], str]] = {
     "errors.md": errors_page,
     "options.md": options_page,
     "state.md": state_page,
+    "patches.md": patches_page,
 }
 
 

@@ -378,7 +378,9 @@ class ObjectRefGenerator(Generic[T]):
     def _next(self, timeout_s: float | None) -> ObjectRef[T]:
         if (check := self._client.hooks.check_wait) is not None and not self.next_ready():
             check((self._completion.key,), timeout_s)
-        if not self._client.receiver.wait_until(self.next_ready, timeout_s):
+        if not self._client.receiver.wait_until(
+            self.next_ready, timeout_s, keys=(self._stream.number,)
+        ):
             raise errors.GetTimeoutError(f"no item within {timeout_s} s")
         return self._take()
 

@@ -10,6 +10,8 @@ import functools
 import sys
 from typing import Any, NoReturn
 
+from zray.host.stdlib_patches import patch
+
 from .. import current_task
 
 _exit = sys.exit
@@ -28,4 +30,4 @@ def _recording_exit(status: Any = None, /) -> NoReturn:
 
 def install() -> None:
     """Replace sys.exit(). This is called when an actor starts in this worker."""
-    sys.exit = _recording_exit
+    patch("sys.exit", _recording_exit)

@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from zray.host.stdlib_patches import patch
 from zray.host.syscalls import set_child_subreaper
 from zray.protocol.ids import WORKER_VARIABLE
 
@@ -146,7 +147,7 @@ def allow_sessions() -> None:
             os.setpgid(0, os.getpgid(os.getppid()))
         setsid()
 
-    os.setsid = leave_group_first
+    patch("os.setsid", leave_group_first)
 
 
 def children() -> list[int]:

@@ -9,7 +9,6 @@ other than the actor's are unaffected.
 from __future__ import annotations
 
 import os
-import random
 import sys
 import time
 from collections.abc import Callable
@@ -17,7 +16,8 @@ from threading import get_ident
 from types import ModuleType
 from typing import Any
 
-_CLOCKS = ("time", "monotonic", "perf_counter", "process_time", "thread_time")
+from zray.host.stdlib_patches import CLOCKS, patch
+
 _UNRECORDED_MODULES = ("zray.", "asyncio.")
 """Modules that read clocks for their timeouts, which differ in a replay. They are not recorded."""
 ReadDeterminant = Callable[[Callable[[], Any]], Any]
@@ -57,12 +57,11 @@ def install(
             mark_unreplayable()
         return real_getpid()
 
-    os.getpid = getpid
-    for name in _CLOCKS:
-        for each in (name, f"{name}_ns"):
-            setattr(time, each, watched(getattr(time, each)))
-    os.urandom = watched(os.urandom)
-    vars(random)["_urandom"] = os.urandom  # `random` bound the original at import.
+    patch("os.getpid", getpid)
+    for name in CLOCKS:
+        patch(name, watched(getattr(time, name.removeprefix("time."))))
+    patch("os.urandom", watched(os.urandom))
+    patch("random._urandom", os.urandom)  # `random` bound the original at import.
 
 
 def _exempt_zray() -> None:

@@ -5,8 +5,6 @@ A generator counts from the time at which its module is imported.
 
 from __future__ import annotations
 
-import _random
-import ctypes
 import pickle
 import random
 from sys import modules
@@ -15,21 +13,6 @@ from typing import Any
 NUMPY_RNG_MODULE = "numpy.random.mtrand"
 """This module is imported, and seeds itself, when numpy's global RNG is first used."""
 TORCH_RNG_MODULE = "torch.random"
-_INSTANCE: Any = vars(random)["_inst"]
-"""The Random whose bound methods are the functions of `random`."""
-_HEADER_BYTES = object.__basicsize__
-_RawState = ctypes.c_char * (_random.Random.__basicsize__ - _HEADER_BYTES)
-
-
-def _raw_state(instance: random.Random) -> memoryview:
-    """Return a view of a Random's 2.5 kB of raw state, which is valid while the object lives.
-
-    getstate() and setstate() would take 14 us and create 25 kB of objects.
-    """
-    return memoryview(_RawState.from_address(id(instance) + _HEADER_BYTES)).cast("B")
-
-
-_GLOBAL_STATE = _raw_state(_INSTANCE)
 
 
 def seed_rngs(seed: int) -> None:
@@ -82,41 +65,36 @@ class RngChanges:
         libraries = b""
         if NUMPY_RNG_MODULE in modules or TORCH_RNG_MODULE in modules:
             libraries = pickle.dumps(_library_states(), 5)
-        seen, self._seen = self._seen, (bytes(_GLOBAL_STATE), _INSTANCE.gauss_next, libraries)
+        seen, self._seen = self._seen, (random.getstate(), libraries)
         return dump_rng_state() if always or seen != self._seen else b""
 
 
 class RngState:
     """The generators of one actor of a shared worker.
 
-    A switch changes the global generators in place. It costs 1 us without torch, and works however
-    the user has imported their functions.
+    A switch changes the global generators in place. It therefore works however the user has
+    imported their functions.
     """
 
-    __slots__ = ("_bit_generator", "_gauss_next", "_set_bit_generator", "_state", "_torch_state")
+    __slots__ = ("_bit_generator", "_set_bit_generator", "_state", "_torch_state")
 
     def __init__(self) -> None:
         import numpy.random
 
         self._set_bit_generator = vars(numpy.random)["set_bit_generator"]
         self._bit_generator = numpy.random.MT19937()
-        new = random.Random()
-        self._state = bytes(_raw_state(new))
-        self._gauss_next: float | None = None
-        """The cached second value of the pair that random.gauss() has generated."""
+        self._state = random.Random().getstate()
         self._torch_state: Any = None
 
     def save(self) -> None:
         """Save the global state, before another actor uses it."""
-        self._state = bytes(_GLOBAL_STATE)
-        self._gauss_next = _INSTANCE.gauss_next
+        self._state = random.getstate()
         if TORCH_RNG_MODULE in modules:
             self._torch_state = modules[TORCH_RNG_MODULE].get_rng_state()
 
     def install(self) -> None:
         """Install this state as the global one."""
-        _GLOBAL_STATE[:] = self._state
-        _INSTANCE.gauss_next = self._gauss_next
+        random.setstate(self._state)
         self.drop_cached_gaussian()
         if self._torch_state is not None:
             modules[TORCH_RNG_MODULE].set_rng_state(self._torch_state)

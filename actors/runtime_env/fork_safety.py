@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from zray.host.stdlib_patches import patch
+
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """pyarrow's allocator starts this thread, and has fork handlers for it."""
 
@@ -87,7 +89,7 @@ class Generators:
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Record the generators that take their seed from the operating system in this block."""
-        from numpy.random import BitGenerator, bit_generator
+        from numpy.random import BitGenerator
 
         seed, entropies = random.Random.seed, list[int]()
         unseeded: dict[int, random.Random] = {}
@@ -102,13 +104,13 @@ class Generators:
             entropies.append(secrets.randbits(bits))
             return entropies[-1]
 
-        setattr(random.Random, "seed", record_seed)  # noqa: B010
-        vars(bit_generator)["randbits"] = record_entropy
+        patch("random.Random.seed", record_seed)
+        patch("numpy.random.bit_generator.randbits", record_entropy)
         try:
             yield
         finally:
-            setattr(random.Random, "seed", seed)  # noqa: B010
-            vars(bit_generator)["randbits"] = secrets.randbits
+            patch("random.Random.seed", seed)
+            patch("numpy.random.bit_generator.randbits", secrets.randbits)
         self._python = list(unseeded.values())
         # isinstance() would read __class__, which makes a lazy proxy load its target.
         for each in gc.get_objects() if entropies else ():

@@ -20,6 +20,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TextIO
 
+from zray.host.stdlib_patches import patch
+
 Undo = Callable[[], object]
 _HANDLED = (signal.SIGUSR2, signal.SIGPIPE, signal.SIGCHLD)
 """The signals whose handlers are restored. SIGUSR2 cancels tasks (cancellation.py), SIGPIPE would
@@ -62,12 +64,12 @@ class ProcessState:
             (resource, "setrlimit", self._save_limit),
             (socket, "setdefaulttimeout", self._save_timeout),
         )
-        resource.setrlimit = setrlimit
         for module, name, record in watched:
             self._wrap(module, name, record)
 
     def _wrap(self, module: ModuleType, name: str, record: Callable[..., None]) -> None:
-        change = getattr(module, name)
+        original = getattr(module, name)
+        change = setrlimit if module is resource else original
 
         @functools.wraps(change)
         def noted(*args: Any, **options: Any) -> Any:
@@ -79,9 +81,9 @@ class ProcessState:
 
         noted.__module__ = module.__name__  # So that pickle finds it by name.
         # Also patch posix.chdir and the like, the names that other processes' pickles use.
-        for namespace in (module, sys.modules.get(change.__module__)):
-            if getattr(namespace, name, None) is change:
-                setattr(namespace, name, noted)
+        for owner in {module.__name__, original.__module__}:
+            if owner in (module.__name__, "posix", "_signal", "_socket"):
+                patch(f"{owner}.{name}", noted)
 
     def commit(self) -> None:
         """Keep the changes so far, which the imports of a task's code have made."""

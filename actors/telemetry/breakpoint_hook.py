@@ -10,6 +10,7 @@ import sys
 from typing import Any
 
 from zray.client.core_worker import CoreWorker
+from zray.host.stdlib_patches import patch
 
 
 def install(runtime: CoreWorker) -> None:
@@ -20,4 +21,4 @@ def install(runtime: CoreWorker) -> None:
 
         return wait_for_debugger(runtime, sys._getframe(1))
 
-    sys.breakpointhook = wait
+    patch("sys.breakpointhook", wait)

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
+from zray.host.stdlib_patches import patch
 from zray.protocol.log_lines import name_prefix
 
 from .. import current_task
@@ -27,15 +28,15 @@ unfinished: list[PrefixedStream] = []
 
 def install() -> None:
     """Replace the standard streams, and make new threads inherit their starter's name."""
-    sys.stdout, sys.stderr = PrefixedStream(sys.stdout), PrefixedStream(sys.stderr)
-    threads: Any = threading.Thread
-    start = threads.start
+    patch("sys.stdout", PrefixedStream(sys.stdout))
+    patch("sys.stderr", PrefixedStream(sys.stderr))
+    start = threading.Thread.start
 
     def start_with_name(thread: threading.Thread) -> None:
         setattr(thread, _STARTER, _current_name())
         start(thread)
 
-    threads.start = start_with_name
+    patch("threading.Thread.start", start_with_name)
 
 
 def finish_lines() -> None:

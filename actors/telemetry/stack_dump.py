@@ -55,8 +55,8 @@ class WorkerInspector:
         while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
         running: list[dict[str, Any]] = []
-        for frame in threads.values():
-            running.extend(self._thread_rows(frame, stacks))
+        for thread, frame in threads.items():
+            running.extend(self._thread_rows(thread, frame, stacks))
         running.extend(self._loop_rows(stacks))
         queued = self._queued()
         return {
@@ -68,7 +68,7 @@ class WorkerInspector:
 
     # -- Running work ----------------------------------------------------------------------------
 
-    def _thread_rows(self, frame: FrameType, stacks: bool) -> Iterator[dict[str, Any]]:
+    def _thread_rows(self, thread: int, frame: FrameType, stacks: bool) -> Iterator[dict[str, Any]]:
         """Yield the innermost task or call that a thread is running, if any."""
         innermost: FrameType | None = frame
         while frame is not None:
@@ -78,7 +78,7 @@ class WorkerInspector:
                 if row is not None:
                     if stacks:
                         row["stack"] = stack_of(innermost)
-                        row["waits_for"] = awaited_ids(self._context.runtime, innermost)
+                        row["waits_for"] = awaited_ids(self._context.runtime, thread)
                     yield row
                 return
             if frame.f_back is None:

@@ -16,7 +16,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 
 # The layers, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS: tuple[tuple[str, ...], ...] = (
-    ("zray.host.syscalls",),
+    ("zray.host.syscalls", "zray.host.stdlib_patches"),
     (
         "zray.errors",
         "zray.serialization.exception_fields",

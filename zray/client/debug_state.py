@@ -1,9 +1,7 @@
 """Replies to the node's STATE_REQUEST with what this process is running and waiting for.
 
-The I/O thread builds the reply. It finds out what each thread waits for by inspecting the thread's
-frames, so calls and waits pay nothing for this feature. It neither runs user code nor waits for it,
-so a process replies even if its user code hangs. A worker adds its running tasks
-(actors/telemetry/stack_dump.py).
+The I/O thread builds the reply. It neither runs user code nor waits for it, so a process replies
+even if its user code hangs. A worker adds its running tasks (actors/telemetry/stack_dump.py).
 """
 
 from __future__ import annotations
@@ -19,13 +17,10 @@ from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.client.object_waiter import ObjectWaiter
-from zray.client.receiver import Receiver
 from zray.protocol import frames, messages
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import debug_state
 from zray.session.debug_state import Row
-from zray.session.wait_set import WaitSet
 
 ROWS_MAX = 1000
 """The maximum number of rows of each kind. The rest are only counted."""
@@ -33,9 +28,6 @@ ROWS_MAX = 1000
 _ROWS_MIN = 20
 _FRAMES_MAX = 30
 _TIMERS_LISTED = 10
-_AWAIT_KEYS = ObjectWaiter.await_keys.__code__
-_WAIT_UNTIL = Receiver.wait_until.__code__
-"""The functions in which a thread waits. This module reads their local variables by name."""
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
 _INTERNAL_PATHS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
 
@@ -103,7 +95,7 @@ def _threads(runtime: CoreWorker, threads: dict[int, FrameType]) -> list[dict[st
     for ident, frame in threads.items():
         name = names.get(ident, "")
         if not name.startswith("zray-") or is_user_code(frame):
-            waits = awaited_ids(runtime, frame)
+            waits = awaited_ids(runtime, ident)
             rows.append({"name": name, "stack": stack_of(frame), "waits_for": waits})
     return rows[:ROWS_MAX]
 
@@ -125,34 +117,12 @@ def _is_internal(code: CodeType) -> bool:
 # -- what a thread waits for -----------------------------------------------------------------------
 
 
-def awaited_ids(runtime: CoreWorker, frame: FrameType | None) -> list[bytes]:
+def awaited_ids(runtime: CoreWorker, thread: int) -> list[bytes]:
     """Return the ids that a thread waits for in get(), wait() or a generator, if any."""
-    keys: list[Any] = []
-    while frame is not None:
-        if frame.f_code is _AWAIT_KEYS:
-            # Filter out the ready keys, because the wait itself tracks only the first missing one.
-            keys = [key for key in frame.f_locals["keys"] if not runtime.waiter.is_ready(key)]
-            break
-        if frame.f_code is _WAIT_UNTIL:
-            keys = _keys_of(runtime, frame)
-            if len(keys) != 1 or frame.f_locals["only"] is not None:
-                break
-        frame = frame.f_back
     with runtime.lock:
-        return debug_state.ids_of(runtime.session, keys)
-
-
-def _keys_of(runtime: CoreWorker, frame: FrameType) -> list[Any]:
-    first, ready = frame.f_locals["first"], frame.f_locals["ready"]
-    if first is not None:
-        return [first]
-    bound = getattr(ready, "func", ready)
-    owner = getattr(bound, "__self__", None)
-    if isinstance(owner, WaitSet):
-        with runtime.lock:
-            return list(owner.keys)
-    stream = getattr(owner, "_stream", None)
-    return [] if stream is None else [stream.number]
+        keys = [*runtime.receiver.awaited.get(thread, ())]
+        missing = [key for key in keys if not runtime.waiter.is_ready(key)]
+        return debug_state.ids_of(runtime.session, missing or keys[:1])
 
 
 # -- stacks ----------------------------------------------------------------------------------------

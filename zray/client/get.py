@@ -259,7 +259,9 @@ class Getter:
                 session.add_to_wait_set(wait_set, keys)
             while pending:
                 left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
-                if not self._receiver.wait_until(partial(wait_set.has_at_least, 1), left_s):
+                if not self._receiver.wait_until(
+                    partial(wait_set.has_at_least, 1), left_s, keys=wait_set.keys
+                ):
                     raise self._waiter.timeout_error(keys, timeout_s)
                 key = wait_set.arrived.popleft()
                 result = results[key]

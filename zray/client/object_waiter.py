@@ -78,7 +78,9 @@ class ObjectWaiter:
                 position += 1
             return True
 
-        if not ready() and not self._receiver.wait_until(ready, timeout_s, first=keys[position]):
+        if not ready() and not self._receiver.wait_until(
+            ready, timeout_s, first=keys[position], keys=keys
+        ):
             raise self.timeout_error(keys, timeout_s)
 
     def timeout_error(self, keys: list[Key], timeout_s: float | None) -> errors.GetTimeoutError:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from threading import get_ident
 from typing import TYPE_CHECKING
 
 from zray import errors
@@ -58,6 +59,8 @@ class Receiver:
         self.reads = 0
         """How often a waiting thread has become the reader."""
         self.io_thread_reads = False
+        self.awaited: dict[int, Collection[Key]] = {}
+        """The objects that each thread waits for, for the state API."""
 
     def wait_until(
         self,
@@ -66,6 +69,7 @@ class Receiver:
         *,
         first: Key | None = None,
         only: Key | None = None,
+        keys: Collection[Key] = (),
     ) -> bool:
         """Flush, then receive until ready() is true or the timeout expires; return ready().
 
@@ -75,6 +79,7 @@ class Receiver:
             first: the first of the awaited objects.
             only: the one object that can make ready() true, if there is one. Other messages then
                 need not wake this thread.
+            keys: all awaited objects, if there are others than `first`.
         """
         if ready():
             return True
@@ -93,7 +98,9 @@ class Receiver:
         ) and connection.is_reentered():
             raise errors.ReentrantWaitError(REENTRANT)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        thread = get_ident()
         try:
+            self.awaited[thread] = keys if keys or first is None else (first,)
             if hooks.before_wait is not None:
                 hooks.before_wait()
             if hooks.on_blocked is None and (timeout_s is None or timeout_s >= _POLL_S):
@@ -106,6 +113,8 @@ class Receiver:
         except BaseException:
             connection.after_interrupt()
             raise
+        finally:
+            self.awaited.pop(thread, None)
 
     def wait_for_work(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
         """Wait like wait_until() in an idle worker, which neither flushes nor counts as blocked."""

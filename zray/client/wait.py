@@ -48,7 +48,9 @@ class CompletionQueue:
         if not arrived:
             if timeout_s is None and (check := self._client.hooks.check_wait) is not None:
                 check(self._refs.keys(), None, 1)
-            self._client.receiver.wait_until(partial(self._wait_set.has_at_least, 1), timeout_s)
+            self._client.receiver.wait_until(
+                partial(self._wait_set.has_at_least, 1), timeout_s, keys=self._wait_set.keys
+            )
         ready = min(count_max, len(arrived))
         return [self._refs.pop(arrived.popleft()) for _ in range(ready)]
 
@@ -183,7 +185,9 @@ class _Wait:
             # A generator counts once, even if both an item and its completion have arrived.
             needed += len(wait_set.arrived) - len(self.ready_positions())
         try:
-            return client.receiver.wait_until(partial(wait_set.has_at_least, needed), timeout_s)
+            return client.receiver.wait_until(
+                partial(wait_set.has_at_least, needed), timeout_s, keys=wait_set.keys
+            )
         finally:
             wait_set.closed = True
 

@@ -19,6 +19,7 @@ resources.py          Detects the CPUs, memory and GPUs that this process may us
 script_folder.py      Finds the running script's folder, and the source files below it.
 seed_addresses.py     Caches the addresses of a cluster's voters.
 state_directory.py    The persistent directory of a node that has no --dir.
+stdlib_patches.py     The parts of the standard library that workers replace.
 syscalls.py           System calls that a Python build may lack.
 text_files.py         Decodes text files that were saved by Windows tools.
 thread_excepthook.py  Exits the process when one of zray's threads crashes.

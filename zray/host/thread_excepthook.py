@@ -11,6 +11,8 @@ import sys
 import threading
 import traceback
 
+from zray.host.stdlib_patches import patch
+
 _THREAD_PREFIXES = ("zray-", "prefault", "gcs-sync")
 """The name prefixes of zray's threads."""
 _EXIT_STATUS = 70
@@ -34,4 +36,4 @@ def install_thread_excepthook() -> None:
                 stream.flush()
         os._exit(_EXIT_STATUS)
 
-    threading.excepthook = ended
+    patch("threading.excepthook", ended)

@@ -17,6 +17,8 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any
 
+from zray.host.stdlib_patches import patch
+
 from . import main_module
 from .reducers import by_value_pickler, dump_by_value
 
@@ -29,7 +31,7 @@ _main_globals: dict[str, Any] = {"__name__": "__main__"}
 def install() -> None:
     """Extend multiprocessing's pickler. Only a worker or its child may call this."""
     main_module.install()
-    setattr(ForkingPickler, "reducer_override", _reduce)  # noqa: B010 - the stubs lack the name.
+    patch(f"{ForkingPickler.__module__}.ForkingPickler.reducer_override", _reduce)
 
 
 def _reduce(_pickler: Any, value: Any) -> Any:

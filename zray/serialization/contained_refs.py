@@ -13,7 +13,6 @@ dump_fast() is too frequent to pay for start() and stop(), so record() finds it 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from threading import get_ident
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -33,8 +32,9 @@ class _Collector(NamedTuple):
 
 open_collectors: dict[int, _Collector] = {}
 """The innermost collector of each thread."""
-implicit_collectors: dict[CodeType, Callable[[FrameType], list[Any] | None]] = {}
-"""The functions that collect without start(), each with a getter for the list of one call."""
+implicit_collectors: set[CodeType] = set()
+"""The functions that collect without start(). Each pops its own frame from `implicit_refs`."""
+implicit_refs: dict[FrameType, list[Any]] = {}
 
 
 def start() -> list[Any]:
@@ -71,8 +71,8 @@ def record(ref: Any) -> bool:
         collector = collector.outer
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        getter = implicit_collectors.get(frame.f_code)
-        refs = opened.get(frame) if getter is None else getter(frame)
+        is_implicit = frame.f_code in implicit_collectors
+        refs = implicit_refs.setdefault(frame, []) if is_implicit else opened.get(frame)
         if refs is not None:
             refs.append(ref)
             return True

@@ -8,9 +8,10 @@ definitions are held weakly, and the __main__ of a user's program is never modif
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 from weakref import WeakValueDictionary
+
+from zray.host.stdlib_patches import patch
 
 received: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
@@ -23,7 +24,7 @@ def register(definition: Any) -> None:
 
 def install() -> None:
     """Install the __getattr__ in this process's __main__. Only a worker may call this."""
-    vars(sys.modules["__main__"])["__getattr__"] = _lookup
+    patch("__main__.__getattr__", _lookup)
 
 
 def _lookup(name: str) -> Any:

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import copyreg
 import pickle
-from types import FrameType, FunctionType, MethodType
+import sys
+from types import FunctionType, MethodType
 from typing import Any
 
-from . import arrays, class_cache, closures, contained_refs
+from . import arrays, class_cache, closures
+from .contained_refs import implicit_collectors, implicit_refs
 from .reducers import (
     BufferCallback,
     custom_reducers,
@@ -124,6 +126,9 @@ def dump_fast(value: Any) -> Pickled | None:
         pickler.dump(value)
     except NotCacheableError:
         return None
+    finally:
+        if implicit_refs:
+            pickler.refs += implicit_refs.pop(sys._getframe(), ())
     if pickler.definitions:
         if pickler.definitions.is_shared_with(pickler, pickler.function_ids):
             return None
@@ -151,13 +156,7 @@ def dump_fast(value: Any) -> Pickled | None:
     return pickled
 
 
-def _refs_of_call(frame: FrameType) -> list[Any] | None:
-    """Return the list in which a running dump_fast() collects references."""
-    pickler: _FastPickler | None = frame.f_locals.get("pickler")
-    return None if pickler is None else pickler.refs
-
-
-contained_refs.implicit_collectors[dump_fast.__code__] = _refs_of_call
+implicit_collectors.add(dump_fast.__code__)
 
 
 def dump_with_cloudpickle(value: Any, buffer_callback: BufferCallback) -> bytes:

@@ -13,7 +13,6 @@ identity, all in C.
 
 from __future__ import annotations
 
-import ctypes
 import dis
 import sys
 from collections.abc import Callable, Iterable
@@ -21,6 +20,7 @@ from enum import Enum
 from functools import cached_property, lru_cache
 from gc import get_referents
 from itertools import chain, repeat
+from operator import is_
 from types import (
     BuiltinFunctionType,
     CodeType,
@@ -93,7 +93,6 @@ _CONTAINERS = (dict, list, set)
 _ITEMS_MAX = 2048
 _ARRAY_BYTES_MAX = 64 * 1024
 """Both sides compare all items and array bytes for each value, so these are bounded."""
-_TUPLE_HEADER_BYTES, _POINTER_BYTES = tuple.__basicsize__, tuple.__itemsize__
 _TYPE_IS_HEAP = 1 << 9
 _LRU_CACHE = type(lru_cache(len))
 _MISSING = object()
@@ -175,25 +174,20 @@ class Snapshot:
         self._names: list[str] = []
         self._values: list[Any] = []
         self._empty: list[Any] = []
-        self._addresses = b""
-        self._pointers: Any = None
+        self._recorded: tuple[Any, ...] = ()
 
     def is_unchanged(self) -> bool:
         """Return whether every watched object still holds the same references."""
-        if not self._addresses:
-            recorded = (*self._referents, *self._items, *self._values)
-            self._pointers = ctypes.c_char * (len(recorded) * _POINTER_BYTES)
-            self._addresses = self._pointers.from_address(id(recorded) + _TUPLE_HEADER_BYTES).raw
+        if not self._recorded:
+            self._recorded = (*self._referents, *self._items, *self._values)
         now = (
             *get_referents(*self._objects),
             *chain(*self._containers),
             *(self._names and map(dict.get, self._namespaces, self._names, _ALL_MISSING)),
         )
-        # The pointers in a CPython tuple identify its items, and the snapshot keeps the recorded
-        # ones alive. This is several times as fast as map(is_, ...), and == takes 1 for True.
         return (
-            len(now) * _POINTER_BYTES == len(self._addresses)
-            and self._pointers.from_address(id(now) + _TUPLE_HEADER_BYTES).raw == self._addresses
+            len(now) == len(self._recorded)
+            and all(map(is_, now, self._recorded))  # == would take 1 for True.
             and list(map(len, self._containers)) == self._lengths
             and not any(self._empty)
             and (not self._arrays or list(map(_array_state, self._arrays)) == self._array_states)
