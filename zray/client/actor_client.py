@@ -84,7 +84,8 @@ class ActorClient:
                 vars(self)["durable"] = DurableRoutes(
                     self._client, self._job, self.call, self.reply_holder
                 )
-                self.names.wake()  # A thread cannot start while the interpreter exits.
+                self.names.keeps_thread = True  # None can start while the interpreter exits.
+                self.names.wake()
         return cast("DurableRoutes", vars(self)["durable"])
 
     def is_durable(self, ref: ObjectRef[Any]) -> bool:

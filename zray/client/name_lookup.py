@@ -84,6 +84,8 @@ class NameResolver:
         self._thread: threading.Thread | None = None
         self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_closed = False
+        self.keeps_thread = False
+        """Whether the thread outlives the lookups. An embedding program expects none to stay."""
         self._submitter.on_unbound_call = self.wake
         self._submitter.last_accepted = self._last_accepted
 
@@ -124,6 +126,9 @@ class NameResolver:
         while not (self._is_closed or connection.closed) and connection.node_died is None:
             with client.lock:
                 waiting = self._submitter.awaiting_lookup()
+                if not (waiting or self.keeps_thread):
+                    self._thread = None
+                    return
             timeout_s = delay_s if waiting else None
             delay_s = min(2 * delay_s, _POLL_MAX_S) if waiting else _POLL_MIN_S
             while waiting:  # A loop variable would keep the last route's actor alive.
