@@ -19,7 +19,6 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench, started_node
 from scripts.bench.curve import Curve, Row
 from scripts.bench.ray_isolation import RAY_VARIABLE, isolated_command
-from scripts.bench.summary import RAY_COLUMN
 from zray.testing import Cluster
 
 TITLE = "Latency"
@@ -27,6 +26,7 @@ ABOUT = """Each step waits for its result before the next one begins. The baseli
 that pass a number along the same hops through `multiprocessing.Pipe`. For a call to another node it
 is one ZeroMQ round trip over TCP, without encryption and without nodes in between."""
 TIME_LIMIT_S = 600.0
+RAY_COLUMN = "Ray Compiled Graphs µs"
 CALL, PIPELINE, FAN_OUT, REMOTE = (
     "call",
     "pipeline of 4",

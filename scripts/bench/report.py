@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from scripts.bench.curve import GROWTH_MAX, Curve, Result, shown
-from scripts.bench.summary import table
 
 
 class Subject(NamedTuple):
@@ -52,6 +51,7 @@ SUBJECTS = (
         "Services and libraries",
         ("embedding", "gateway", "dashboard", "libraries", "collectives"),
     ),
+    Subject("ray", "Beside Ray", ("beside_ray",)),
     Subject("applications", "PyTorch applications", ("applications",)),
 )
 
@@ -170,7 +170,7 @@ def pages(
         data=index.with_suffix(".json").name,
     )
     parts = [introduction, "\n".join(links) + "\n", *([QUICK] if quick else [])]
-    texts[index] = "\n".join([*parts, *_targets(results), _growth(results)])
+    texts[index] = "\n".join([*parts, _growth(results)])
     return texts
 
 
@@ -186,13 +186,6 @@ def _section(result: Result, plot: Path | None, directory: Path) -> str:
             parts += [f"### {curve.title}\n", f"{_markdown(curve)}\n"]
             parts += [f"{curve.note}\n"] if curve.note else []
     return "\n".join(parts)
-
-
-def _targets(results: list[Result]) -> list[str]:
-    rows = table(results)
-    if not rows:
-        return []
-    return ["## Targets\n", "A figure with × is the ratio to the baseline.\n", f"{rows}\n"]
 
 
 def _growth(results: list[Result]) -> str:

@@ -53,9 +53,8 @@ def parsed(arguments: list[str]) -> argparse.Namespace:
     for name in options.names:
         if name not in BENCHMARKS:
             parser.error(f"there is no benchmark {name!r}: {', '.join(BENCHMARKS)}")
-    lacking = set(summary.headline_benchmarks()).difference(options.names)
-    if options.readme and options.names and lacking:
-        parser.error(f"--readme needs these benchmarks as well: {', '.join(sorted(lacking))}")
+    if options.readme and options.names and summary.HEADLINES not in options.names:
+        parser.error(f"--readme needs the benchmark {summary.HEADLINES} as well")
     return options
 
 
@@ -101,6 +100,8 @@ def main(arguments: list[str]) -> int:
         write_readme(ROOT / "README.md", results)
     if options.json:
         print(json.dumps(plain(results), indent=2))
+    elif targets := summary.table(results):
+        print(targets)
     return 1 if any(result.failure or result.missed for result in results) else 0
 
 

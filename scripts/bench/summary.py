@@ -6,10 +6,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
 from scripts.bench.curve import Result, Row, number, shown
+from scripts.bench.ray_isolation import RAY_VARIABLE
 
 BEGIN, END = "<!-- numbers -->", "<!-- /numbers -->"
 MIB = 1 << 20
-RAY_COLUMN = "Ray Compiled Graphs µs"
+HEADLINES = "beside_ray"
+"""The benchmark whose table the README shows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -541,28 +543,6 @@ TARGETS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Headline:
-    """A row of the README: the target with the label ``target``, described for a newcomer."""
-
-    what: str
-    target: str
-    compared_with: str = ""
-
-
-HEADLINES = (
-    Headline("an actor call and its reply", "latency: call", "bare pipes"),
-    Headline("a pipeline of 4 actors", "latency: pipeline of 4", "bare pipes"),
-    Headline("a call to 8 actors and back", "latency: call to 8 and back", "bare pipes"),
-    Headline("a call to another node", "latency: call to another node", "bare ZeroMQ over TCP"),
-    Headline("pipelined calls to one actor", "actor calls, asynchronous"),
-    Headline("empty tasks from one driver", "tasks, asynchronous"),
-    Headline("`put` of a 128 MiB array", "put of 128 MiB", "the speed of `np.copyto`"),
-    Headline("`zray.init()`", "init()"),
-)
-_BY_LABEL = {target.what: target for target in TARGETS}
-
-
 def table(results: Sequence[Result]) -> str:
     """Return the measured targets as a Markdown table, or "" if none was measured."""
     rows = [_cells(target, row) for target in TARGETS if (row := _row(target, results)) is not None]
@@ -570,25 +550,13 @@ def table(results: Sequence[Result]) -> str:
 
 
 def headlines(results: Sequence[Result]) -> str:
-    """Return the README's table. Raise LookupError if the run lacks one of its rows."""
-    rows = []
-    for headline in HEADLINES:
-        target = _BY_LABEL[headline.target]
-        row = _row(target, results)
-        if row is None:
-            raise LookupError(f"the benchmark {target.benchmark} has not measured {target.what}")
-        comparison = ""
-        if headline.compared_with:
-            comparison = f"{number(row['ratio']):.1f} × {headline.compared_with}"
-        if RAY_COLUMN in row:
-            comparison += f"; Ray Compiled Graphs take {shown(number(row[RAY_COLUMN]))} µs"
-        rows.append([headline.what, f"{shown(target.value(row))} {target.unit}", comparison])
-    return _markdown(["operation", "measured", "for comparison"], [":--", "--:", ":--"], rows)
-
-
-def headline_benchmarks() -> list[str]:
-    """Return the benchmarks that the README's table needs."""
-    return list(dict.fromkeys(_BY_LABEL[headline.target].benchmark for headline in HEADLINES))
+    """Return the README's table. Raise LookupError if the run has not measured Ray."""
+    curves = [curve for each in results if each.name == HEADLINES for curve in each.curves]
+    if not curves or "Ray" not in curves[0].columns:
+        raise LookupError(f"the benchmark {HEADLINES} has not measured Ray: set {RAY_VARIABLE}")
+    (curve,) = curves
+    rows = [[shown(row[column]) for column in curve.columns] for row in curve.rows]
+    return f"{_markdown(curve.columns, [':--', '--:', '--:', '--:'], rows)}\n\n{curve.note}"
 
 
 def rewritten(text: str, lines: str) -> str:

@@ -79,22 +79,12 @@ def test_an_unmeasured_target_has_no_row():
     assert summary.table([failed]) == ""
 
 
-def test_the_readme_shows_figures_and_ratios_but_no_verdicts():
-    steps = ("call", "pipeline of 4", "call to 8 and back", "call to another node")
-    figures = {"µs": 80.0, "ratio": 1.64, summary.RAY_COLUMN: 150.0}
-    results = [
-        CALLS,
-        answer("payload", "gb-s", {"bytes": 128 << 20, "put GB/s": 5.0, "ratio": 0.9}),
-        answer("latency", "latency", *({"what": each, **figures} for each in steps)),
-        answer("startup", "once", {"what": "init()", "value": 300.0}),
-    ]
-    lines = summary.headlines(results).splitlines()
-    assert len(lines) == 2 + 8
-    comparison = "1.6 × bare pipes; Ray Compiled Graphs take 150 µs"
-    assert f"| an actor call and its reply | 80.0 µs | {comparison} |" in lines
-    assert "| `zray.init()` | 300 ms |  |" in lines
-    with pytest.raises(LookupError, match="startup"):
-        summary.headlines(results[:-1])
+def test_the_readme_needs_the_figures_of_ray():
+    row = {"operation": "a call, µs", "zray": 80.0}
+    with pytest.raises(LookupError, match="RAY_PYTHON"):
+        summary.headlines([answer("beside_ray", "", row)])
+    both = answer("beside_ray", "", {**row, "Ray": 400.0, "speedup": 5.0})
+    assert "| a call, µs | 80.0 | 400 | 5.00 |" in summary.headlines([CALLS, both]).splitlines()
 
 
 def test_a_page_is_rewritten_only_between_its_markers():
@@ -126,8 +116,8 @@ def test_every_budget_belongs_to_a_benchmark_and_every_benchmark_has_help_text(c
 def test_the_readme_option_requires_all_headline_benchmarks(capsys):
     with pytest.raises(SystemExit):
         run.parsed(["--readme", "calls"])
-    assert "startup" in capsys.readouterr().err
-    assert run.parsed(["--readme", *summary.headline_benchmarks()]).readme
+    assert "beside_ray" in capsys.readouterr().err
+    assert run.parsed(["--readme", "beside_ray"]).readme
     assert run.parsed(["--readme"]).readme
 
 
