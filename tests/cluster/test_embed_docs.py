@@ -37,7 +37,7 @@ def with_added(program: str, diff: str) -> str:
     return program.replace(before, after)
 
 
-SERVICE, CALL_IN, CALL_OUT, LEGACY, FEED = blocks("py")
+SERVICE, CALL_IN, CALL_OUT, LEGACY, FEED, *_ = blocks("py")
 (ADDED,) = blocks("diff")
 WITH_ZRAY = "import zray\n" + with_added(SERVICE, ADDED)
 
