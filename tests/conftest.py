@@ -28,6 +28,7 @@ SHORT_TMP = Path("/tmp") if Path("/tmp").is_dir() else Path(tempfile.gettempdir(
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=None, help="replay one seed of tests/sim")
+    parser.addoption("--long", action="store_true", help="whole sweeps, and the tests marked long")
     parser.addoption(
         "--every-fault", action="store_true", help="tests/faults: each call in turn, no sample"
     )
@@ -49,13 +50,27 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the tests of slow files, and Hypothesis's state machines."""
+    """Mark the tests of slow files, and Hypothesis's state machines, which CI only samples."""
     tests = Path(__file__).parent
     is_machine = item.name == "runTest"
     if item.path.is_relative_to(tests) and (
         is_machine or is_slow(str(item.path.relative_to(tests)))
     ):
         item.add_marker(pytest.mark.slow)
+    if is_machine:
+        item.add_marker(pytest.mark.sweep)
+        if not item.config.getoption("--long"):
+            whole = item.cls.settings
+            fewer = max(20, whole.max_examples // 5)
+            item.cls.settings = type(whole)(
+                whole, max_examples=fewer, derandomize=True, database=None
+            )
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("--long"):
+        config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker("long")])
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

@@ -3,7 +3,10 @@
 A single slow test in any other file has @pytest.mark.slow.
 """
 
+from collections.abc import Iterable
 from fnmatch import fnmatch
+
+import pytest
 
 SLOW = (
     # Random faults, fault injection at every system call, network partitions and seed sweeps.
@@ -42,3 +45,11 @@ FAST = tuple(
 def is_slow(path: str) -> bool:
     """Return whether every test of a file is slow; `path` is relative to tests/."""
     return path not in FAST and any(fnmatch(path, pattern) for pattern in SLOW)
+
+
+def sweep(values: Iterable[object], *, in_ci: int) -> list[object]:
+    """Return the values of a parameter, of which only the first few run without --long."""
+    return [
+        each if at < in_ci else pytest.param(each, marks=pytest.mark.long)
+        for at, each in enumerate(values)
+    ]

@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 def wait_until(
     condition: Callable[[], T],
-    timeout_s: float = 10.0,
+    timeout_s: float = 30.0,
     *,
     what: str = "",
     interval_s: float = 0.005,

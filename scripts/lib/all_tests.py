@@ -2,7 +2,8 @@
 
 The suite is divided into parts, each a few files of one directory. Two processes run parts that
 start nodes and mostly wait. The third runs CPU-bound parts at a low priority.
-Failures are recorded for ``scripts/test --last-failed``. Ctrl-C and SIGTERM are
+The output is the progress, the failures and one total. build/test-times.txt gets the time of each
+test, and failures are recorded for ``scripts/test --last-failed``. Ctrl-C and SIGTERM are
 forwarded, and this program waits for all processes to clean up.
 """
 
@@ -15,10 +16,13 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
+from typing import NamedTuple
+from xml.etree import ElementTree
 
 from tests.slow import is_slow
 
@@ -27,14 +31,15 @@ COMPUTING = ("actors", "brokers", "property", "sim", "typing")
 """The directories of CPU-bound tests."""
 _WAITING_AT_ONCE = 2
 _AT_ONCE = 3
-LONG = ("cluster", "differential", "faults", "multinode", "whitebox")
-"""The directories of long tests. Their parts are small and run last, so that all processes finish
-together."""
+LONG = ("netns", "faults", "differential", "multinode", "whitebox", "cluster")
+"""The directories of long tests. Their parts are small and run last, in this order, so that all
+processes finish together."""
 _FILES, _FILES_OF_LONG = 40, 6
 """The most files in a part. Each part costs a second to start."""
 _LIMIT_S = 600
 """The timeout of a CPU-bound test, which the other processes may starve for a while."""
 _POLL_S = 0.1
+_PROGRESS_S = 30
 _FAILED = "v/cache/lastfailed"
 _SLOW_TEST = re.compile(r"mark\.slow|\.TestCase\b")
 """Finds the files with some slow tests; tests/conftest.py marks Hypothesis's state machines."""
@@ -49,24 +54,27 @@ class Part:
     Args:
         files: paths relative to the project's root.
         computes: whether the tests are CPU-bound, and therefore run at a low priority.
+        slow: selects the slow or the fast tests of these files; None selects all.
     """
 
     files: tuple[str, ...]
     computes: bool
-    slow: bool
+    slow: bool | None
 
     def __str__(self) -> str:
         more = f" … {Path(self.files[-1]).name}" if len(self.files) > 1 else ""
         return self.files[0] + more
 
 
-def _is_in_suite(root: Path, path: Path, *, slow: bool) -> bool:
+def _is_in_suite(root: Path, path: Path, *, slow: bool | None) -> bool:
+    if slow is None:
+        return True
     if is_slow(str(path.relative_to("tests"))):
         return slow
     return not slow or _SLOW_TEST.search((root / path).read_text(encoding="utf-8")) is not None
 
 
-def parts_of(root: Path, computing: Collection[str], *, slow: bool) -> list[Part]:
+def parts_of(root: Path, computing: Collection[str], *, slow: bool | None) -> list[Part]:
     """Divide the files of the fast or the slow suite into parts."""
     paths = (path.relative_to(root) for path in (root / "tests").rglob("test_*.py"))
     files = sorted(path for path in paths if "node_modules" not in path.parts)
@@ -77,18 +85,29 @@ def parts_of(root: Path, computing: Collection[str], *, slow: bool) -> list[Part
         size = _FILES_OF_LONG if folder in LONG else _FILES
         for at in range(0, len(names), size):
             parts.append(Part(tuple(names[at : at + size]), folder in computing, slow))
-    return sorted(parts, key=lambda part: part.files[0].split("/")[1] in LONG)
+    rank = {folder: at for at, folder in enumerate(LONG)}
+    return sorted(parts, key=lambda part: rank.get(part.files[0].split("/")[1], -1))
+
+
+class Case(NamedTuple):
+    """The result of one test."""
+
+    name: str
+    outcome: str
+    seconds: float
 
 
 class Run:
     """One pytest process, with its own log and cache."""
 
     def __init__(self, root: Path, part: Part, kept: Path) -> None:
-        self.part, self._kept, self._began = part, kept, time.monotonic()
+        self.part, self._kept = part, kept
         kept.mkdir()
         python = ["nice", "-n", "10" if part.computes else "0", sys.executable, "-m"]
-        command = ["pytest", "--no-header", "--durations=5", "--durations-min=5"]
-        command += ["-o", f"cache_dir={kept}", "-m", "slow" if part.slow else "not slow"]
+        command = ["pytest", "-qq", "--tb=short", "-rfE", f"--junit-xml={kept / 'cases.xml'}"]
+        command += ["-o", f"cache_dir={kept}"]
+        if part.slow is not None:
+            command += ["-m", "slow" if part.slow else "not slow"]
         if part.computes:
             command.append(f"--timeout={_LIMIT_S}")
         command += part.files
@@ -115,10 +134,21 @@ class Run:
             return 0  # All of its tests are in the other suite.
         return _BROKEN if code == 1 and not self.failed() else code
 
+    def cases(self) -> list[Case]:
+        """Return the results, or none if pytest has crashed."""
+        path, cases = self._kept / "cases.xml", list[Case]()
+        for case in ElementTree.parse(path).iter("testcase") if path.exists() else ():
+            tags = {child.tag for child in case}
+            outcome = "skipped" if "skipped" in tags else "passed"
+            if "name" in case.attrib:  # An interrupted test has none.
+                name, seconds = f"{case.get('classname')} {case.get('name')}", case.attrib["time"]
+                outcome = "failed" if tags & {"failure", "error"} else outcome
+                cases.append(Case(name, outcome, float(seconds)))
+        return cases
+
     def tell(self) -> None:
         """Print the process's output."""
-        took_s = time.monotonic() - self._began
-        print(f"\n── {self.part}: {took_s:.0f} s, status {self.status()}", flush=True)
+        print(f"\n── {self.part}: status {self.status()}", flush=True)
         sys.stdout.buffer.write((self._kept / "log").read_bytes())
         sys.stdout.flush()
 
@@ -132,6 +162,15 @@ class Runs:
         self._running: list[Run] = []
         self._is_over = False
         self.ended: list[Run] = []
+        self.cases: list[Case] = []
+        self._count = len(self.left)
+        self._began = self._told_at = time.monotonic()
+
+    def total(self) -> str:
+        counts = Counter(case.outcome for case in self.cases)
+        minutes, seconds = divmod(round(time.monotonic() - self._began), 60)
+        outcomes = ", ".join(f"{counts[each]} {each}" for each in ("passed", "failed", "skipped"))
+        return f"{outcomes} in {minutes}:{seconds:02}"
 
     def stop(self, *_signal: object) -> None:
         """Interrupt the running processes, and start no more."""
@@ -141,7 +180,7 @@ class Runs:
                 run.process.send_signal(signal.SIGINT)
 
     def finish(self) -> None:
-        """Run all parts, and print the output of each when it finishes."""
+        """Run all parts, and print the progress and the output of those that fail."""
         while True:
             while not self._is_over and (part := self._next()) is not None:
                 self.left.remove(part)
@@ -153,9 +192,17 @@ class Runs:
                 return
             time.sleep(_POLL_S)
             for run in [run for run in self._running if run.process.poll() is not None]:
-                self._running.remove(run)
-                self.ended.append(run)
-                run.tell()
+                self._on_ended(run)
+
+    def _on_ended(self, run: Run) -> None:
+        self._running.remove(run)
+        self.ended.append(run)
+        self.cases += run.cases()
+        if run.failed() or (run.status() and not self._is_over):
+            run.tell()
+        if time.monotonic() - self._told_at > _PROGRESS_S and len(self.ended) < self._count:
+            self._told_at = time.monotonic()
+            print(f"{len(self.ended) / self._count:4.0%}  {self.total()}", flush=True)
 
     def _next(self) -> Part | None:
         """Return the part that may start now. CPU-bound parts fill the slots that no other part
@@ -193,7 +240,7 @@ def note_failed(cache: Path, ended: Iterable[Run]) -> list[str]:
     return new_failures
 
 
-def run_all(root: Path, computing: Collection[str], *, slow: bool = False) -> int:
+def run_all(root: Path, computing: Collection[str], *, slow: bool | None = False) -> int:
     """Run the suite below root/tests. ``computing`` names the directories of CPU-bound tests."""
     with tempfile.TemporaryDirectory() as kept:
         runs = Runs(root, parts_of(root, computing, slow=slow), Path(kept))
@@ -203,11 +250,15 @@ def run_all(root: Path, computing: Collection[str], *, slow: bool = False) -> in
         failed = note_failed(root / ".pytest_cache", runs.ended)
         codes = [run.status() for run in runs.ended]
     code = verdict([*codes, _INTERRUPTED] if runs.left else codes)
-    print("", *(f"FAILED {test}" for test in failed), sep="\n")
-    print("All tests passed." if code == 0 else "Not all tests passed: see above.", flush=True)
+    (root / "build").mkdir(exist_ok=True)
+    slowest = sorted(runs.cases, key=lambda case: -case.seconds)
+    times = "".join(f"{case.seconds:7.2f} {case.name}\n" for case in slowest)
+    (root / "build/test-times.txt").write_text(times, encoding="utf-8")
+    remark = "" if code in (0, 1) else ", but the run was interrupted or pytest has crashed"
+    print(*(f"FAILED {test}" for test in failed), runs.total() + remark, sep="\n", flush=True)
     return code
 
 
 if __name__ == "__main__":
-    is_slow_suite = sys.argv[1:] == ["--slow"]
-    sys.exit(run_all(ROOT, COMPUTING, slow=is_slow_suite))
+    suites = {"": False, "--slow": True, "--all": None}
+    sys.exit(run_all(ROOT, COMPUTING, slow=suites["".join(sys.argv[1:])]))

@@ -150,7 +150,7 @@ def test_force_ends_a_task_that_ignores_interrupts(tmp_path):
 
     path = str(tmp_path / "began")
     ref = deaf.remote(path)
-    wait_until(lambda: os.path.exists(path))
+    wait_until(lambda: os.path.exists(path) and os.path.getsize(path))
     zray.cancel(ref)
     zray.cancel(ref, force=True)
     with pytest.raises(TaskCancelledError):

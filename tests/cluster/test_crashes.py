@@ -7,7 +7,6 @@ tolerate a loaded machine.
 import contextlib
 import os
 import signal
-import statistics
 import time
 
 import numpy as np
@@ -22,7 +21,6 @@ from zray.errors import ActorDiedError, NodeDiedError, WorkerCrashedError
 from zray.state import ask
 
 pytestmark = pytest.mark.node(object_store_memory=128 << 20)
-PROMISED_DELAY_S = 0.1
 ROUNDS = 7
 WORK_S = 0.01
 FOREVER_S = 60.0
@@ -47,29 +45,18 @@ def wait_for(path):
     return os.getpid()
 
 
-def delay_s(tmp_path, number, submit):
-    """Return the time from a worker's death to the arrival of its task's result."""
-    path = tmp_path / f"died{number}"
-    assert zray.get(submit(str(path)), timeout=20) == 5
-    return time.time() - float(path.read_text())
-
-
 @pytest.mark.parametrize("how", ["queued", "leased"])
-def test_a_killed_worker_delays_the_result_by_at_most_100_ms(own_node, tmp_path, how, capsys):
+def test_the_task_of_a_killed_worker_is_retried(own_node, tmp_path, how):
+    """`scripts/bench/run recovery` measures the delay."""
     zray.get([pid.remote() for _ in range(20)], timeout=20)
-    delays = []
     for number in range(ROUNDS):
         wait_until(lambda: ask("status")["scheduler"]["workers"].get("idle", 0) == 2)
         if how == "leased":
             for _ in range(10):
                 zray.get(pid.remote(), timeout=20)
-        delays.append(delay_s(tmp_path, number, lambda path: die_once.remote(path, 5)))
-    with capsys.disabled():
-        print(
-            f"\nrecovery ({how}): median {statistics.median(delays) * 1e3:.0f} ms,"
-            f" longest {max(delays) * 1e3:.0f} ms"
-        )
-    assert statistics.median(delays) < PROMISED_DELAY_S
+        path = tmp_path / f"died{number}"
+        assert zray.get(die_once.remote(str(path), 5), timeout=20) == 5
+        assert path.exists()
 
 
 def test_a_task_that_always_kills_its_worker_raises_worker_crashed_error(own_node):

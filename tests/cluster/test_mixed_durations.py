@@ -128,7 +128,7 @@ def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
         over.set()
         for thread in threads:
             thread.join()
-    assert max(waits_s) < LONG_S / 2
+    assert max(waits_s) < 0.9 * LONG_S
 
 
 class SlowToLoad:

@@ -89,7 +89,10 @@ def test_parameter_server_with_asynchronous_workers():
     workers = [DataWorker.remote(target) for _ in range(2)]
     current = server.get_weights.remote()
     gradients = {worker.compute_gradients.remote(current): worker for worker in workers}
-    for _ in range(60):
+    for step in range(1000):
+        # A late worker's stale gradient sets the weights back, so the number of steps varies.
+        if step >= 60 and np.allclose(ray.get(current), target, atol=0.05):
+            break
         ready, _ = ray.wait(list(gradients))
         worker = gradients.pop(ready[0])
         current = server.apply_gradients.remote(ready[0])

@@ -5,15 +5,18 @@ import pytest
 from tests.differential import reference
 from tests.differential.runner import TIMEOUT_S, Case, differences, run
 from tests.differential.values import describe, mutate
+from tests.slow import sweep
 
-CASES = [Case(seed=0, nodes=1), Case(seed=1, nodes=1), Case(seed=3, nodes=1), Case(seed=1, nodes=3)]
+CASES = [Case(seed=1, nodes=3), Case(seed=1, nodes=1), Case(seed=0, nodes=1), Case(seed=3, nodes=1)]
 
 
 @pytest.mark.cluster
 @pytest.mark.slow
 # The program's own time limit must come first, because its report names the step.
 @pytest.mark.timeout(2 * TIMEOUT_S)
-@pytest.mark.parametrize("case", CASES, ids=lambda case: f"seed{case.seed}-nodes{case.nodes}")
+@pytest.mark.parametrize(
+    "case", sweep(CASES, in_ci=2), ids=lambda case: f"seed{case.seed}-nodes{case.nodes}"
+)
 def test_a_random_program_matches_the_reference(case):
     if report := run(case):
         pytest.fail(report, pytrace=False)

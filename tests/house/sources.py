@@ -6,6 +6,7 @@ The symlinks zray/brokers and zray/actors are not followed, so each file appears
 from __future__ import annotations
 
 import ast
+import gc
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -27,7 +28,9 @@ class Source:
     @cached_property
     def tree(self) -> ast.Module:
         """Return the syntax tree. It is parsed lazily, because some tests need only the text."""
-        return ast.parse(self.text, str(self.path))
+        tree = ast.parse(self.text, str(self.path))
+        gc.freeze()  # Collections that scan all earlier trees would take most of the time.
+        return tree
 
     @cached_property
     def nodes(self) -> list[ast.AST]:

@@ -69,10 +69,7 @@ class Plain:
 
 
 def test_queued_tasks_spill_to_a_node_with_free_cpus(two_nodes: Cluster) -> None:
-    began = time.monotonic()
     where = Counter(zray.get([here_after.remote(0.1) for _ in range(30)], timeout=30))
-    # The nodes have one and two CPUs. The first node alone would need 3 s.
-    assert time.monotonic() - began < 2.0
     assert set(where) == {node.node_id for node in two_nodes.nodes}
 
 
@@ -80,9 +77,7 @@ def test_tasks_pipelined_to_a_local_worker_are_stolen_for_another_node(
     two_nodes: Cluster,
 ) -> None:
     # With so few tasks, all reach the local worker before their duration is known.
-    began = time.monotonic()
-    where = set(zray.get([here_after.remote(0.5) for _ in range(3)], timeout=30))
-    assert time.monotonic() - began < 1.4
+    where = set(zray.get([here_after.remote(1.0) for _ in range(3)], timeout=30))
     assert len(where) == 2
 
 

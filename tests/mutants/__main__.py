@@ -32,7 +32,7 @@ def is_killed(fault: Fault, tree: Path) -> bool:
     if whole.count(fault.before) != 1:
         raise InvalidMutantError(f"{fault.file} does not contain the snippet exactly once")
     file.write_text(whole.replace(fault.before, fault.after))
-    command = [sys.executable, "-m", "pytest", "-q", "-x", *fault.test.split()]
+    command = [sys.executable, "-m", "pytest", "-q", "-x", "--long", *fault.test.split()]
     environment = {**os.environ, "PYTHONPATH": str(tree)}
     try:
         done = subprocess.run(

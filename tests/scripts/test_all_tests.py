@@ -70,7 +70,11 @@ def test_a_failure_in_one_process_fails_the_run_and_is_recorded_for_a_rerun(
     run = started(tmp_path, f"def test_it(): {quiet}", "def test_it(): pass")
     said, _none = run.communicate(timeout=END_S)
     assert run.returncode == status, said
-    assert said.endswith("see above.\n" if status else "All tests passed.\n")
+    *before, total = said.splitlines()
+    assert total.startswith(f"{1 if status else 2} passed, {int(status == 1)} failed, 0 skipped in")
+    assert ("crashed" in total) == (status == 3)
+    assert any("test_quiet" in line for line in before) == bool(status)
+    assert "test_other" not in said
     assert sorted(json.loads(cache.read_text())) == sorted(failed)
 
 
@@ -85,6 +89,7 @@ def test_all_processes_clean_up_on_sigint(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_two_suites_together_run_every_test_once() -> None:
     def collect(*arguments: str) -> list[str]:
         command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *arguments]

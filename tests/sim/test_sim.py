@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.sim.simulation import simulate
+from tests.slow import sweep
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 180
@@ -47,7 +48,7 @@ def small_heap() -> Iterator[None]:
     gc.unfreeze()
 
 
-@pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))
 def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> None:
     if seed is not None:
         seeds = [seed] if group == 0 else []

@@ -9,9 +9,10 @@ import pytest
 
 from tests.sim import voter_changes
 from tests.sim.voters import run_world, simulate_voters
+from tests.slow import sweep
 
 SEEDS = 2000
-GROUPS = 80
+GROUPS = 81
 
 pytestmark = pytest.mark.sim
 
@@ -25,17 +26,18 @@ def one_collection() -> Iterator[None]:
     gc.collect()
 
 
-@pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))
 def test_voters_lose_no_acknowledged_write(group: int, seed: int | None) -> None:
     seeds = range(group, SEEDS, GROUPS) if seed is None else [seed] * (group == 0)
     for number in seeds:
         simulate_voters(number, 4 if number % 5 == 4 else 0)  # The fourth is a spare.
 
 
-def test_voters_are_removed_and_added_during_faults() -> None:
-    worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, check_every=32) for seed in range(60))
+@pytest.mark.parametrize("count", sweep((15, 60), in_ci=1))
+def test_voters_are_removed_and_added_during_faults(count: int) -> None:
+    worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, check_every=32) for seed in range(count))
     seen = [run_world(world, seed).coverage["removed voters"] for seed, world in enumerate(worlds)]
-    assert sum(seen) > 60
+    assert sum(seen) > count
 
 
 def test_a_removal_never_leaves_the_voters_without_a_quorum() -> None:
