@@ -14,18 +14,6 @@ Packages:
     runtime_env/  applies a runtime_env, visible devices and thread limits to a worker
     tasks/        executes tasks, with cancellation, prefetching and work stealing
     telemetry/    events, statistics, log prefixes, stack dumps and the debugger
-
-Files (P = pure state machine, S = does I/O):
-    __main__.py           S  the entry point of the zygote and of exec'ed workers
-    worker_loop.py        S  the main loop, and the handlers of incoming messages
-    execution_context.py  S  the interface between the executors and their process
-    work_queue.py         P  the queue of task ranges, calls, and actor starts and ends
-    generators.py         S  runs generators, with backpressure
-    multiple_returns.py   S  splits a result into several return values
-    load_failures.py      S  explains why this node cannot load a task or an actor
-    values.py             S  loads arguments and encodes results
-    result_batcher.py     S  coalesces results into messages
-    current_task.py       S  tracks the running task of each thread and coroutine
 """
 
 # This package must not be confused with a user's own "actors". Loading its files under two names

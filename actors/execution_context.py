@@ -69,7 +69,7 @@ class ExecutionContext(ABC):
         self.started_calls = started_calls
         self.queue = WorkQueue()
         self.dequeue_lock = threading.Lock()
-        """Held while a thread dequeues a call and claims its actor, in a shared worker."""
+        """Held while a thread moves calls from the queue to a mailbox, in a shared worker."""
         self.outbound = ResultBatcher(runtime)
         self.events = EventReporter(runtime)
         self.values = ValueIO(runtime)
@@ -78,6 +78,8 @@ class ExecutionContext(ABC):
         self.main_thread = threading.get_ident()
         self.exiting: str | None = None
         """The reason why this process is exiting, or None."""
+        self.slice_end = 0.0
+        """The time until which a serial actor may start calls before it yields to other work."""
         self.shared = False
         """The process is shared: it outlives each of its actors."""
         self.journaled: Journaled | None = None
@@ -95,11 +97,6 @@ class ExecutionContext(ABC):
         """Whether all results have reached the kernel, so that a crash cannot lose them."""
         outbox, transport = self.runtime.session.outbox, self.runtime.connection.transport
         return not (self.outbound.unsent or outbox.messages or transport.backlog_bytes)
-
-    def flush_deadline(self) -> float:
-        """Return the deadline for flushing the unsent results, and arm the fallback timer."""
-        self.runtime.timers.arm_late()  # The next call may take long.
-        return self.outbound.since + RESULT_DELAY_S if self.outbound.unsent else 0.0
 
     def local_deadline(self, deadline: Sequence[Any], arrived_at: float | None) -> float:
         """Return a received deadline on this node's clock, and let nested work inherit it."""
@@ -141,6 +138,10 @@ class ExecutionContext(ABC):
     @abstractmethod
     def expose_resources(self, resources: Mapping[str, int], gpus: list[str]) -> None:
         """Make the CPUs and GPUs that a task or actor holds visible to user code."""
+
+    @abstractmethod
+    def start_slice(self, span: CoalescedSpan | None) -> None:
+        """Set `slice_end`, because a serial actor has finished a call and has more."""
 
     @abstractmethod
     def flush_if_due(self, span: CoalescedSpan | None = None, *, more: bool = False) -> None:

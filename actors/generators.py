@@ -17,6 +17,7 @@ from zray.protocol.ids import return_number
 from .tasks.cancellation import END, advance
 
 if TYPE_CHECKING:
+    from .actor_call import ActorCall
     from .result_batcher import ResultBatcher
     from .values import ValueIO
 
@@ -28,11 +29,12 @@ class GeneratorRunner:
         self.values = values
         self.outbound = outbound
 
-    def run(self, generator: Any, client: bytes, number: int, backlog: int) -> int | None:
-        """Send the items of an iterable, blocking for backpressure, and return their count.
+    def run_call(self, generator: Any, call: ActorCall, backlog: int) -> int | None:
+        """Run a method's generator. A non-blocking subclass returns None, and replies later."""
+        return self.run(generator, call.client, call.number, backlog)
 
-        A non-blocking subclass returns None, and sends the count itself at the end.
-        """
+    def run(self, generator: Any, client: bytes, number: int, backlog: int) -> int:
+        """Send the items of an iterable, blocking for backpressure, and return their count."""
         outbound = self.outbound
         iterator = iterator_of(generator)
         outbound.begin_stream(client, number)

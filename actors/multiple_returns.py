@@ -49,7 +49,9 @@ def split_returns(value: Any, returns: int, label: str, *, yielded: list[Any]) -
 async def split_returns_async(
     value: Any, returns: int, label: str, *, yielded: list[Any]
 ) -> list[Any]:
-    """Do as split_returns() does for an async generator, on the running loop."""
+    """Do as split_returns() does, but iterate an async generator on the running loop."""
+    if not hasattr(value, "__anext__"):
+        return split_returns(value, returns, label, yielded=yielded)
     async for each in iterate_async(value):
         yielded.append(_snapshot(each))
         if len(yielded) > returns:

@@ -9,11 +9,16 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from zray.client.task_context import ExecutionInfo
 from zray.protocol.arguments import calls_in, task_name
 from zray.protocol.specs import TaskSpec
+
+from .actor_call import ActorCall, Delivery
+
+if TYPE_CHECKING:
+    from .methods.instance import Instance
 
 _MEASURED_RUNS = 8
 
@@ -161,33 +166,6 @@ class TaskRange:
         return task_name(self.calls, item) or self.task_class.name
 
 
-class ActorCall:
-    """A received actor call."""
-
-    __slots__ = (
-        *("actor", "arguments", "client", "incarnation", "method", "number", "oldest", "returns"),
-        *("batch", "deadline", "since"),
-    )
-
-    def __init__(
-        self, client: bytes, row: list[Any], incarnation: int, since: float | None = None
-    ) -> None:
-        self.client = client
-        self.since = since
-        """The time.monotonic() at which its message arrived, if known."""
-        self.incarnation = incarnation
-        """The incarnation that the caller addressed, which may not have started here yet."""
-        self.oldest: int | None = None
-        """For a call that later ones have overtaken: the lowest number that may still arrive."""
-        self.deadline: Sequence[Any] | None = None
-        """A Deadline (zray/protocol/deadlines.py)."""
-        self.batch: list[ActorCall] | None = None
-        """The calls that have waited for one batch with this one, or those of the batch itself."""
-        if len(row) > 5:
-            *row, self.oldest, self.deadline = row
-        self.actor, self.number, self.method, self.returns, self.arguments = row
-
-
 class ActorStart:
     """A request to create an actor."""
 
@@ -211,7 +189,8 @@ class ActorEnd:
         """Calls that have not started must not run."""
 
 
-Item = TaskRange | ActorCall | ActorStart | ActorEnd | Callable[[], object]
+Item: TypeAlias = "TaskRange | Delivery | Instance | ActorStart | ActorEnd | Callable[[], object]"
+"""An Instance stands for the calls in its mailbox that can start."""
 
 
 class WorkQueue:
@@ -311,9 +290,15 @@ class WorkQueue:
                 if work.client == client and work.first == first:
                     work.superseded = {*(work.superseded or ()), item}
 
+    def calls(self) -> list[ActorCall]:
+        """Return the actor calls that have not reached their mailboxes."""
+        return [call for item in list(self.items) if type(item) is list for call in item]
+
     def find_call(self, client: bytes, number: int) -> ActorCall | None:
         """Return a queued actor call, or None."""
         for item in list(self.items):
-            if type(item) is ActorCall and item.number == number and item.client == client:
-                return item
+            if type(item) is list and item[0].client == client:
+                for call in item:
+                    if call.number == number:
+                        return call
         return None

@@ -14,6 +14,7 @@ import threading
 import time
 from collections import OrderedDict
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from zray.client import debug_state, global_state
@@ -30,8 +31,10 @@ from zray.serialization import child_processes, sources
 from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task
+from .actor_call import ActorCall, deliveries_of
 from .methods import exit_requests
 from .methods.actor_executor import ActorExecutor
+from .methods.instance import Instance
 from .process import forked_children
 from .process.worker_process import DRAIN_S, WorkerProcess
 from .replay.context_switch import ContextSwitcher
@@ -44,7 +47,7 @@ from .telemetry import breakpoint_hook, log_prefix
 from .telemetry.events import CoalescedSpan
 from .telemetry.slow_imports import SlowImports
 from .telemetry.stack_dump import WorkerInspector
-from .work_queue import ActorCall, ActorEnd, ActorStart, LoadedTaskClass, TaskRange
+from .work_queue import ActorEnd, ActorStart, LoadedTaskClass, TaskRange
 
 _EARLY_MAX = 10_000
 _NEXT_MAX = 64
@@ -78,6 +81,7 @@ class WorkerLoop:
         self.interrupts = TaskInterrupter(runtime, context.wake_main)
         self.tasks = TaskExecutor(context, self.interrupts, self.blocked_notifier)
         self.actors = ActorExecutor(context)
+        self.dispatcher = self.actors.dispatcher
         self.idempotent_calls = IdempotentCalls(context)
         context.values.next_calls = self._next_calls
         self._early_cancels: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
@@ -123,7 +127,7 @@ class WorkerLoop:
             execution=current_task.current,
             on_submitted=lambda number: current_task.record_child(self.runtime, number),
             call_idempotent=lambda *call: self.idempotent_calls.call(*call),
-            cancel_own_call=lambda actor, number: self.actors.cancel_own(actor, number),
+            cancel_own_call=lambda actor, number: self.dispatcher.cancel_own(actor, number),
             on_job=lambda job: self.context.join_job(job),
         )
 
@@ -199,8 +203,6 @@ class WorkerLoop:
             if self._expected_tasks:
                 self._expected_tasks.clear()
             self.perform(item)
-            if items and type(item) is ActorCall:
-                actors.run_following(item, span)
             context.flush_if_due(span)
         return self._finish()
 
@@ -213,9 +215,15 @@ class WorkerLoop:
             return self.tasks.next_calls(_NEXT_MAX)
         if context.shared or self.actors.loop is not None:
             return []
+        calls: list[ActorCall] = []
+        for instance in self.actors.instances.values():
+            with instance.lock:
+                calls += islice(instance.mailbox.inbox, _NEXT_MAX)
         items = self.queue.items  # Other threads only append.
-        following = [items[at] for at in range(min(len(items), _NEXT_MAX))]
-        return [item.arguments for item in following if type(item) is ActorCall]
+        for at in range(min(len(items), _NEXT_MAX)):
+            if type(item := items[at]) is list:
+                calls += item[: _NEXT_MAX - len(calls)]
+        return [call.arguments for call in calls]
 
     def _has_work(self) -> bool:
         return bool(self.queue.items) or self.context.exiting is not None
@@ -237,8 +245,10 @@ class WorkerLoop:
         return 0
 
     def perform(self, item: Any) -> None:
-        if type(item) is ActorCall:
-            self.actors.call(item)
+        if type(item) is list:
+            item = self.dispatcher.deliver(item)
+        if type(item) is Instance:
+            self.dispatcher.dispatch(item, self.actors.span)
         elif type(item) is TaskRange:
             self.tasks.run(item)
         elif type(item) is ActorStart:
@@ -258,8 +268,8 @@ class WorkerLoop:
                 self.actors.span = None
                 self.queue.items.appendleft(start)  # _serve_shared() will take it.
                 return
-            if self.actors.switcher is None and start.details["recovery"] in JOURNALED:
-                self.actors.switcher = ContextSwitcher(self.context, self.idempotent_calls)
+            if self.dispatcher.switcher is None and start.details["recovery"] in JOURNALED:
+                self.dispatcher.switcher = ContextSwitcher(self.context, self.idempotent_calls)
         elif start.details["async"] and not (start.details["groups"] or self.actors.loop):
             # The actor's event loop becomes the worker's main loop, and runs __init__ too.
             self.actors.make_loop()
@@ -284,6 +294,8 @@ class WorkerLoop:
                 continue
             if substitute and self._retire_substitute():
                 runtime.sender.flush()
+                if items:
+                    context.wake_main()  # This thread may have queued them.
                 return
             if not items:
                 if span is not None and span.count:
@@ -292,7 +304,7 @@ class WorkerLoop:
                     context.values.evict_pins(idle=True)
                 if context.outbound.unsent or runtime.session.outbox:
                     context.outbound.flush()
-                switcher = self.actors.switcher
+                switcher = self.dispatcher.switcher
                 if switcher is not None and switcher.has_unreported:
                     if not runtime.receiver.wait_for_work(is_awaited, _ITEMS_IDLE_S):
                         switcher.report_finished()
@@ -300,7 +312,7 @@ class WorkerLoop:
                 runtime.receiver.wait_for_work(is_awaited)
                 continue
             self._perform_shared(span)
-            context.flush_if_due()
+            context.flush_if_due(span)
 
     def _retire_substitute(self) -> bool:
         with self._blocked_lock:
@@ -310,19 +322,20 @@ class WorkerLoop:
             return True
 
     def _perform_shared(self, span: CoalescedSpan | None) -> None:
-        # Dequeuing a call and claiming its actor must be atomic, because two threads may serve.
+        # Dequeuing and delivering calls must be atomic, because two threads may serve.
         with self.context.dequeue_lock:
             try:
                 item = self.queue.items.popleft()
             except IndexError:
                 return
-            claimed = self.actors.claim(item) if type(item) is ActorCall else None
-        if type(item) is not ActorCall:
+            if type(item) is list:
+                item = self.dispatcher.deliver(item)
+        if type(item) is Instance:
+            self.dispatcher.dispatch(item, span)
+        elif item is not None:
             if span is not None:
                 span.close(time.monotonic())
             self.perform(item)
-        elif claimed is not None:
-            self.actors.run_claimed(claimed, item, span)
 
     def blocked_after_s(self, queued: bool) -> float | None:
         """Return how long a thread may block before that is reported, or None for never.
@@ -390,7 +403,7 @@ class WorkerLoop:
     def _report_blocked_shared(self, blocked: bool) -> None:
         if not _serves_shared.here:
             return  # An event loop or a pool thread blocks no other actor.
-        switcher = self.actors.switcher
+        switcher = self.dispatcher.switcher
         if switcher is not None and blocked:
             switcher.on_blocked()
         with self._blocked_lock:
@@ -417,7 +430,7 @@ class WorkerLoop:
             (rows, incarnation), now = fields, time.monotonic()
             if payloads and node_of(sender) == self.runtime.connection.node:
                 self._accept_transfer(unpackb(payloads[0]))
-            self._enqueue([ActorCall(sender, row, incarnation, now) for row in rows])
+            self._enqueue(deliveries_of(sender, rows, incarnation, now))
         elif kind == messages.RUN:
             self._on_run(sender, fields, payloads)
         elif kind == messages.START_ACTOR:
@@ -498,7 +511,7 @@ class WorkerLoop:
             if recursive:
                 current_task.cancel_children(runtime, execution.children_to_cancel)
             return
-        self.actors.cancel(client, first + item, recursive)
+        self.dispatcher.cancel(client, first + item, recursive)
         self._early_cancels[(client, first, item)] = None
         # The task may be in the transport, which is otherwise not read while user code runs.
         self._expected_tasks.append(item)

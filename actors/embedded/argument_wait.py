@@ -16,7 +16,7 @@ from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import NODE_PREFIX_BYTES
 from zray.session.reference_counter import Key
 
-from ..work_queue import ActorCall
+from ..actor_call import ActorCall
 
 
 class _WaitQueue:

@@ -1,6 +1,6 @@
 """Runs generators in an embedding program, which must never block on a consumer.
 
-run() only registers a generator. Each iteration of the program's loop then calls advance_all(),
+run_call() only registers a generator. Each iteration of the program's loop calls advance_all(),
 which takes one item from each ready generator in round-robin order, so other calls run in between.
 """
 
@@ -15,6 +15,7 @@ from zray.client.task_context import Execution
 from zray.protocol.ids import return_number
 
 from .. import current_task
+from ..actor_call import ActorCall
 from ..generators import GeneratorRunner, iterator_of
 from ..result_batcher import ResultBatcher
 from ..tasks.cancellation import END, advance
@@ -26,9 +27,12 @@ _Key = tuple[bytes, int]
 class _Stream:
     """One running generator and its position."""
 
-    __slots__ = ("backlog", "index", "iterator", "running")
+    __slots__ = ("backlog", "call", "index", "iterator", "running")
 
-    def __init__(self, iterator: Iterator[Any], running: Execution, backlog: int) -> None:
+    def __init__(
+        self, iterator: Iterator[Any], call: ActorCall, running: Execution, backlog: int
+    ) -> None:
+        self.call = call
         self.iterator = iterator
         self.running = running
         self.backlog = backlog
@@ -40,7 +44,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
 
     Args:
         wake: called from any thread when a paused generator may continue.
-        failed: called with a generator's execution and its exception.
+        failed: called with a generator's call, its execution and its exception.
     """
 
     def __init__(
@@ -49,7 +53,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         outbound: ResultBatcher,
         *,
         wake: Callable[[], None],
-        failed: Callable[[Execution, BaseException], None],
+        failed: Callable[[ActorCall, Execution, BaseException], None],
     ) -> None:
         super().__init__(values, outbound)
         self._wake = wake
@@ -58,14 +62,14 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         self.ready: deque[_Key] = deque()
         """The generators whose consumers have credit, in round-robin order."""
 
-    def run(self, generator: Any, client: bytes, number: int, backlog: int) -> None:
+    def run_call(self, generator: Any, call: ActorCall, backlog: int) -> None:
         """Register a generator. Its item count is sent after it has finished."""
-        caller = current_task.current()
+        caller, client, number = call.execution, call.client, call.number
         assert caller is not None, "a generator is started outside of a method"
         # It needs its own execution, because the actor's is reused for the next call.
         running = Execution(client, number, caller.name, caller.info)
         key = client, number
-        stream = _Stream(iterator_of(generator), running, backlog)
+        stream = _Stream(iterator_of(generator), call, running, backlog)
         self.outbound.begin_stream(client, number)
         self.outbound.on_consumed(client, number, lambda: self._on_consumed(key))
         self._open[key] = stream
@@ -108,7 +112,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
             outbound.reply(client, number, result, False)
         except BaseException as error:
             self._close(key)
-            self._failed(running, error)
+            self._failed(stream.call, running, error)
         finally:
             current_task.local.reset(token)
         return False

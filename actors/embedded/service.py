@@ -19,7 +19,6 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorExit, ActorHandle
-from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.debug_state import install
 from zray.client.task_context import Execution
@@ -29,12 +28,14 @@ from zray.protocol.packing import unpackb
 from zray.store.started_calls import StartedCallsWriter
 
 from .. import current_task
+from ..actor_call import ActorCall, Delivery, deliveries_of
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
+from ..methods.call_executor import use_retry
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
 from ..telemetry.stack_dump import WorkerInspector
-from ..work_queue import ActorCall, ActorEnd, ActorStart
+from ..work_queue import ActorEnd, ActorStart
 from .argument_wait import ArgumentWaiter
 from .generators import NonBlockingGeneratorRunner
 
@@ -65,6 +66,7 @@ class Service(ExecutionContext):
         self._events: deque[Iterator[None]] = deque()
         """Event reports in progress. Each loop iteration sends one message."""
         self.actors = ActorExecutor(self)
+        self._dispatcher = self.actors.dispatcher
         self._offered: dict[bytes, Any] = {}
         """Objects whose actors have not started yet, by their stand-in class ids."""
         self._handles: dict[bytes, ActorHandle] = {}
@@ -128,6 +130,7 @@ class Service(ExecutionContext):
             until: the deadline in time.monotonic(). A call that has started always runs to its end.
         """
         self.main_thread = threading.get_ident()  # The program may use another thread each time.
+        self.slice_end = until
         items, unread, span = (
             self.queue.items,
             self.runtime.connection.transport.unsent_bytes,
@@ -136,8 +139,10 @@ class Service(ExecutionContext):
         if self._events and next(self._events[0], _EXHAUSTED) is _EXHAUSTED:
             self._events.popleft()
         while self._argument_waiter.ready and time.monotonic() < until:
+            if items and type(items[0]) is Instance:
+                break  # The call would wait in its mailbox, without references to its arguments.
             call, refs = self._argument_waiter.take()
-            self.actors.call(call)
+            self._perform(self._dispatcher.deliver([call], with_following=False))
             self.runtime.garbage.extend(refs)
         while items and not (unread and self.is_congested):
             self._perform(items.popleft())
@@ -157,13 +162,11 @@ class Service(ExecutionContext):
         return bool(items) and not self.is_congested
 
     def _perform(self, item: Any) -> None:
-        actors, waiter = self.actors, self._argument_waiter
-        if type(item) is ActorCall:
-            if item.actor in self._data_only and self._reject_if_pickled(item):
-                return
-            has_refs = item.arguments[0] == outcome.RECORD
-            if not ((has_refs or waiter.queues) and waiter.defer(item)):
-                actors.call(item)
+        actors = self.actors
+        if type(item) is list:
+            item = self._deliver(item)
+        if type(item) is Instance:
+            self._dispatcher.dispatch(item, self.events.span)
         elif type(item) is ActorStart:
             if item.details.get("data_only"):
                 self._data_only.add(item.actor)
@@ -174,6 +177,22 @@ class Service(ExecutionContext):
             actors.end(item)
         elif item is not None:
             item()
+
+    def _deliver(self, calls: Delivery) -> Instance | None:
+        """Deliver the calls that are neither rejected nor waiting for their arguments."""
+        # An event loop has no time slices, so work() checks its deadline after each such call.
+        instance = self.actors.instances.get(calls[0].actor)
+        if len(calls) > 1 and instance is not None and instance.executor is not None:
+            self.queue.items.extendleft([call] for call in reversed(calls))
+            return None
+        waiter, ready = self._argument_waiter, list[ActorCall]()
+        for call in calls:
+            if call.actor in self._data_only and self._reject_if_pickled(call):
+                continue
+            has_refs = call.arguments[0] == outcome.RECORD
+            if not ((has_refs or waiter.queues) and waiter.defer(call)):
+                ready.append(call)
+        return self._dispatcher.deliver(ready, with_following=False) if ready else None
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         self.queue.items.append(callback)
@@ -202,7 +221,7 @@ class Service(ExecutionContext):
             (rows, incarnation), now = fields, time.monotonic()
             if self._retiring:  # The callers learn from the death notice that these have not run.
                 rows = [row for row in rows if row[_ACTOR] not in self._retiring]
-            items.extend([ActorCall(sender, row, incarnation, now) for row in rows])
+            items.extend(deliveries_of(sender, rows, incarnation, now))
         elif kind == messages.START_ACTOR:
             items.extend(map(ActorStart, *fields))
         elif kind == messages.CONSUMED:
@@ -252,7 +271,7 @@ class Service(ExecutionContext):
         self.runtime.receiver.read_pending()
         running = self.generators.cancel(client, first + item)
         if running is None:
-            self.actors.cancel(client, first + item, recursive)
+            self._dispatcher.cancel(client, first + item, recursive)
             return
         call = client, first + item, running.name
         result = self.actors.calls.cancelled_outcome(*call, had_begun=True)
@@ -260,12 +279,14 @@ class Service(ExecutionContext):
         if recursive:
             current_task.cancel_children(self.runtime, running.children_to_cancel)
 
-    def _stream_failed(self, running: Execution, error: BaseException) -> None:
-        instance = self.actors.instances.get(running.info.actor_id)
-        if instance is not None:
-            row = [instance.actor, running.number, running.name, STREAMING, b""]
-            call = ActorCall(running.submitter, row, instance.incarnation)
-            self.actors.calls.handle_error(instance, call, running, running.name, error)
+    def _stream_failed(self, call: ActorCall, running: Execution, error: BaseException) -> None:
+        instance, calls = self.actors.instances.get(call.actor), self.actors.calls
+        if instance is None:
+            return
+        if use_retry(instance.method(call.method), call, running, error):
+            calls.execute(instance, call, running)
+        else:
+            calls.handle_error(instance, call, running, running.name, error)
 
     def retire(self, actors: Iterable[bytes]) -> None:
         """Stop accepting calls for these actors, and end those that have answered all calls."""
@@ -278,17 +299,16 @@ class Service(ExecutionContext):
                 self._stop_serving(instance)
 
     def _running_calls(self, instance: Instance) -> int:
-        return instance.outstanding + self.generators.count(instance.actor)
+        return _concurrent_calls(instance) + self.generators.count(instance.actor)
 
     def has_calls_on(self, loop: asyncio.AbstractEventLoop | None) -> bool:
         """Return whether async methods are running on this loop."""
         is_used = self.actors.loop is not None and self.actors.loop.loop is loop
-        return is_used and any(each.outstanding for each in self.actors.instances.values())
+        return is_used and any(map(_concurrent_calls, self.actors.instances.values()))
 
     def _stop_serving(self, instance: Instance) -> None:
-        last_accepted = dict(instance.last_numbers)
-        for caller, late in instance.late.items():
-            last_accepted[caller] = max(late.highest, last_accepted.get(caller, 0))
+        with instance.lock:
+            last_accepted = instance.mailbox.highest_admitted()
         reason = "the program that served it has closed its session"
         executor = instance.executor
         self.actors.terminate(instance, reason, where="close()", _last_accepted=last_accepted)
@@ -309,7 +329,7 @@ class Service(ExecutionContext):
         """Start no more calls. Running async methods continue, as they may be changing state."""
         self.queue.items.clear()
         for instance in self.actors.instances.values():
-            instance.ended = True
+            instance.end()
         self.generators.close_all_except(())
 
     # -- The ExecutionContext interface ----------------------------------------------------------
@@ -318,6 +338,9 @@ class Service(ExecutionContext):
         """Return a stand-in class that returns the served object."""
         value = self._offered[class_id]
         return lambda: value
+
+    def start_slice(self, _span: CoalescedSpan | None) -> None:
+        """Do nothing, because the slice ends at the deadline of work()."""
 
     def flush_if_due(self, _span: CoalescedSpan | None = None, *, more: bool = False) -> None:
         """Do nothing, because work() flushes at its end."""
@@ -335,7 +358,7 @@ class Service(ExecutionContext):
         """Have work() raise KeyboardInterrupt and SystemExit, except for exit_actor()."""
         if not isinstance(error, (KeyboardInterrupt, SystemExit)) or isinstance(error, ActorExit):
             return False
-        self._raised = error
+        self._raised, self.slice_end = error, 0.0
         self._wake()  # An async method runs outside of work().
         return True
 
@@ -344,3 +367,8 @@ class Service(ExecutionContext):
 
     def request_exit(self, reason: str) -> None:
         raise AssertionError(f"an embedding program must not be ended: {reason}")
+
+
+def _concurrent_calls(instance: Instance) -> int:
+    """Return the number of admitted calls that finish outside of work()."""
+    return 0 if instance.mailbox.is_serial else instance.mailbox.admitted_count

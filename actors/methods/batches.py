@@ -15,7 +15,7 @@ from typing import Any
 from zray.protocol.arguments import ArgumentRecord, stored_inputs, unpack_record
 from zray.protocol.ids import return_number
 
-from ..work_queue import ActorCall
+from ..actor_call import ActorCall
 
 BATCHED = -2
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -31,7 +31,7 @@ def batch_of(members: list[ActorCall], method: str | bytes, *, is_logged: bool) 
         arguments = ArgumentRecord(arguments, dict(enumerate(stored.items())), {}).pack()
     row = [first.actor, return_number(first.number, 1), method, BATCHED, arguments]
     batch = ActorCall(first.client, row, first.incarnation, first.since)
-    batch.batch = members
+    batch.members = members
     return batch
 
 
@@ -39,14 +39,14 @@ def members_of(call: ActorCall) -> list[ActorCall]:
     """Return the calls in a batch, which may come from a journal. Any other call is its own."""
     if call.returns != BATCHED:
         return [call]
-    if call.batch is None:
+    if call.members is None:
         rows = unpack_record(call.arguments).values
         assert isinstance(rows, bytes)
-        call.batch = [
+        call.members = [
             ActorCall(client, [call.actor, *row], call.incarnation)
             for client, *row in pickle.loads(rows)
         ]
-    return call.batch
+    return call.members
 
 
 @lru_cache(maxsize=256)

@@ -1,20 +1,20 @@
-"""Runs one actor call in the calling thread, and sends its reply.
+"""Runs one actor call and sends its reply. No other module calls the methods of an actor.
 
-execute() runs synchronous methods. The event loop awaits async ones itself, and uses the reply
-methods here. A method's exception goes to the caller, unless it ends the actor.
+execute() runs a call in the calling thread, and execute_async() in an asyncio task. An attempt
+includes the iteration of a generator, and use_retry() decides whether another one follows. The last
+exception goes to the caller, unless it ends the actor.
 """
 
 from __future__ import annotations
 
+import inspect
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
 from zray import errors
 from zray.client.actor_client import STREAMING
-from zray.client.deadlines import deadline_exceeded
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import outcome
@@ -23,15 +23,16 @@ from zray.protocol.ids import return_number
 from zray.protocol.method_names import name_of
 
 from .. import current_task
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
-from ..multiple_returns import split_returns
+from ..multiple_returns import split_returns, split_returns_async
 from ..telemetry.events import CALL, CoalescedSpan
-from ..work_queue import ActorCall
 from .batches import BATCHED, Arguments, columns_of, members_of, split_results
 from .instance import Instance, Method
 
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
 _now = time.monotonic
+_NO_VALUES: list[Any] = []
 
 
 Reply = Callable[[bytes, int, bytes, bool], None]
@@ -73,26 +74,8 @@ class CallExecutor:
         self.context = context
         self.values: CallValues = context.values if values is None else values
         self.record_event = context.events.record
-        self.cancelled: OrderedDict[tuple[bytes, int], bool] = OrderedDict()
-        """Calls that must not start, each with whether its caller has been notified."""
         self.reply: Reply = context.outbound.reply if reply is None else reply
         self._exits = exits
-        self._skips_members = reply is None
-        self._started_calls = context.started_calls
-
-    def record_start(self, instance: Instance, call: ActorCall) -> None:
-        """Record that a call starts, so that a crash does not resend it without using a retry.
-
-        Concurrent calls of one actor may start out of order, so the caller holds the lock under
-        which they start.
-        """
-        if call.returns == BATCHED:
-            for member in members_of(call):
-                self.record_start(instance, member)
-            return
-        numbers, slot = self._started_calls.numbers, instance.slots[call.client]
-        if numbers[slot] < call.number:
-            numbers[slot] = call.number
 
     def entered(self, running: Execution) -> _Entered:
         """Return a context manager that makes this the calling thread's execution."""
@@ -107,152 +90,163 @@ class CallExecutor:
         span: CoalescedSpan | None = None,
     ) -> None:
         """Run one call in this thread and reply. `span` is this thread's span, if it has one."""
-        running.submitter = call.client
-        running.number = call.number
-        if running.children:
-            running.children = None
+        client = running.submitter = call.client
+        number = running.number = call.number
+        running.children, running.cancelled = None, -1
+        call.execution = running  # From here on, a cancellation marks the execution too.
         if call.deadline is not None:
             running.deadline = self.context.local_deadline(call.deadline, call.since)
-        label, began = "", 0.0
+        label, yielded = "", _NO_VALUES
         try:
             method = instance.methods.get(call.method) or instance.method(call.method)
             running.name = label = method.label
             if span is None:
-                began = _now()
+                running.started_at = _now()
             else:
                 if span.name != label:
-                    span.begin(label, call.client, call.number, _now())
+                    span.begin(label, client, number, _now())
                 span.count += 1
-            if call.returns == BATCHED:
-                args, kwargs = self.load(call, method)
-            else:  # Inlines load().
-                args, kwargs = self.values.load_arguments(call.arguments, method.writable)
-            if method.retry_types:
-                value = self._call_with_retries(running, method, call, args, kwargs)
+                running.started_at = span.began
+            if call.is_cancelled:
+                running.cancel(number)
+            while True:
+                if call.returns == BATCHED:
+                    args, kwargs = self._load(call, method)
+                else:  # Inlines _load().
+                    args, kwargs = self.values.load_arguments(call.arguments, method.writable)
+                try:
+                    value = method.function(*args, **kwargs)
+                    if running.cancelled == number:
+                        self._refuse_value(running, label)
+                    if call.returns == 1:
+                        break
+                    if call.returns == STREAMING:
+                        value = self.context.streams.run_call(value, call, method.backlog)
+                    elif call.returns > 1:
+                        yielded = []
+                        value = split_returns(
+                            value, call.returns, f"method {label}", yielded=yielded
+                        )
+                    break
+                except BaseException as error:
+                    if not use_retry(method, call, running, error):
+                        raise
+            if call.returns == 1:  # Inlines _reply_value().
+                result = self.values.make_outcome(value, client, number)
+                self.reply(client, number, result, result[0] != _PICKLE and result[0] != _BLOB)
             else:
-                value = method.function(*args, **kwargs)
-            if running.cancelled == call.number:
-                self.refuse_value(running, label)
-            if call.returns == 1:
-                result = self.values.make_outcome(value, call.client, call.number)
-                is_special = result[0] != _PICKLE and result[0] != _BLOB
-                self.reply(call.client, call.number, result, is_special)
-            elif call.returns == STREAMING:
-                count = self.context.streams.run(value, call.client, call.number, method.backlog)
-                if running.exit_request is not None:
-                    raise running.exit_request
-                if count is not None:
-                    self.reply_count(call, count)
-            else:
-                self.reply_parts(instance, call, value, label)
+                self._reply_value(call, running, value)
         except BaseException as error:
-            self.handle_error(instance, call, running, label, error)
-            if span is None:
-                self.record_failure(call, label, began, error)
-            elif label:
+            self.handle_error(instance, call, running, label, error, yielded)
+            if label and span is None:
+                self._record_failure(running, error)
+            elif label and span is not None:
                 span.close(_now(), failed=not isinstance(error, SystemExit))
         else:
             if span is None:
-                self.record_event(CALL, label, call.client, call.number, began, _now())
+                self.record_event(CALL, label, client, number, running.started_at, _now())
         running.deadline = None
 
-    def refuse_value(self, running: Execution, label: str) -> NoReturn:
+    @calls_user_code
+    async def execute_async(
+        self, instance: Instance, call: ActorCall, running: Execution, method: Method
+    ) -> None:
+        """Run one call in the current asyncio task and reply."""
+        client, number, label, yielded = call.client, call.number, method.label, _NO_VALUES
+        call.execution, running.started_at = running, _now()
+        if call.deadline is not None:
+            running.deadline = self.context.local_deadline(call.deadline, call.since)
+        try:
+            if call.is_cancelled or instance.mailbox.is_closed:  # Nothing could cancel the task.
+                running.cancel(number)
+                self._refuse_value(running, label)
+            while True:
+                args, kwargs = self._load(call, method)
+                try:
+                    value = method.function(*args, **kwargs)
+                    if inspect.isawaitable(value):
+                        value = await value
+                    if running.cancelled == number:
+                        self._refuse_value(running, label)
+                    if call.returns == STREAMING:
+                        streams = self.context.streams
+                        value = await streams.run_async(value, client, number, method.backlog)
+                    elif call.returns > 1:
+                        yielded = []
+                        value = await split_returns_async(
+                            value, call.returns, f"method {label}", yielded=yielded
+                        )
+                    break
+                except BaseException as error:
+                    if instance.ended or not use_retry(method, call, running, error):
+                        raise
+            self._reply_value(call, running, value)
+        except BaseException as error:
+            # This includes a CancelledError: the caller gets it and the loop continues.
+            if not instance.ended:
+                self.handle_error(instance, call, running, label, error, yielded)
+                self._record_failure(running, error)
+        else:
+            self.record_event(CALL, label, client, number, running.started_at, _now())
+        running.deadline = None  # The asyncio tasks that it has created share this object.
+
+    def _refuse_value(self, running: Execution, label: str) -> NoReturn:
         """Raise for a call that returned although it was cancelled or had exited its actor."""
         if running.exit_request is not None:
             raise running.exit_request
         self.context.runtime.hooks.on_unreplayable()  # A replay would return the value.
         raise task_cancelled(f"call {label} was cancelled", running.submitter, running.number)
 
-    def record_failure(
-        self, call: ActorCall, label: str, started: float, error: BaseException
-    ) -> None:
+    def _record_failure(self, running: Execution, error: BaseException) -> None:
         """Record the event of a call that raised. An exit does not count as a failure."""
-        if label:  # Otherwise the method does not exist.
-            failed = not isinstance(error, SystemExit)
-            self.record_event(CALL, label, call.client, call.number, started, _now(), failed=failed)
+        call, failed = (running.submitter, running.number), not isinstance(error, SystemExit)
+        self.record_event(CALL, running.name, *call, running.started_at, _now(), failed=failed)
 
-    @calls_user_code
-    def _call_with_retries(
-        self,
-        running: Execution,
-        method: Method,
-        call: ActorCall,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> Any:
-        """Retry while the method raises one of retry_exceptions; the last error propagates."""
-        attempts = method.retries
-        while True:
-            try:
-                return method.function(*args, **kwargs)
-            except method.retry_types:
-                if attempts == 0 or running.is_cancelled:
-                    raise
-            attempts -= 1 if attempts > 0 else 0
-            args, kwargs = self.load(call, method)
-
-    def load(self, call: ActorCall, method: Method) -> Arguments:
-        """Return the arguments of a call or a batch. A member that can't run leaves its batch."""
+    def _load(self, call: ActorCall, method: Method) -> Arguments:
+        """Return the arguments of a call or a batch. A member that can't load leaves its batch."""
         if call.returns != BATCHED:
             return self.values.load_arguments(call.arguments, method.writable)
         members, loaded = members_of(call), list[Arguments]()
         for member in members[:]:
-            # A journal has logged the batch as it is.
-            if not (self._skips_members and self.must_skip(member)):
-                try:
-                    if member.returns == STREAMING:
-                        raise TypeError(f"{method.label} has batch_size, so it can't stream")
-                    loaded.append(self.values.load_arguments(member.arguments, method.writable))
-                    continue
-                except Exception as error:
-                    self.reply_all(member, self.values.make_error(error, method.label))
-            members.remove(member)
+            try:
+                if member.returns == STREAMING:
+                    raise TypeError(f"{method.label} has batch_size, so it can't stream")
+                loaded.append(self.values.load_arguments(member.arguments, method.writable))
+            except Exception as error:
+                self.reply_all(member, self.values.make_error(error, method.label))
+                members.remove(member)
         if not members:
             raise errors.TaskCancelledError(f"no call of this batch of {method.label} can run")
         return columns_of(method.function, loaded)
 
     # -- replies -----------------------------------------------------------------------------------
 
-    def reply_count(self, call: ActorCall, count: int) -> None:
-        """Reply with the number of items of a finished generator."""
-        result = self.values.make_outcome(count, call.client, call.number)
-        self.reply(call.client, call.number, result, False)
-
-    def reply_parts(self, instance: Instance, call: ActorCall, value: Any, label: str) -> None:
-        """Reply to a batch, or to a call with zero or several returns."""
-        client, number, reply = call.client, call.number, self.reply
+    def _reply_value(self, call: ActorCall, running: Execution, value: Any) -> None:
+        """Reply with a result, a list of several returns, or a generator's number of items."""
+        if running.exit_request is not None:  # A generator has caught it.
+            raise running.exit_request
         if call.returns == BATCHED:
-            self._reply_batch(instance, members_of(call), value, label)
-            return
-        if call.returns == 0:
-            reply(client, number, self.values.make_outcome(None, client, number), False)
-            return
-        yielded: list[Any] = []
-        try:
-            values = split_returns(value, call.returns, f"method {label}", yielded=yielded)
-        except Exception as error:
-            if not yielded or instance.is_crash(error):
-                raise
-            self.reply_yielded(call, yielded, error, label)
-        else:
-            self._reply_values(call, values, label)
+            self._reply_batch(members_of(call), running, value)
+        elif call.returns > 1:
+            self._reply_values(call, value, running.name)
+        elif value is not None or call.returns != STREAMING:  # A served generator replies later.
+            value = value if call.returns else None
+            result = self.values.make_outcome(value, call.client, call.number)
+            self.reply(call.client, call.number, result, result[0] not in outcome.VALUES)
 
-    def _reply_batch(
-        self, instance: Instance, members: list[ActorCall], value: Any, label: str
-    ) -> None:
+    def _reply_batch(self, members: list[ActorCall], running: Execution, value: Any) -> None:
+        label = running.name
         for member, part in zip(members, split_results(value, len(members), label), strict=True):
             try:
-                if member.returns == 1:
-                    result = self.values.make_outcome(part, member.client, member.number)
-                    self.reply(
-                        member.client, member.number, result, result[0] not in outcome.VALUES
-                    )
+                if member.returns > 1:
+                    values = split_returns(part, member.returns, f"method {label}", yielded=[])
+                    self._reply_values(member, values, label)
                 else:
-                    self.reply_parts(instance, member, part, label)
+                    self._reply_value(member, running, part)
             except Exception as error:
                 self.reply_all(member, self.values.make_error(error, label))
 
-    def reply_yielded(
+    def _reply_yielded(
         self, call: ActorCall, yielded: list[Any], error: Exception, label: str
     ) -> None:
         """Reply with the values that a failed generator has yielded, and its error for the rest."""
@@ -284,6 +278,7 @@ class CallExecutor:
         running: Execution,
         label: str,
         error: BaseException,
+        yielded: list[Any] = _NO_VALUES,
     ) -> None:
         """Send an exception from user code to the caller, or end the actor."""
         may_crash = instance.crashes is not None and bool(label) and not running.is_cancelled
@@ -303,6 +298,8 @@ class CallExecutor:
         elif running.is_cancelled and _is_cancellation(error):
             result = self.cancelled_outcome(call.client, call.number, label, had_begun=True)
             self.reply_all(call, result)
+        elif yielded and isinstance(error, Exception) and not instance.is_crash(error):
+            self._reply_yielded(call, yielded, error, label)
         elif not (may_crash and instance.crashes.on_call_failed(instance, call, label, error)):
             self.reply_all(call, self.values.make_error(error, label))
 
@@ -320,25 +317,14 @@ class CallExecutor:
         result = self.cancelled_outcome(call.client, call.number, name_of(call.method))
         self.reply_all(call, result)
 
-    def must_skip(self, call: ActorCall) -> bool:
-        """Return whether a call that is about to start was cancelled or has expired, and reply.
 
-        Callers first test ``cancelled or call.deadline``, which is false for nearly all calls.
-        """
-        was_notified = self.cancelled.pop((call.client, call.number), None)
-        if was_notified:
-            return True
-        if self.is_expired(call):
-            self.reply_all(call, deadline_exceeded(name_of(call.method)))
-        elif was_notified is None:
-            return False
-        else:
-            self.reply_cancelled(call)
-        return True
-
-    def is_expired(self, call: ActorCall) -> bool:
-        deadline = call.deadline
-        return deadline is not None and _now() >= self.context.local_deadline(deadline, call.since)
+def use_retry(method: Method, call: ActorCall, running: Execution, error: BaseException) -> bool:
+    """Return whether a call runs again after this exception, and count the retry if so."""
+    is_retryable = isinstance(error, method.retry_types) and not running.is_cancelled
+    if not is_retryable or call.retries == method.retries:
+        return False
+    call.retries += 1
+    return True
 
 
 class _Entered:
@@ -352,6 +338,7 @@ class _Entered:
         self._previous: Execution | None = None
 
     def __enter__(self) -> None:
+        self._running.thread = threading.get_ident()
         if self._is_main:
             self._previous, current_task.main = current_task.main, self._running
         else:
@@ -359,6 +346,7 @@ class _Entered:
             current_task.local.set(self._running)
 
     def __exit__(self, *_error: object) -> None:
+        self._running.thread = 0
         if self._is_main:
             current_task.main = self._previous
         else:

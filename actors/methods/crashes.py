@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import threading
 import time
 from collections.abc import Sequence
 from functools import cached_property
@@ -28,8 +27,8 @@ from ..telemetry.events import CALL
 from .batches import members_of
 
 if TYPE_CHECKING:
+    from ..actor_call import ActorCall
     from ..execution_context import ExecutionContext
-    from ..work_queue import ActorCall
     from .instance import Instance
 
 _NEVER_CRASHES = (
@@ -48,7 +47,6 @@ class CrashHandler:
     def __init__(self, context: ExecutionContext, packed_classes: bytes) -> None:
         self._context = context
         self._packed_classes = packed_classes
-        self._lock = threading.Lock()
         self.replay_error: BaseException | None = None
         """The listed exception of the call that is being replayed, if it has raised one."""
 
@@ -93,10 +91,7 @@ class CrashHandler:
     ) -> None:
         """End the incarnation. `result` is the error for these calls, or that of __init__."""
         context = self._context
-        with self._lock:
-            has_ended = instance.ended
-            instance.ended = instance.place.has_ended = True
-        if has_ended:
+        if not instance.end():
             return
         summary = f"its {label} raised {one_line(error)}"[:_SUMMARY_LEN_MAX]
         if len(result) > INLINE_BYTES_MAX:  # The node sends it to every process with a handle.

@@ -11,10 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import inspect
 import threading
-import time
-from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -23,14 +20,12 @@ from zray.client.hooks import ReaderLoop
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
-from zray.protocol.outcome import BLOB, PICKLE
 
 from .. import current_task
-from ..multiple_returns import split_returns_async
-from ..telemetry.events import CALL
-from ..work_queue import ActorCall
-from .call_executor import CallExecutor
-from .instance import ConcurrencyGroup, Instance, Method
+from ..actor_call import ActorCall
+from .dispatcher import Dispatcher
+from .instance import Instance, Method
+from .mailbox import Group
 
 _BACKPRESSURE_POLL_S = 0.01
 _IDLE_S = 0.05
@@ -43,7 +38,6 @@ class EventLoop:
     """One asyncio loop and the calls that run on it.
 
     Args:
-        call_ended: called after each submitted call has finished.
         on_loop_exit: called with an exception that escapes the loop, such as the SystemExit of a
             user's asyncio task.
         external: a loop that is running in the calling thread; by default a new one is created.
@@ -51,34 +45,30 @@ class EventLoop:
 
     def __init__(
         self,
-        executor: CallExecutor,
-        call_ended: Callable[[Instance], None],
+        dispatcher: Dispatcher,
         on_loop_exit: Callable[[BaseException], None],
         external: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self._executor = executor
-        self._context = executor.context
-        self._call_ended = call_ended
+        self._dispatcher, self._calls = dispatcher, dispatcher.calls
+        self._context = dispatcher.context
         self._on_loop_exit = on_loop_exit
         self.loop = external or asyncio.new_event_loop()
         self.in_main_thread = False
         self._thread = threading.current_thread() if external is not None else None
-        """The loop's thread, if a different thread may submit calls."""
+        """The loop's thread, if a different thread may deliver calls."""
         self.is_external = external is not None
-        self.record_start = executor.record_start
-        """Records that a call starts."""
-        self._arrived: deque[tuple[Instance, ActorCall]] = deque()
+        self._woken: dict[Group, Instance] = {}
+        """The groups for which another thread has delivered calls."""
         self._lock = threading.Lock()
         self._kicked = False
         self._flushing = False
         self._eviction_scheduled = False
         self._postponed = False
-        self._stalled: list[tuple[Instance, ConcurrencyGroup]] = []
+        self._stalled: dict[Group, Instance] = {}
         """Groups whose next call is delayed by backpressure from callers."""
-        self._running: dict[tuple[bytes, int], tuple[asyncio.Task[None], Execution]] = {}
-        self._waiting: dict[tuple[bytes, int], ActorCall] = {}
+        self._tasks: dict[ActorCall, asyncio.Task[None]] = {}
         self._hooks: set[concurrent.futures.Future[None]] = set()
-        """Running hooks: the loop itself keeps only weak references to its tasks."""
+        """Running calls and hooks: the loop itself keeps only weak references to its tasks."""
 
     # -- in the main thread ------------------------------------------------------------------------
 
@@ -127,6 +117,8 @@ class EventLoop:
     def _pump(self) -> None:
         """Read the messages that have arrived, and start their work."""
         self._kicked = False
+        if current_task.local.get() is not None:  # It is that of the method that called kick().
+            current_task.local.set(None)
         context = self._context
         if not context.runtime.receiver.read_pending(_READ_MAX):
             self.kick()
@@ -148,9 +140,9 @@ class EventLoop:
 
     def _resume_stalled(self) -> None:
         self._postponed = False
-        stalled, self._stalled = self._stalled, []
-        for instance, group in stalled:
-            self._start_waiting(instance, group)
+        stalled, self._stalled = self._stalled, {}
+        for group, instance in stalled.items():
+            self._start_calls(instance, group)
         if self.in_main_thread:
             self._pump()
 
@@ -224,11 +216,13 @@ class EventLoop:
         @calls_user_code
         async def run() -> None:
             current_task.local.set(execution)
+            execution.task = asyncio.current_task()
             raised: BaseException | None = None
             try:
                 await hook
             except BaseException as error:
                 raised = error
+            execution.task = None
             ended(raised)
             if self.in_main_thread:
                 self.kick()  # Earlier calls are in the queue.
@@ -250,180 +244,84 @@ class EventLoop:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    def submit(self, instance: Instance, call: ActorCall) -> None:
-        """Accept a call, which starts as soon as its group is below its limit."""
+    def dispatch(self, instance: Instance) -> None:
         if self._thread is None or threading.current_thread() is self._thread:
-            self._admit(instance, call)
-            return
-        self._arrived.append((instance, call))
-        with self._lock:
-            kicked, self._kicked = self._kicked, True
-        if not kicked:
-            self.loop.call_soon_threadsafe(self._admit_arrived)
-
-    def try_run_inline(self, instance: Instance, call: ActorCall) -> bool:
-        """Run a synchronous call directly in the main thread; return False if it needs submit().
-
-        No other call of the actor can run meanwhile, so it need not be counted.
-        """
-        method = instance.methods.get(call.method)
-        if method is None or method.asynchronous or call.returns == STREAMING:
-            return False
-        if not self.in_main_thread or instance.executor is not self:
-            return False
-        group = instance.groups[method.group]
-        if group.running >= group.limit or group.waiting or instance.ended:
-            return False
-        executor, running = self._executor, instance.running
-        executor.record_start(instance, call)
-        previous, current_task.main = current_task.main, running
-        try:
-            executor.execute(instance, call, running)
-        finally:
-            current_task.main = previous
-        if self._context.exiting is not None:
-            self.loop.stop()
-        elif not self._flushing:
-            self.flush_soon()
-        return True
-
-    def _admit_arrived(self) -> None:
-        with self._lock:
-            self._kicked = False
-        while self._arrived:
-            self._admit(*self._arrived.popleft())
-
-    def _admit(self, instance: Instance, call: ActorCall) -> None:
-        executor = self._executor
-        if instance.ended:
-            return
-        try:
-            method = instance.methods.get(call.method) or instance.method(call.method)
-        except BaseException as error:
-            executor.handle_error(instance, call, instance.running, "", error)
-            self._finish(instance)
-            return
-        group = instance.groups[method.group]
-        # Backpressure leaves calls waiting below the limit, and a new call must not overtake them.
-        if group.running >= group.limit or group.waiting:
-            group.waiting.append(call)
-            self._waiting[(call.client, call.number)] = call
+            for group in instance.mailbox.groups.values():
+                self._start_calls(instance, group)
         else:
-            self._start(instance, group, method, call)
+            for group in self._dispatcher.ready_groups(instance):
+                self.wake(instance, group)
 
-    def _start(
-        self, instance: Instance, group: ConcurrencyGroup, method: Method, call: ActorCall
-    ) -> None:
-        group.running += 1
-        self.record_start(instance, call)
-        execution = Execution(call.client, call.number, method.label, instance.place)
-        if not method.asynchronous and call.returns != STREAMING:
-            # A synchronous method needs no asyncio Task, which would often cost more.
-            with self._executor.entered(execution):
-                self._executor.execute(instance, call, execution)
-            # _start_waiting() loops over a backlog. Recursion would overflow the stack.
-            group.running -= 1
-            self._finish(instance)
-            return
-        task = self.loop.create_task(self._run(instance, group, method, call, execution))
-        self._running[(call.client, call.number)] = (task, execution)
-
-    async def _run(
-        self,
-        instance: Instance,
-        group: ConcurrencyGroup,
-        method: Method,
-        call: ActorCall,
-        execution: Execution,
-    ) -> None:
-        current_task.local.set(execution)
-        executor = self._executor
-        started = time.monotonic()
-        try:
-            if call.deadline is not None:
-                if executor.must_skip(call):  # Other coroutines have run since its admission.
-                    return
-                execution.deadline = self._context.local_deadline(call.deadline, call.since)
-            await self._call_and_reply(instance, method, call, execution)
-        except BaseException as error:
-            # This includes a CancelledError: the caller gets it and the loop continues.
-            if not instance.ended:
-                executor.handle_error(instance, call, execution, method.label, error)
-                executor.record_failure(call, method.label, started, error)
-        else:
-            ended = time.monotonic()
-            executor.record_event(CALL, method.label, call.client, call.number, started, ended)
-        finally:
-            execution.deadline = None  # The asyncio tasks that it has created share this object.
-            self._running.pop((call.client, call.number), None)
-            group.running -= 1
-            self._start_waiting(instance, group)
-            self._finish(instance)
-
-    @calls_user_code
-    async def _call_and_reply(
-        self, instance: Instance, method: Method, call: ActorCall, execution: Execution
-    ) -> None:
-        executor, context = self._executor, self._context
-        attempts = method.retries
-        while True:
-            args, kwargs = executor.load(call, method)
+    def wake(self, instance: Instance, group: Group) -> None:
+        """Have the loop start the calls of a group (any thread)."""
+        with self._lock:
+            is_first, self._woken[group] = not self._woken, instance
+        if is_first:
             try:
-                value = method.function(*args, **kwargs)
-                if call.returns == STREAMING:
-                    count = await context.streams.run_async(
-                        value, call.client, call.number, method.backlog
-                    )
-                    executor.reply_count(call, count)
-                    return
-                if inspect.isawaitable(value):
-                    value = await value
-                if execution.is_cancelled:
-                    executor.refuse_value(execution, method.label)
+                self.loop.call_soon_threadsafe(self._start_woken)
+            except RuntimeError:
+                if not instance.ended:  # Otherwise a kill has just closed the actor's own loop.
+                    raise
+
+    def _start_woken(self) -> None:
+        with self._lock:
+            woken, self._woken = self._woken, {}
+        for group, instance in woken.items():
+            self._start_calls(instance, group)
+
+    def _start_calls(
+        self, instance: Instance, group: Group, finished: ActorCall | None = None
+    ) -> None:
+        """Start calls until the mailbox has none for this group, or callers are too far behind."""
+        context, take = self._context, self._dispatcher.take
+        while context.exiting is None and not context.is_congested:
+            call, finished = take(instance, group, finished), None
+            if call is None:
                 break
-            except method.retry_types:
-                if attempts == 0 or execution.is_cancelled:
-                    raise
-            attempts -= 1 if attempts > 0 else 0
-        if call.returns == 1:
-            result = executor.values.make_outcome(value, call.client, call.number)
-            is_special = result[0] != PICKLE and result[0] != BLOB
-            context.outbound.reply(call.client, call.number, result, is_special)
-            return
-        if call.returns > 1 and hasattr(value, "__anext__"):
-            yielded: list[Any] = []
-            label = f"method {method.label}"
-            try:
-                value = await split_returns_async(value, call.returns, label, yielded=yielded)
-            except Exception as error:
-                if not yielded or instance.is_crash(error):
-                    raise
-                executor.reply_yielded(call, yielded, error, method.label)
-                return
-        executor.reply_parts(instance, call, value, method.label)
-
-    def _finish(self, instance: Instance) -> None:
-        self._call_ended(instance)
-        if self._context.exiting is not None and self.in_main_thread:
-            self.loop.stop()
+            method = instance.methods.get(call.method) or instance.find_method(call)
+            if method is not None and (method.asynchronous or call.returns == STREAMING):
+                self._tasks[call] = self.loop.create_task(self._run(instance, group, method, call))
+            else:
+                self._run_inline(instance, call)
+                finished = call
         else:
+            self._dispatcher.pause(instance, group, finished)
+            self._stalled[group] = instance
+            self._postpone()
+        if context.exiting is not None and self.in_main_thread:
+            self.loop.stop()
+        elif not self._flushing and (context.outbound.unsent or context.values.pinned):
             self.flush_soon()
 
-    def _start_waiting(self, instance: Instance, group: ConcurrencyGroup) -> None:
-        while group.waiting and group.running < group.limit:
-            if self._context.is_congested:
-                self._stalled.append((instance, group))
-                self._postpone()
-                return
-            call = group.waiting.popleft()
-            self._waiting.pop((call.client, call.number), None)
-            executor = self._executor
-            if instance.ended or (
-                (executor.cancelled or call.deadline) and executor.must_skip(call)
-            ):
-                self._finish(instance)
-                continue
-            self._start(instance, group, instance.method(call.method), call)
+    def _run_inline(self, instance: Instance, call: ActorCall) -> None:
+        """Run a synchronous method without an asyncio task, which would often cost more."""
+        if not self.in_main_thread:
+            running = Execution(call.client, call.number, "", instance.place)
+            with self._calls.entered(running):
+                self._calls.execute(instance, call, running)
+            return
+        running = current_task.main = instance.running
+        running.thread = self._context.main_thread
+        try:
+            self._calls.execute(instance, call, running)
+        finally:
+            current_task.main = None
+
+    async def _run(self, instance: Instance, group: Group, method: Method, call: ActorCall) -> None:
+        if call not in self._tasks:
+            await asyncio.sleep(0)  # An eager task factory would recurse through a backlog.
+        running = Execution(call.client, call.number, method.label, instance.place)
+        running.task = self._tasks[call]
+        current_task.local.set(running)
+        try:
+            may_skip = call.deadline or call.members or call.is_cancelled
+            if not may_skip or self._dispatcher.recheck(instance, call):
+                await self._calls.execute_async(instance, call, running, method)
+        finally:
+            running.task = None
+            del self._tasks[call]
+            current_task.local.set(None)  # The next synchronous methods run in this context.
+            self._start_calls(instance, group, call)
 
     def flush_soon(self) -> None:
         """Schedule a flush for after the coroutines that are ready have run."""
@@ -446,36 +344,13 @@ class EventLoop:
         self._eviction_scheduled = False
         self.flush_soon()
 
-    # -- cancelling and ending (any thread) --------------------------------------------------------
-
-    def cancel(self, client: bytes, number: int) -> Execution | None:
-        """Raise CancelledError in a running call, and return its execution."""
-        entry = self._running.get((client, number))
-        if entry is None:
-            return None
-        task, execution = entry
-        execution.cancel(number)
-        self.loop.call_soon_threadsafe(task.cancel)
-        return execution
-
-    def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
-        return self._waiting.get((client, number))
-
-    def running_calls(self) -> list[tuple[asyncio.Task[None], Execution]]:
-        """Return the running calls (any thread)."""
-        return list(self._running.values())
-
-    def waiting(self) -> list[ActorCall]:
-        """Return the submitted calls that have not started (any thread)."""
-        return [*(call for _instance, call in list(self._arrived)), *list(self._waiting.values())]
+    # -- ending ----------------------------------------------------------------------------------
 
     def abandon(self, instance: Instance) -> None:
-        """Cancel a killed actor's running calls and drop its waiting ones."""
-        for group in instance.groups.values():
-            group.waiting.clear()
-        for task, execution in list(self._running.values()):
-            if execution.info is instance.place:
-                self.loop.call_soon_threadsafe(task.cancel)
+        """Cancel the running calls of an actor that has ended (any thread)."""
+        for call in instance.running_calls():
+            if call.execution is not None:
+                call.execution.cancel_task()
 
     @calls_user_code
     def _cancel_tasks(self) -> None:

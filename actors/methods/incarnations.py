@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic, Protocol, TypeVar
 
-from ..work_queue import ActorCall, ActorEnd, ActorStart
+from ..actor_call import ActorCall, Delivery
+from ..work_queue import ActorEnd, ActorStart
 
 _REMEMBERED_MAX = 10_000
 
@@ -39,8 +40,9 @@ class Incarnations(Generic[A]):
         self._killed: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         """The killed incarnations. One whose start arrives later must not run."""
 
-    def lookup(self, call: ActorCall) -> A | None:
-        """Return the incarnation that a call is for, or None if the call is held or dropped."""
+    def lookup(self, calls: Delivery) -> A | None:
+        """Return the incarnation that calls are for, or None if they are held or dropped."""
+        call = calls[0]
         instance = self.current.get(call.actor)
         if instance is not None:
             if instance.incarnation == call.incarnation:
@@ -49,7 +51,7 @@ class Incarnations(Generic[A]):
         else:
             latest, _cause = self._dead.get(call.actor, (-1, b""))
         if call.incarnation > latest:
-            self._early.setdefault(call.actor, []).append(call)
+            self._early.setdefault(call.actor, []).extend(calls)
         return None
 
     def may_start(self, start: ActorStart) -> bool:

@@ -1,4 +1,4 @@
-"""One actor in a worker: its instance, its resolved methods and its concurrency groups.
+"""One actor in a worker: its instance, its resolved methods and its mailbox.
 
 A method's wire name is resolved once, to its function, group, generator backlog and retries.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import pickle
-from collections import deque
+import threading
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Protocol, cast
@@ -24,7 +24,10 @@ from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import stored_code
 from zray.serialization.instance_state import START_HOOK, run_start_hook
 
-from ..work_queue import ActorCall, ActorStart, group_of
+from ..actor_call import ActorCall
+from ..replay.idempotency_keys import split_key
+from ..work_queue import ActorStart, group_of
+from .mailbox import Callers, Mailbox
 from .versions import ClassVersion
 
 _PRINTED_NAME_LEN_MAX = 100
@@ -37,27 +40,16 @@ SYSTEM_METHODS = TIMER_METHODS | {"__ray_ready__", "__zray_checkpoint__", "__zra
 """The methods whose replay runs no user code."""
 METHOD_CACHE_MAX = 1024
 """The size of the method cache. It is bounded because each call may have its own name."""
-_LATE_MIN = 64
-"""The number of late calls that are remembered before old ones are pruned."""
 
 
 class Executor(Protocol):
     """Runs the calls of actors whose methods may run concurrently."""
 
-    def submit(self, instance: Instance, call: ActorCall) -> None:
-        """Accept a call, which starts as soon as its group is below its limit."""
+    def dispatch(self, instance: Instance) -> None:
+        """Run the calls that the actor's mailbox lets start, now and as others finish."""
 
-    def cancel(self, client: bytes, number: int) -> Execution | None:
-        """Cancel a running call as far as possible, and return its execution (any thread)."""
-
-    def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
-        """Return a submitted call that has not started, or None (any thread)."""
-
-    def waiting(self) -> list[ActorCall]:
-        """Return all submitted calls that have not started (any thread)."""
-
-    def abandon(self, instance: Instance) -> None:
-        """Start no more calls of an actor that was killed."""
+    def abandon(self, instance: Instance, /) -> None:
+        """Stop the running calls of an actor that has ended, as far as possible."""
 
 
 class Method:
@@ -65,11 +57,12 @@ class Method:
 
     __slots__ = (
         *("asynchronous", "backlog", "function", "group", "label", "retries", "retry_types"),
-        *("batch_size", "batch_wait_s", "writable"),
+        *("batch_size", "batch_wait_s", "wire_name", "writable"),
     )
 
     def __init__(
         self,
+        wire_name: str | bytes,
         function: Callable[..., Any],
         label: str,
         group: str,
@@ -77,6 +70,7 @@ class Method:
         retries: int,
         retry_types: tuple[type[BaseException], ...],
     ) -> None:
+        self.wire_name = wire_name
         self.function = function
         self.label = label
         self.group = group
@@ -92,41 +86,6 @@ class Method:
         self.batch_size, self.batch_wait_s = 0, 0.0
 
 
-class ConcurrencyGroup:
-    """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
-
-    __slots__ = ("limit", "running", "waiting")
-
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.running = 0
-        self.waiting: deque[ActorCall] = deque()
-
-
-class LateCalls:
-    """Deduplicates one caller's calls that arrived out of order."""
-
-    __slots__ = ("_accepted", "_prune_at")
-
-    def __init__(self) -> None:
-        self._accepted: set[int] = set()
-        self._prune_at = _LATE_MIN
-
-    @property
-    def highest(self) -> int:
-        return max(self._accepted, default=0)
-
-    def accept(self, number: int, oldest: int) -> bool:
-        """Return whether a call is new. No call below `oldest` can arrive any more."""
-        if number in self._accepted:
-            return False
-        self._accepted.add(number)
-        if len(self._accepted) > self._prune_at:
-            self._accepted = {each for each in self._accepted if each >= oldest}
-            self._prune_at = max(_LATE_MIN, 2 * len(self._accepted))
-        return True
-
-
 class Instance:
     """One incarnation of an actor."""
 
@@ -135,19 +94,13 @@ class Instance:
         "busy",
         "crashes",
         "details",
-        "ended",
-        "ending",
         "error",
         "executor",
-        "groups",
-        "has_batches",
-        "held",
         "incarnation",
         "init_coroutine",
-        "last_numbers",
-        "late",
+        "lock",
+        "mailbox",
         "methods",
-        "outstanding",
         "place",
         "recovery",
         "running",
@@ -156,12 +109,14 @@ class Instance:
         "transient",
         "value",
         "version",
-        "waiting",
         "writable",
     )
 
     def __init__(
-        self, start: ActorStart, system_methods: Mapping[str, Callable[..., Any]] = {}
+        self,
+        start: ActorStart,
+        callers: Callers,
+        system_methods: Mapping[str, Callable[..., Any]] = {},
     ) -> None:
         details: ActorSpec = start.details
         self.actor = start.actor
@@ -186,26 +141,15 @@ class Instance:
         self.executor: Executor | None = None
         """The executor of its methods, or None if they run in the dequeuing thread."""
         self.methods: dict[str | bytes, Method] = {}
-        self.last_numbers: dict[bytes, int] = {}
-        """Each caller's highest accepted call number. Lower ones are duplicates, unless late."""
-        self.late: dict[bytes, LateCalls] = {}
-        """Each caller's accepted calls that later ones had overtaken."""
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""
-        self.groups = {"": ConcurrencyGroup(details["concurrency"])}
-        for name, limit in details["groups"].items():
-            self.groups[name] = ConcurrencyGroup(limit)
-        self.outstanding = 0
-        """The number of unfinished calls that its executor has."""
-        self.ending = False
-        self.ended = False
+        limits = {"": details["concurrency"], **details["groups"]}
+        is_serial = limits == {"": 1} and not details["async"]
+        self.mailbox = Mailbox(callers, limits, is_serial=is_serial)
+        self.lock = threading.RLock()
+        """Guards `mailbox` and `busy`. It is reentrant because a finalizer may kill the actor."""
         self.busy = False
-        """In a shared worker: a thread is running one of its methods, or is blocked in one."""
-        self.waiting: deque[ActorCall] = deque()
-        self.has_batches = False
-        """Whether any method of its class has batch_size."""
-        self.held: list[ActorCall] = []
-        """The calls that wait for their batch to fill."""
+        """Whether a thread is running the calls of this serial actor, or is blocked in one."""
         group = group_of(details.get("where"))
         self.place = ExecutionInfo(details["resources"], details["gpus"], group)
         self.place.actor_id = start.actor
@@ -219,19 +163,36 @@ class Instance:
             self.place.durable = DurableSpec(*durable)
         self.running = Execution(b"", 0, "", self.place)
 
+    @property
+    def ended(self) -> bool:
+        return self.mailbox.is_closed
+
+    def end(self) -> bool:
+        """Start no more calls. Return False if the incarnation had already ended (any thread)."""
+        with self.lock:
+            had_ended, self.place.has_ended = self.ended, True
+            self.mailbox.close()
+        return not had_ended
+
+    def running_calls(self) -> list[ActorCall]:
+        with self.lock:
+            return self.mailbox.running()
+
     def adopt(self, version: ClassVersion, value: Any) -> None:
         """Replace the instance and its class."""
         self.version, self.value, self.transient = version, value, {}
         self.methods.clear()
-        self.find_batches(version.cls)
+        self.set_policies(version.cls)
         stored_code.main_classes.update(version.main_classes)
 
-    def find_batches(self, cls: type) -> None:
-        """Set `has_batches` for the actor's class."""
+    def set_policies(self, cls: type) -> None:
+        """Have the mailbox look up the method of each call, if the actor has groups or batches."""
         members = (member for base in cls.__mro__[:-1] for member in vars(base).values())
         functions = (getattr(each, "__func__", each) for each in members)
         options = (getattr(each, _METHOD_OPTIONS, None) for each in functions)
-        self.has_batches = any(type(each) is MethodOptions and each.batch_size for each in options)
+        has_batches = any(type(each) is MethodOptions and each.batch_size for each in options)
+        if has_batches or len(self.mailbox.groups) > 1:
+            self.mailbox.policy_of = self.find_method
 
     def run_start_hook(self) -> bool:
         """Run a synchronous __zray_start__, and return whether the class has one."""
@@ -247,18 +208,6 @@ class Instance:
     def is_crash(self, error: BaseException) -> bool:
         """Return whether the actor's restart_policy lists this exception."""
         return self.crashes is not None and self.crashes.is_crash(error)
-
-    def allows_fast_path(self, client: bytes) -> bool:
-        """Return whether a known caller's calls need no executor, journal or error handling."""
-        is_plain = self.executor is None and self.recovery is None and self.error is None
-        return is_plain and not self.has_batches and client in self.slots
-
-    def accept_late(self, call: ActorCall) -> bool:
-        """Return whether an overtaken call arrives for the first time."""
-        calls = self.late.get(call.client)
-        if calls is None:
-            calls = self.late[call.client] = LateCalls()
-        return calls.accept(call.number, call.oldest or 0)
 
     def set_printed_name(self) -> None:
         """Prefix the actor's output with its repr(), if its class defines one."""
@@ -304,6 +253,13 @@ class Instance:
             self.methods[wire_name] = method
         return method
 
+    def find_method(self, call: ActorCall) -> Method | None:
+        """Return the method of a call, which may have an idempotency key, or None."""
+        try:
+            return self.methods.get(call.method) or self.method(split_key(call.method)[0])
+        except Exception:  # The call raises it again when it runs.
+            return None
+
     def _resolve(self, wire_name: str | bytes) -> Method:
         """Resolve "name", "name@group", or a packed [name, group, options of this call]."""
         overrides: dict[str, Any] = {}
@@ -314,8 +270,8 @@ class Instance:
         function = self._function(name)
         options = getattr(function, _METHOD_OPTIONS, None)
         group = group or (options and options.concurrency_group) or ""
-        if group not in self.groups:
-            known = ", ".join(repr(each) for each in self.groups if each) or "none"
+        if group not in self.mailbox.groups:
+            known = ", ".join(repr(each) for each in self.mailbox.groups if each) or "none"
             raise errors.OptionError(
                 f"actor class {self.class_name} has no concurrency group {group!r}; it has {known}",
                 option="concurrency_group",
@@ -330,6 +286,7 @@ class Instance:
         spec = self.details["methods"].get(name)
         retries = overrides.get("retries", MethodSpec(*spec).max_retries if spec else 0)
         method = Method(
+            wire_name,
             function,
             label,
             group,

@@ -6,39 +6,28 @@ The wait is a deadlock if the waiting code holds something that the call needs:
 - the only slot of the call's concurrency group;
 - the thread of the call's event loop, if it blocks instead of awaiting.
 
-The thread's own frames show which call is waiting, so calls pay nothing for this check. A thread or
-an asyncio task that a method has started has no such frame, and may wait.
+A thread or an asyncio task that a method has started holds none of these, and may wait.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Collection, Coroutine
-from types import FrameType
-from typing import Any, NamedTuple
+import asyncio
+from collections.abc import Collection
+from threading import get_ident
+from typing import TYPE_CHECKING, NamedTuple
 
 from zray import errors
 from zray.client.task_context import Execution
-from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import group_of
 from zray.session.reference_counter import Key
 
 from .. import current_task
-from ..execution_context import ExecutionContext
-from .batches import members_of
-from .call_executor import CallExecutor
 from .event_loop import EventLoop
 from .instance import Instance
 
-_CALL_CODES = (CallExecutor.execute.__code__, EventLoop._run.__code__)
-"""The functions that run a call. This module reads their local variables by name."""
-
-
-@calls_user_code
-async def initialize(instance: Instance, init: Coroutine[Any, Any, None]) -> None:
-    """Run the async __init__ of `instance` under a frame that marks it."""
-    await init
+if TYPE_CHECKING:
+    from .actor_executor import ActorExecutor
 
 
 class _Waiter(NamedTuple):
@@ -49,16 +38,10 @@ class _Waiter(NamedTuple):
 
 
 class SelfWaits:
-    """Checks the waits of one worker's actors.
+    """Checks the waits of one worker's actors."""
 
-    Args:
-        calls: the executor of the worker, which knows the cancelled calls.
-        construct: the function that runs __init__. Its local variable `instance` is the actor.
-    """
-
-    def __init__(self, context: ExecutionContext, calls: CallExecutor, construct: Any) -> None:
-        self._session, self._calls = context.runtime.session, calls
-        self._init_codes = (construct.__code__, initialize.__code__)
+    def __init__(self, actors: ActorExecutor) -> None:
+        self._actors, self._session = actors, actors.context.runtime.session
 
     def check_wait(
         self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
@@ -83,7 +66,7 @@ class SelfWaits:
             number = task_number_of(key) if type(key) is int else 0
             route = routes.get(number)
             if (route is not None and route.identity == identity) or number in timers:
-                waiter = waiter or self._find_waiter(sys._getframe())
+                waiter = waiter or self._find_waiter(current)
                 if waiter is None:
                     return
                 # A wait with a timeout ends anyway, so only the plainest mistake cuts it short.
@@ -97,15 +80,23 @@ class SelfWaits:
             if not free:
                 return
 
-    def _find_waiter(self, frame: FrameType | None) -> _Waiter | None:
-        while frame is not None:
-            if frame.f_code in self._init_codes:
-                instance = frame.f_locals["instance"]
-                return _Waiter(instance, instance.running, None)
-            if frame.f_code in _CALL_CODES and "method" in (names := frame.f_locals):
-                running = names.get("running") or names["execution"]
-                return _Waiter(names["instance"], running, names["method"].group)
-            frame = frame.f_back
+    def _find_waiter(self, running: Execution) -> _Waiter | None:
+        """Return the method or __init__ that is waiting, or None for code that it has started."""
+        if running.task is None:
+            is_own = running.thread == get_ident()
+        else:
+            loop = running.task.get_loop()
+            is_on_loop = asyncio._get_running_loop() is loop
+            is_own = is_on_loop and asyncio.current_task(loop) is running.task
+        if not is_own:
+            return None
+        if (instance := self._actors.creating.get(running.info)) is not None:
+            return _Waiter(instance, running, None)
+        if (instance := self._actors.instances.get(running.info.actor_id)) is not None:
+            with instance.lock:
+                for group in instance.mailbox.groups.values():
+                    if any(call.execution is running for call in group.running):
+                        return _Waiter(instance, running, group.name)
         return None
 
     def _is_blocked(self, waiter: _Waiter, number: int, *, is_blocking: bool) -> bool:
@@ -122,7 +113,8 @@ class SelfWaits:
         call = None if route is None else route.pending.get(number)
         if route is None or call is None or route.identity != instance.place.identity:
             return False
-        if (session.process, number) in self._calls.cancelled or number in session.actors.cancelled:
+        early_cancels = self._actors.dispatcher.callers.early_cancels
+        if (session.process, number) in early_cancels or number in session.actors.cancelled:
             return False
         return _holds(waiter, call.method, is_blocking=is_blocking) and _is_unfinished(
             instance, session.process, number
@@ -137,26 +129,23 @@ def _holds(waiter: _Waiter, method: str | bytes | None, *, is_blocking: bool) ->
     if is_blocking and isinstance(instance.executor, EventLoop):
         return True  # All groups share that loop.
     is_same_group = (
-        len(instance.groups) == 1 if method is None else group_of(method) == waiter.group
+        len(instance.mailbox.groups) == 1 if method is None else group_of(method) == waiter.group
     )
     if not is_same_group:
         return False
-    return instance.groups[waiter.group].limit == 1 or (is_blocking and instance.details["async"])
+    return instance.mailbox.groups[waiter.group].limit == 1 or (
+        is_blocking and instance.details["async"]
+    )
 
 
 def _is_unfinished(instance: Instance, caller: bytes, number: int) -> bool:
     """Return False if the call may have finished, and only its reply is still in flight."""
-    if number > instance.last_numbers.get(caller, 0):
-        return True
-    if instance.executor is None:
-        return False
-    if isinstance(instance.executor, EventLoop) and any(
-        (each.submitter, each.number) == (caller, number)
-        for _task, each in instance.executor.running_calls()
-    ):
-        return True
-    waiting = (member for call in instance.executor.waiting() for member in members_of(call))
-    return any((call.client, call.number) == (caller, number) for call in waiting)
+    mailbox = instance.mailbox
+    with instance.lock:
+        if number > mailbox.last_numbers.get(caller, 0) or mailbox.find_waiting(caller, number):
+            return True
+        is_on_loop = isinstance(instance.executor, EventLoop)
+        return is_on_loop and mailbox.find_running(caller, number) is not None
 
 
 def _error(waiter: _Waiter, timeout_s: float | None, *, is_blocking: bool) -> errors.ZrayError:

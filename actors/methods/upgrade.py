@@ -37,7 +37,7 @@ def upgrade(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) ->
         text = f"{instance.description} was not upgraded to {spec.class_name}: {reason}"
         return errors.UpgradeError(text, actor_id=instance.actor.hex(), reason=reason)
 
-    if not instance.place.is_serial:
+    if not instance.mailbox.is_serial:
         raise failure("it runs several calls at a time, so there is no moment between two calls")
     if recovery is not None:
         # A checkpoint follows a successful upgrade, so the journal has only failed ones.

@@ -50,6 +50,19 @@ class WorkerProcess(ExecutionContext):
 
     # -- Sending ---------------------------------------------------------------------------------
 
+    def start_slice(self, span: CoalescedSpan | None) -> None:
+        """End the slice when the unsent results, or the span, are due."""
+        self.runtime.timers.arm_late()  # The next call may take long.
+        outbound = self.outbound
+        if not outbound.unsent:
+            self.slice_end = time.monotonic() + RESULT_DELAY_S
+        elif span is None:
+            self.slice_end = outbound.since + outbound.delay_s
+        else:
+            self.slice_end = min(outbound.since + outbound.delay_s, span.began + RESULT_DELAY_S)
+        if self.exiting is not None:
+            self.slice_end = 0.0
+
     def flush_if_due(self, span: CoalescedSpan | None = None, *, more: bool = False) -> None:
         """Flush the results if the oldest has waited long enough; otherwise arm the timer."""
         outbound = self.outbound
@@ -159,6 +172,7 @@ class WorkerProcess(ExecutionContext):
     def request_exit(self, reason: str) -> None:
         """Make this worker exit in order, soon (any thread)."""
         self.exiting = self.exiting or reason
+        self.slice_end = 0.0
         self.wake_loop()
 
     def wake_loop(self) -> None:

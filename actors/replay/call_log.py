@@ -13,7 +13,7 @@ from zray.protocol.packing import packb, packer
 from zray.store import journal_reader
 from zray.store.journal import DIGESTS_MAX, Journal
 
-from ..work_queue import ActorCall
+from ..actor_call import ActorCall
 from .interactions import InteractionTracker
 from .object_archive import ObjectArchive
 from .reference_pins import ReferencePins
@@ -39,7 +39,7 @@ class CallLog:
     def __init__(
         self,
         journal: Journal,
-        queue: deque[Any],
+        queue: deque[ActorCall],
         replies: ReplyLog,
         pins: ReferencePins,
         interactions: InteractionTracker,
@@ -96,8 +96,6 @@ class CallLog:
         pending, queue = self.pending, self.queue
         for position in range(min(BATCH_MAX - 1, len(queue))):
             each = queue[position]  # Other threads only append to the queue.
-            if type(each) is not ActorCall:
-                break
             pending.append(each)
             rows.append((each.client, each.number, each.method, each.returns, each.arguments))
             if each.arguments[0] == outcome.RECORD:

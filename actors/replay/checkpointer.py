@@ -26,7 +26,6 @@ from zray.store.journal_reader import Checkpoint, Origin
 
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
-from ..work_queue import ActorCall
 from .call_log import BATCH_MAX, CallLog
 from .deduplication import Deduplicator
 from .durability import Durability
@@ -79,8 +78,11 @@ class CheckpointPolicy:
         now, log, method = _now(), self._log, self._instance.running.name
         took_s, log.started_at = now - log.started_at, now
         self._peak_s[method] = max(took_s, self._peak_s.get(method, 0.0) * _PEAK_DECAY)
-        if not log.queue or type(following := log.queue[0]) is not ActorCall:
+        if not log.queue:
             return False
+        following, policy_of = log.queue[0], self._instance.mailbox.policy_of
+        if policy_of and (policy := policy_of(following)) and policy.batch_size:
+            return False  # That call may wait for its batch to fill.
         label = f"{self._instance.class_name}.{name_of(following.method)}"
         return self._peak_s.get(label, 1.0) < _QUICK_CALL_S and withheld < BATCH_MAX
 
@@ -228,7 +230,7 @@ class Checkpointer:
             self._runtime.sender.flush()  # The node must know every object that the journal names.
         header = Checkpoint(
             log.completed,
-            self._instance.last_numbers,
+            self._instance.mailbox.last_numbers,
             log.replies.unconfirmed,
             self._rng.dump(always=moves_start),
             log.interactions.has_interacted(),

@@ -67,7 +67,7 @@ class Components:
         archive = ObjectArchive(runtime, journal, is_durable=self.durability is not None)
         self.log = log = CallLog(
             journal,
-            context.queue.items if switcher is None else instance.waiting,
+            instance.mailbox.inbox,
             ReplyLog(context, journal, commit),
             ReferencePins(context, journal, commit, archive),
             InteractionTracker(runtime, switcher or runtime.receiver),
@@ -75,6 +75,7 @@ class Components:
             is_replayed=instance.details["recovery"] != "state",
         )
         self.deduplicator = deduplicator = Deduplicator(context, journal, instance)
+        instance.mailbox.is_repeat = deduplicator.is_repeat
         self.outgoing = outgoing = OutgoingCalls(
             context, log, deduplicator, commit, is_actor_thread=is_actor_thread
         )

@@ -19,10 +19,10 @@ from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
 from zray.store.journal import Journal
 
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import members_of
 from ..methods.instance import Instance
-from ..work_queue import ActorCall
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
 from .idempotency_keys import POSITION_BYTES, IdempotencyKey, ParentId, parent_id_of, split_key
 

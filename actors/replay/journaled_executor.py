@@ -14,12 +14,12 @@ from sys import modules
 from zray.serialization.stored_code import used as used_code
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
 
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
-from ..work_queue import ActorCall
 from .call_log import CallLog
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
 from .checksums import ChecksummedValues

@@ -44,9 +44,10 @@ from zray.store.journal import RUNNING
 from zray.store.journal_reader import ABORTED
 
 from .. import current_task
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
-from ..work_queue import ActorCall, ActorStart
+from ..work_queue import ActorStart
 from . import recorded_clocks
 from .components import Components
 from .context_switch import ContextSwitcher

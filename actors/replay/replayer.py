@@ -17,9 +17,9 @@ from zray.serialization import blob
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, FATAL, FATAL_COUNT, RUNNING, SENT
 from zray.store.journal_reader import JournalContents, JournaledCall
 
+from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.call_executor import CallExecutor
-from ..work_queue import ActorCall
 from .checksums import ChecksummedValues
 from .deduplication import Reply
 from .reply_log import DEFERRED
@@ -117,11 +117,11 @@ class Replayer:
         """Replay a call, and return whether it ran."""
         parts, deduplicator = self._parts, self._parts.deduplicator
         client, number, *rest = logged.row
-        if logged.is_cancelled and number <= instance.last_numbers.get(client, 0):
+        if logged.is_cancelled and number <= instance.mailbox.last_numbers.get(client, 0):
             return False  # It was a duplicate.
         call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
         for each in members_of(call):
-            instance.last_numbers[each.client] = each.number
+            instance.mailbox.last_numbers[each.client] = each.number
         duplicate = deduplicator.enter_replayed(call)
         if logged.is_cancelled:
             if duplicate is True:

@@ -10,8 +10,8 @@ from zray.protocol.ids import return_number
 from zray.serialization import blob
 from zray.store.journal import SENT, Journal
 
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
-from ..work_queue import ActorCall
 from .deduplication import Reply
 from .output_commit import OutputCommit
 

@@ -30,11 +30,12 @@ from zray.serialization import functions, sources, stored_code
 from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, Origin
 
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import SYSTEM_METHODS, Instance
 from ..methods.versions import ClassVersion
 from ..telemetry import log_prefix
-from ..work_queue import ActorCall, ActorStart
+from ..work_queue import ActorStart
 from . import rng_state
 from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
@@ -205,7 +206,7 @@ class Restorer:
         with self._log.replies.muted():
             with sources.without_fetch():
                 self._finish_orphans(is_same_code=is_same_code)
-            instance.last_numbers.clear()  # Only idempotency keys outlast an actor's id.
+            instance.mailbox.last_numbers.clear()  # Only idempotency keys outlast an actor's id.
             if uses_old_class:
                 self._move_to(version)
             parts.checkpointer.write_optional(may_postpone=False)
@@ -262,7 +263,7 @@ class Restorer:
         checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
         assert checkpoint is not None
         log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
-        instance.last_numbers.update(checkpoint.last_numbers)
+        instance.mailbox.last_numbers.update(checkpoint.last_numbers)
         self._replayer.replies += map(tuple, checkpoint.replies)
         rows = [Row(*each) for each in checkpoint.pending]
         if is_resumed:
@@ -291,7 +292,7 @@ class Restorer:
             attempts.append(JournaledCall(running.row))
         for attempt in attempts:
             client, number, *rest = attempt.row
-            if task_number_of(number) > instance.last_numbers.get(client, 0):
+            if task_number_of(number) > instance.mailbox.last_numbers.get(client, 0):
                 call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
@@ -310,5 +311,5 @@ class Restorer:
         self._parts.determinants.load(record=log.is_replayed)
         while log.interrupted:
             call = log.interrupted[0].call
-            instance.last_numbers[call.client] = call.number
+            instance.mailbox.last_numbers[call.client] = call.number
             self._parts.executor.run(call, None)

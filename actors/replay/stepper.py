@@ -19,11 +19,11 @@ from zray.serialization import blob, stored_code
 from zray.serialization.instance_state import run_start_hook
 from zray.store.journal_reader import JournalContents, JournaledCall
 
+from ..actor_call import ActorCall
 from ..methods.batches import BATCHED, columns_of, members_of
 from ..methods.instance import SYSTEM_METHODS, TIMER_METHODS
 from ..methods.versions import ClassVersion
 from ..values import ValueIO
-from ..work_queue import ActorCall
 from . import legacy_checkpoint, recorded_clocks, rng_state
 from .checksums import checksum_of, checksum_of_error, checksum_of_release_0_1
 

@@ -26,7 +26,6 @@ class ClaimedRange:
         "outcomes",
         "running",
         "sent",
-        "started",
         "values",
         "work",
     )
@@ -41,7 +40,7 @@ class ClaimedRange:
         self.high = high
         self.item = low
         """For calls: the item that is running, or that runs next if `high` allows it."""
-        self.started = started
+        running.started_at = started
         self.outcomes: list[bytes] = []
         self.values: list[Any] = []
         """For a map: the return values of the items from `low` on."""

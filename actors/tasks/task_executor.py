@@ -181,7 +181,8 @@ class TaskExecutor:
         low, high = self.context.queue.claim(work, 1)
         if low >= high:
             return
-        task_class, started = work.task_class, _now()
+        task_class = work.task_class
+        started = running.started_at = _now()
         if task_class.has_names:
             running.name = work.name_of(low)
         if work.cancelled is None:
@@ -370,7 +371,7 @@ class TaskExecutor:
         finally:
             with self.context.queue.lock:
                 self._current = None
-            self._send(work, step.low, outcomes, step.started)
+            self._send(work, step.low, outcomes, step.running.started_at)
 
     def on_long_task(self) -> None:
         """Send the results that finished before a long-running task (I/O thread).
@@ -391,9 +392,11 @@ class TaskExecutor:
     def _send_list_so_far(self, step: ClaimedRange) -> None:
         """Send the finished values of a map. The caller holds the queue's lock."""
         values = step.values[step.sent :]
-        if values and self._send_list(step.work, step.low + step.sent, values, step.started):
+        if values and self._send_list(
+            step.work, step.low + step.sent, values, step.running.started_at
+        ):
             step.sent += len(values)
-            step.started = _now()
+            step.running.started_at = _now()
 
     def unclaim_rest(self) -> None:
         """Unclaim the items after the running task, so that they can be stolen (I/O thread)."""
@@ -426,15 +429,15 @@ class TaskExecutor:
                 step.values.clear()
                 step.sent = 0
             if values:
-                self._send_values(work, running, low, values, step.started)
-                step.started = _now()
+                self._send_values(work, running, low, values, step.running.started_at)
+                step.running.started_at = _now()
 
     def _send_so_far(self, step: ClaimedRange, count: int) -> None:
         """Send the first `count` outcomes. The caller holds the queue's lock."""
         outcomes = step.take(count)
-        self._send(step.work, step.low, outcomes, step.started)
+        self._send(step.work, step.low, outcomes, step.running.started_at)
         step.low += len(outcomes) // max(1, step.work.task_class.returns)
-        step.started = _now()
+        step.running.started_at = _now()
 
     # -- At-most-once execution ------------------------------------------------------------------
 
@@ -519,8 +522,8 @@ class TaskExecutor:
             low = step.low
             if work.cancelled is not None and low in work.cancelled:
                 result = self.invoker.cancelled_outcome(running.name, work.client, work.first + low)
-                self._send(work, low, [result], step.started)
-                step.low, step.started = low + 1, _now()
+                self._send(work, low, [result], step.running.started_at)
+                step.low, step.running.started_at = low + 1, _now()
                 continue
             end = (
                 step.high
@@ -546,9 +549,9 @@ class TaskExecutor:
                     self._current = None
             running.values = None
             self._send_rest(step, values)
-            step.low, step.started = step.low + len(values), _now()
+            step.low, step.running.started_at = step.low + len(values), _now()
             if failed is not None:
-                self._send(work, step.low, [failed], step.started)
+                self._send(work, step.low, [failed], step.running.started_at)
                 step.low += 1
         if step.low < high:
             self.context.queue.unclaim(work, step.low)
@@ -568,7 +571,7 @@ class TaskExecutor:
         """Send the values of a map that were not already sent during a long item."""
         low, rest = step.low + step.sent, values[step.sent :]
         if rest:
-            self._send_values(step.work, step.running, low, rest, step.started)
+            self._send_values(step.work, step.running, low, rest, step.running.started_at)
 
     def _send_values(
         self, work: TaskRange, running: Execution, low: int, values: list[Any], started: float

@@ -1,8 +1,7 @@
 """Lists the running and queued work of this worker, with stacks, for the state API.
 
-The information is read on request from the threads' frames and from the queues, so it costs a run
-nothing. This depends on the names of some local variables in the executors. It never runs user code
-or waits for a thread that does.
+The information is read on request from the executions, mailboxes and queues. This never runs user
+code or waits for a thread that does.
 """
 
 from __future__ import annotations
@@ -19,19 +18,12 @@ from zray.protocol.ids import object_id
 from zray.protocol.method_names import name_of
 from zray.session.debug_state import counted_rows
 
+from .. import current_task
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
-from ..methods.call_executor import CallExecutor
-from ..tasks.task_executor import TaskExecutor
-from ..work_queue import ActorCall, ActorStart, TaskRange
+from ..work_queue import ActorStart, TaskRange
 
-_TASK_CODES = (
-    TaskExecutor._step_calls.__code__,
-    TaskExecutor._step_map.__code__,
-    TaskExecutor._run_single.__code__,
-)
-_CALL_CODE = CallExecutor.execute.__code__
-_INIT_CODE = ActorExecutor._construct.__code__
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
 
@@ -54,10 +46,10 @@ class WorkerInspector:
         runtime, until = self._context.runtime, time.monotonic() + _READ_S
         while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
-        running: list[dict[str, Any]] = []
-        for thread, frame in threads.items():
-            running.extend(self._thread_rows(thread, frame, stacks))
-        running.extend(self._loop_rows(stacks))
+        running = [
+            {**row, **self._stack(execution, threads)} if stacks else row
+            for execution, row in self._running()
+        ]
         queued = self._queued()
         return {
             "running": fold_rows(running, ROWS_MAX, ("name", "actor")),
@@ -68,54 +60,25 @@ class WorkerInspector:
 
     # -- Running work ----------------------------------------------------------------------------
 
-    def _thread_rows(self, thread: int, frame: FrameType, stacks: bool) -> Iterator[dict[str, Any]]:
-        """Yield the innermost task or call that a thread is running, if any."""
-        innermost: FrameType | None = frame
-        while frame is not None:
-            code = frame.f_code
-            if code is _CALL_CODE or code in _TASK_CODES or code is _INIT_CODE:
-                row = self._frame_row(code, frame.f_locals)
-                if row is not None:
-                    if stacks:
-                        row["stack"] = stack_of(innermost)
-                        row["waits_for"] = awaited_ids(self._context.runtime, thread)
-                    yield row
-                return
-            if frame.f_back is None:
-                return
-            frame = frame.f_back
+    def _running(self) -> Iterator[tuple[Execution, dict[str, Any]]]:
+        work, running, now = self._context.queue.running, current_task.main, time.monotonic()
+        if work is not None and running is not None and running.started_at:
+            yield running, _running_row(running, now - running.started_at, direct=work.direct)
+        for instance in list(self._actors.creating.values()):
+            row = _running_row(instance.running, None, direct=True)
+            yield instance.running, {**row, "task": instance.actor}
+        for instance in list(self._actors.instances.values()):
+            for call in instance.running_calls():
+                if (running := call.execution) is not None and running.started_at:
+                    yield running, _running_row(running, now - running.started_at, direct=True)
 
-    def _frame_row(self, code: Any, frame_locals: dict[str, Any]) -> dict[str, Any] | None:
-        running = frame_locals.get("running")
-        now = time.monotonic()
-        if code in _TASK_CODES:
-            step, work = frame_locals.get("step"), frame_locals["work"]
-            began = frame_locals["started"] if step is None else step.started
-            return _running_row(frame_locals["running"], now - began, direct=work.direct)
-        if code is _INIT_CODE:
-            start = frame_locals["start"]
-            instance = frame_locals["instance"].running
-            return {
-                **_running_row(instance, None, direct=True),
-                "task": start.actor,
-                "actor": start.actor,
-            }
-        if not isinstance(running, Execution):
-            return None  # The call is about to start.
-        span, began = frame_locals.get("span"), frame_locals.get("began", 0.0)
-        since = span.began if span is not None and span.count else began
-        return _running_row(running, now - since if since else None, direct=True)
-
-    def _loop_rows(self, stacks: bool) -> Iterator[dict[str, Any]]:
-        for task, execution in [
-            run for loop in self._actors.loops() for run in loop.running_calls()
-        ]:
-            row = _running_row(execution, None, direct=True)
-            if stacks:
-                frames = task.get_stack()
-                row["stack"] = [line for frame in frames for line in stack_of(frame)[-1:]]
-                row["waits_for"] = []
-            yield row
+    def _stack(self, running: Execution, threads: dict[int, FrameType]) -> dict[str, Any]:
+        if (task := running.task) is not None:
+            stack = [line for frame in task.get_stack() for line in stack_of(frame)[-1:]]
+            return {"stack": stack, "waits_for": []}
+        thread = running.thread or self._context.main_thread
+        waits_for = awaited_ids(self._context.runtime, thread)
+        return {"stack": stack_of(threads.get(thread)), "waits_for": waits_for}
 
     # -- Queued work -----------------------------------------------------------------------------
 
@@ -124,8 +87,7 @@ class WorkerInspector:
         names = {actor: each.class_name for actor, each in list(actors.instances.items())}
         rows: list[dict[str, Any]] = []
         queue = self._context.queue
-        items = list(queue.items)
-        for item in (queue.running, *(each for each in items if type(each) is not ActorCall)):
+        for item in (queue.running, *list(queue.items)):
             if type(item) is TaskRange and item.direct:
                 low, high = item.next, item.high
                 if low < high:
@@ -134,7 +96,7 @@ class WorkerInspector:
             elif type(item) is ActorStart:
                 name = f"{item.details['class']}.__init__"
                 rows.append({"task": item.actor, "name": name, "actor": item.actor, "count": 1})
-        calls = [each for each in items if type(each) is ActorCall] + actors.waiting_calls()
+        calls = actors.dispatcher.waiting_calls()
         kind_of = attrgetter("actor", "method")
         return rows + counted_rows(calls, ROWS_MAX, lambda call: _waiting_row(call, names), kind_of)
 

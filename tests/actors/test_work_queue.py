@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.actors.fakes import CALLER, OTHER, task_class, task_range
-from zray.actors.work_queue import ActorCall, ActorEnd, TaskRange, WorkQueue
+from zray.actors.actor_call import ActorCall
+from zray.actors.work_queue import ActorEnd, TaskRange, WorkQueue
 from zray.actors.worker_loop import WorkerLoop
 from zray.protocol.messages import CALL
 
@@ -80,7 +81,7 @@ def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
     host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
     host._enqueue = partial(WorkerLoop._enqueue, host)
     WorkerLoop._on_message(host, CALLER, [0, CALL, 0, [[b"actor", 1, "m", 1, b""]], 0], [])
-    assert [item.number for item in queue.items] == [1]
+    assert [each.number for each in queue.calls()] == [1]
     assert list(arrived) == [b"the next"]
 
 
@@ -128,7 +129,7 @@ def test_stealing_zero_items_changes_nothing(queue):
 
 
 def test_actor_calls_are_not_stolen(queue):
-    items = [call(1), ActorEnd(b"actor", 0, killed=False)]
+    items = [[call(1)], ActorEnd(b"actor", 0, killed=False)]
     queue.items.extend(items)
     assert queue.steal(None) == []
     assert list(queue.items) == items
@@ -194,7 +195,7 @@ def test_a_stolen_task_is_not_cancelled_here(queue):
 
 def test_a_waiting_call_is_found_by_its_caller_and_number(queue):
     mine, theirs = call(7), call(7, OTHER)
-    queue.items.extend((task_range(first=7), theirs, call(6), mine))
+    queue.items.extend((task_range(first=7), [theirs], [call(6), mine]))
     assert queue.find_call(CALLER, 7) is mine
     assert queue.find_call(OTHER, 7) is theirs
     assert queue.find_call(OTHER, 6) is None

@@ -73,6 +73,7 @@ PURE = (
         "zray.interrupts.atomic",
     ),
     *("zray.options*", "zray.session*", "zray.protocol*"),
+    *("zray.actors.actor_call", "zray.actors.methods.batches", "zray.actors.methods.mailbox"),
     "zray.cli.doctor_checks",
     *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),
     *("zray.gateway.calls", "zray.gateway.clients", "zray.gateway.exports", "zray.gateway.values"),

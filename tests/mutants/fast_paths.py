@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.fault import Fault
 
-_FOLLOWING = "tests/actors/methods/test_consecutive_calls.py"
+_MAILBOX = "tests/property/test_mailbox_machine.py"
 _VALUES = "tests/actors/test_values.py"
 _NAMES = "tests/cluster/test_task_names.py::"
 
@@ -25,25 +25,25 @@ SHORT_WAYS = (
         "tests/brokers/scheduling/test_spillback.py",
     ),
     Fault(
-        "fast path: a call is not recorded as started",
-        "actors/methods/actor_executor.py",
-        "                started[slot] = number\n",
-        "",
-        _FOLLOWING,
+        "mailbox: a call is not recorded as started",
+        "actors/methods/dispatcher.py",
+        "started[instance.slots[each.client]] = each.number",
+        "pass",
+        "tests/actors/methods/test_dispatcher.py",
     ),
     Fault(
-        "fast path: a duplicate call runs again",
-        "actors/methods/actor_executor.py",
-        "                or call.number <= last[client]\n",
-        "",
-        _FOLLOWING,
+        "mailbox: a duplicate call runs again",
+        "actors/methods/mailbox.py",
+        "elif number > self.last_numbers",
+        "elif number >= self.last_numbers",
+        _MAILBOX,
     ),
     Fault(
-        "fast path: a cancelled call runs",
-        "actors/methods/actor_executor.py",
-        "if not ((calls.cancelled or call.deadline) and calls.must_skip(call)):",
-        "if True:",
-        _FOLLOWING,
+        "mailbox: a cancelled call runs",
+        "actors/methods/mailbox.py",
+        "may_skip = call.is_cancelled or call.deadline or callers.early_cancels",
+        "may_skip = call.deadline",
+        _MAILBOX,
     ),
     Fault(
         "fast path: pinned weights are read from their old place after a spill",

@@ -57,10 +57,10 @@ RECOVERY = (
         _RECOVERY + "test_an_actor_recovers_its_state_after_its_worker_is_killed[replay]",
     ),
     Fault(
-        "a call that ran out of order is not deduplicated",
-        "actors/methods/actor_executor.py",
-        "            last[client] = call.number\n",
-        "",
+        "mailbox: a checkpoint lacks the numbers of the calls that have run",
+        "actors/methods/mailbox.py",
+        "self.last_numbers[client] = number",
+        "self.last_numbers.setdefault(client, number)",
         _CRASH + "::test_pipelined_calls_run_once_across_a_checkpoint",
     ),
     Fault(
@@ -129,7 +129,7 @@ RECOVERY = (
     Fault(
         "other calls overtake the interrupted call",
         "actors/methods/actor_executor.py",
-        "context.queue.items.extendleft(each.call for each in reversed(interrupted))",
+        "context.queue.items.extendleft([each.call] for each in reversed(interrupted))",
         "interrupted.clear()",
         _RECOVERY + "test_a_call_with_visible_side_effects_completes_even_if_its_caller_died",
     ),

@@ -11,9 +11,9 @@ _BATCHES = "tests/cluster/test_batched_methods.py -k "
 TOOLKIT = (
     Fault(
         "deadlines: a worker starts an expired call",
-        "actors/methods/call_executor.py",
-        "        if self.is_expired(call):\n",
-        "        if False:\n",
+        "actors/methods/mailbox.py",
+        "            return Reason.EXPIRED\n",
+        "            pass\n",
         _DEADLINES + "caller_is_stopped",
     ),
     Fault(

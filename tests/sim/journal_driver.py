@@ -140,9 +140,6 @@ class JournalDriver(NodesDriver):
             "checkpoint_every": every if recovery == "replay" else None,
             "restarts": -1,
             "where": place if len(self.members) > 1 else None,
-            "concurrency": 1,
-            "groups": {},
-            "async": False,
             "writable": False,
         }
 

@@ -24,6 +24,7 @@ from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
 from zray.actors.execution_context import ExecutionContext
+from zray.actors.methods import dispatcher
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.replay import call_log, checkpointer, components, journaled_executor, recovery
 from zray.actors.replay.idempotent_calls import IdempotentCalls
@@ -72,6 +73,7 @@ def system(world: World) -> Iterator[None]:
     with contextlib.ExitStack() as changed:
         for owner, name, value in (
             (call_log, "_now", lambda: world.now),
+            (dispatcher, "_now", lambda: world.now),
             (checkpointer, "_now", lambda: world.now),
             (journaled_executor, "_now", lambda: world.now),
             (recovery, "recorded_clocks", SimpleNamespace(install=lambda *_all: None)),
@@ -175,6 +177,10 @@ class _Notes:
         self[len(self._slots) - 1] = 0
         return len(self._slots) - 1
 
+    def __getitem__(self, slot: int) -> int:
+        actor, caller = self._slots[slot]
+        return self._worker.begun[actor][caller]
+
     def __setitem__(self, slot: int, number: int) -> None:
         actor, caller = self._slots[slot]
         self._worker.begun.setdefault(actor, {})[caller] = number
@@ -228,8 +234,6 @@ class SimExecutionContext(ExecutionContext):
         self.shared = False
         self.journaled = None
         self.actors = ActorExecutor(self)
-        self.actors.incarnations = cast("Any", worker.incarnations)
-        self.actors.instances = self.actors.incarnations.current
         self.repeatable = IdempotentCalls(self)
 
     @property
@@ -250,8 +254,9 @@ class SimExecutionContext(ExecutionContext):
     def crash(self, status: int) -> None:
         raise AssertionError(f"unexpected sys.exit({status}) in a method")
 
-    def flush_deadline(self) -> float:
-        return 0.0
+    def start_slice(self, _span: Any) -> None:
+        """End the slice at once, so that the worker may flush or crash between any two calls."""
+        self.slice_end = 0.0
 
     def flush_if_due(self, _stretch: Any = None, *, more: bool = False) -> None:
         del more

@@ -284,6 +284,9 @@ class SimRuntime(SimProcess):
             "isolation": "process",
             "pending": -1,
             "methods": {},
+            "concurrency": 1,
+            "groups": {},
+            "async": False,
             **options,
         }
         session = self.session

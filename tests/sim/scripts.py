@@ -15,7 +15,7 @@ from tests.sim.process import Program, SimError, SimRef, Wait
 
 if TYPE_CHECKING:
     from tests.sim.runtime import SimRuntime
-    from zray.actors.work_queue import ActorCall
+    from zray.actors.actor_call import ActorCall
 
 Expected = int | str
 BOOM = "boom"

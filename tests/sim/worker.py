@@ -1,8 +1,8 @@
 """A simulated worker: a model of actors/worker_loop.py that runs scripts instead of Python code.
 
-It uses the real WorkQueue and ResultBatcher, and mirrors TaskExecutor, ActorExecutor and ValueIO
-step by step. Task and method bodies are the scripts of scripts.py. Journaled actors run the real
-code instead (journaled.py).
+It uses the real WorkQueue, Instance, Mailbox, Dispatcher and ResultBatcher. Task and method bodies
+are the scripts of scripts.py, which yield where Python code would block, so this file mirrors
+TaskExecutor, CallExecutor and ValueIO. Journaled actors run the real executors too (journaled.py).
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from tests.sim.process import STORED_BYTES, ProcessExitError, Program, SimError,
 from tests.sim.runtime import SimHandle, SimRuntime
 from tests.sim.scripts import Scripts
 from tests.sim.values import pack, unpack, user_error
-from zray.actors.methods.incarnations import Incarnations
+from zray.actors.actor_call import ActorCall, deliveries_of
+from zray.actors.methods.instance import Instance
 from zray.actors.result_batcher import ResultBatcher
 from zray.actors.work_queue import (
-    ActorCall,
     ActorEnd,
     ActorStart,
     LoadedTaskClass,
@@ -52,10 +52,6 @@ REPORTED_US = (20, 100, 100, 400, 400, 1000, 6000)
 """Reported durations are random, so the lease policy also works with wrong estimates."""
 
 
-def _lost() -> bytes:
-    return user_error("ActorUnavailableError")
-
-
 class Step:
     """A range of tasks claimed together. ``outcomes`` holds the unsent results of [low, item)."""
 
@@ -65,16 +61,6 @@ class Step:
         self.item = low
         self.high = high
         self.outcomes: list[bytes] = []
-
-
-class Instance:
-    """One actor instance, with the last call that it has run for each caller."""
-
-    def __init__(self, start: ActorStart) -> None:
-        self.actor, self.incarnation = start.actor, start.incarnation
-        self.error: bytes | None = None
-        self.last: dict[bytes, int] = {}
-        self.kept: list[Any] = []
 
 
 class SimWorker(SimRuntime):
@@ -95,7 +81,6 @@ class SimWorker(SimRuntime):
         self.forwarded: list[bytes] = []
         self.outbound = ResultBatcher(cast(CoreWorker, self))
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
-        self.incarnations: Incarnations[Instance] = Incarnations()
         self.exiting = False
         self.current: tuple[bytes, int] | None = None
         self.step: Step | None = None
@@ -104,8 +89,11 @@ class SimWorker(SimRuntime):
         """Whether a crash point has fired. Code that runs while the stack unwinds must have no
         effect."""
         super().__init__(world, identity)
-        self.context: SimExecutionContext | None = None
-        """The execution context for journaled actors, created on first use."""
+        self.context = SimExecutionContext(self)
+        self.incarnations = self.context.actors.incarnations
+        self.dispatcher = self.context.actors.dispatcher
+        self.uses_journals = False
+        """Whether it has run or called a journaled actor. Only then does it have crash points."""
         self.task_notes = mmap.mmap(-1, AREA_BYTES)
         """The progress of at-most-once tasks, which the node reads after the worker's death."""
         self.notes = AtMostOnceWriter(self.task_notes, 0)
@@ -128,22 +116,24 @@ class SimWorker(SimRuntime):
                     self.flush()
                 if self.outbound.unsent or self.session.outbox:
                     self.flush()
-                if self.context is not None:
+                if self.uses_journals:
                     self._later(IDLE_S, self.context.report_if_idle)
                 yield Wait(lambda: bool(items) or self.exiting, None)
                 continue
             item = items.popleft()
+            if isinstance(item, list):
+                item = self.dispatcher.deliver(item)
             if isinstance(item, TaskRange):
                 yield from self._run(item)
-            elif isinstance(item, ActorCall):
-                yield from self._call(item)
+            elif isinstance(item, Instance):
+                yield from self._dispatch(item)
             elif isinstance(item, ActorStart):
                 yield from self._start(item)
             elif isinstance(item, ActorEnd):
                 self._end(item)
             self._maybe_flush()
         self.flush()
-        if self.context is not None:
+        if self.uses_journals:
             self.context.actors.close()
 
     def finished(self) -> None:
@@ -152,8 +142,7 @@ class SimWorker(SimRuntime):
 
     def execution_context(self) -> SimExecutionContext:
         """Return the execution context that runs and calls journaled actors."""
-        if self.context is None:
-            self.context = SimExecutionContext(self)
+        self.uses_journals = True
         return self.context
 
     # -- crash points ----------------------------------------------------------------------------
@@ -174,7 +163,7 @@ class SimWorker(SimRuntime):
             raise ProcessExitError
 
     def flush(self) -> None:
-        replies = self.context is not None and bool(self.outbound.unsent)
+        replies = self.uses_journals and bool(self.outbound.unsent)
         if replies:
             self.reaches("send: before")
         if not self.is_killed:
@@ -193,7 +182,7 @@ class SimWorker(SimRuntime):
         if kind == messages.CALL:
             if payloads:
                 self._ahead += self.references.accept_transfer(msgpack.unpackb(payloads[0]))
-            self.queue.items.extend(ActorCall(sender, row, message[4]) for row in message[3])
+            self.queue.items.extend(deliveries_of(sender, message[3], message[4], self.world.now))
         elif kind == messages.RUN:
             self._on_run(sender, message, payloads)
         elif kind == messages.START_ACTOR:
@@ -236,6 +225,7 @@ class SimWorker(SimRuntime):
                 self.interrupt("TaskCancelledError")
             else:
                 self._cancel_waiting(client, first, item)
+                self.dispatcher.cancel(client, first + item, recursive=False)
         elif kind == messages.SUPERSEDED:
             self.read_all()
             client, first, item = message[3:6]
@@ -257,7 +247,7 @@ class SimWorker(SimRuntime):
                 self.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
             else:
                 self.queue.items.append(end)
-        elif self.context is not None and kind in self.context.control_handlers:
+        elif kind in self.context.control_handlers:
             self.context.control_handlers[kind](*message[frames.FIELDS])
         else:
             super().on_control_message(message)
@@ -558,7 +548,8 @@ class SimWorker(SimRuntime):
         owner, endpoint = start.owner
         if endpoint:
             self.peers.connect(owner, endpoint)
-        instance = Instance(start)
+        instance = Instance(start, self.dispatcher.callers)
+        instance.value = []  # The references that its scripts keep between calls.
         self.in_user_code = True
         self.world.placement_oracle.actor_started(self, *incarnation)
         try:
@@ -573,49 +564,38 @@ class SimWorker(SimRuntime):
         if early is None:
             self.world.placement_oracle.actor_ended(self, start.actor)
             return
-        self.queue.items.extendleft(reversed(early))
+        self.queue.items.extendleft([call] for call in reversed(early))
         self.session.outbox.message(
             self.node, messages.ACTOR_STARTED, [[start.actor, start.incarnation, instance.error]]
         )
         self.outbound.actor_started()
 
-    def _call(self, call: ActorCall) -> Program:
-        instance = self.incarnations.lookup(call)
-        if instance is None:
+    def _dispatch(self, instance: Instance) -> Program:
+        """Run the next call of an actor's mailbox."""
+        mailbox = instance.mailbox
+        if instance.ended:
             return
-        if self.context is not None:
-            self.world.placement_oracle.actor_runs(self, call.actor)
-            caller = self.world.name(call.client)
-            self.world.log(f"{self.name} dispatches call {call.number:x} of {caller}")
-            self.context.actors.call(call)
+        self.world.placement_oracle.actor_runs(self, instance.actor)
+        if instance.recovery is not None:
+            self.world.log(f"{self.name} dispatches one of {len(mailbox.inbox)} calls")
+            self.dispatcher.dispatch(instance)
             self.raise_if_killed()
-            return
-        replies = self.outbound.reply_cache
-        if call.number <= instance.last.get(call.client, 0):
-            again = replies.replies_for_duplicate(
-                call.client, call.number, call.returns, lost=_lost
-            )
-            for number, result in again:
-                self.outbound.reply(call.client, number, result, True)
-            return
-        if call.client not in instance.last:
-            replies.add_caller(call.client)
-        instance.last[call.client] = call.number
-        if call.client in replies.running:
-            replies.running[call.client][call.number] = None
-        if not self.peers.knows(call.client):
-            self.peers.connect(call.client, "")
+        elif (call := self.dispatcher.take(instance, mailbox.default)) is not None:
+            mailbox.check()
+            yield from self._call(instance, call)
+            mailbox.finish(mailbox.default, call)
+            if mailbox.inbox:
+                self.queue.items.appendleft(instance)
+        mailbox.check()
+
+    def _call(self, instance: Instance, call: ActorCall) -> Program:
         self.world.log(f"{self.name} runs call {call.number:x} of {self.world.name(call.client)}")
         self.scripts.order.called(call, instance.incarnation)
-        self.begun.setdefault(call.actor, {})[call.client] = call.number
-        self.world.placement_oracle.actor_runs(self, call.actor)
-        if instance.error is not None:
-            return
         self.in_user_code = True
         self.current = (call.client, call.number)
         try:
             script, arguments = yield from self._load_arguments(call.arguments)
-            value = yield from self.scripts.run(script, arguments, instance.kept)
+            value = yield from self.scripts.run(script, arguments, instance.value)
             for index in range(max(1, call.returns)):
                 number = return_number(call.number, index)
                 result = yield from self._outcome(value, call.client, number)
@@ -623,24 +603,21 @@ class SimWorker(SimRuntime):
                     call.client, number, result, call.returns > 1 or result[0] != outcome.PICKLE
                 )
         except SimError as error:
-            self._reply_all(call, user_error(error.kind, error.lost))
+            self.dispatcher.calls.reply_all(call, user_error(error.kind, error.lost))
         finally:
             self.in_user_code = False
             self.current = None
 
-    def _reply_all(self, call: ActorCall, result: bytes) -> None:
-        for index in range(max(1, call.returns)):
-            self.outbound.reply(call.client, return_number(call.number, index), result, True)
-
     def _end(self, end: ActorEnd) -> None:
         """Mirror ActorExecutor.end()."""
-        if self.context is not None and end.actor in self.context.actors.instances:
+        if self.uses_journals and end.actor in self.context.actors.instances:
             self.context.actors.end(end)
             self.world.placement_oracle.actor_ended(self, end.actor)
             return
         instance = self.incarnations.resolve_end(end)
         if instance is None:
             return
+        instance.end()
         self.incarnations.record_death(instance, b"")
         self.world.placement_oracle.actor_ended(self, end.actor)
         if not end.killed:

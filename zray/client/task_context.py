@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import object_id
 from zray.protocol.specs import DurableSpec
+
+if TYPE_CHECKING:
+    import asyncio
 
 
 class ExecutionInfo:
@@ -22,7 +26,6 @@ class ExecutionInfo:
         "has_ended",
         "incarnation",
         "is_restarted",
-        "is_serial",
         "journal_path",
         "methods",
         "pending_calls_max",
@@ -46,8 +49,6 @@ class ExecutionInfo:
         self.is_restarted = False
         self.has_ended = False
         """Whether this incarnation of the actor has ended, which its timers then do too."""
-        self.is_serial = False
-        """Whether this is an actor that runs one call at a time."""
         self.methods: Mapping[str, Sequence[Any]] = {}
         self.pending_calls_max = -1
         self.durable: DurableSpec | None = None
@@ -64,7 +65,7 @@ class Execution:
 
     __slots__ = (
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
-        *("children_to_cancel", "deadline", "values"),
+        *("children_to_cancel", "deadline", "started_at", "task", "thread", "values"),
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
@@ -83,6 +84,12 @@ class Execution:
         """The time.monotonic() at which the running task or call expires."""
         self.values: list[Any] | None = None
         """In a map, the results of the earlier items. ``number`` is then that of the first item."""
+        self.thread = 0
+        """The thread that runs a synchronous method or __init__."""
+        self.task: asyncio.Task[Any] | None = None
+        """The asyncio task that runs an async method or __init__."""
+        self.started_at = 0.0
+        """The time.monotonic() at which this run, or the step or span that counts it, began."""
 
     def current_number(self) -> int:
         """Return the number of the running task or call."""
@@ -100,6 +107,12 @@ class Execution:
         """
         self.children_to_cancel = list(self.children or ())
         self.cancelled = number
+
+    def cancel_task(self) -> None:
+        """Raise CancelledError in an async method (any thread)."""
+        if (task := self.task) is not None:
+            with suppress(RuntimeError):  # The loop is closed, so the task cannot continue.
+                task.get_loop().call_soon_threadsafe(task.cancel)
 
     @property
     def is_cancelled(self) -> bool:

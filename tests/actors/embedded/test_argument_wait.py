@@ -9,8 +9,8 @@ import pytest
 
 from tests.actors.fakes import CALLER, ME, FakeRuntime
 from tests.argument_records import record
+from zray.actors.actor_call import ActorCall
 from zray.actors.embedded.argument_wait import ArgumentWaiter
-from zray.actors.work_queue import ActorCall
 from zray.client.core_worker import CoreWorker
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import object_id

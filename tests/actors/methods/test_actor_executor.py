@@ -15,6 +15,8 @@ def test_a_kill_before_the_first_journaled_actor_of_a_worker_is_confirmed():
     runtime.notify = lambda kind, actor, *_fields: notified.append((kind, actor))
     executor = ActorExecutor(workplace_of(runtime))
     executor.kill(ActorEnd(ACTOR, 0, killed=True))
-    executor.switcher = SimpleNamespace()  # The worker creates it when it dequeues the start.
+    executor.dispatcher.switcher = (
+        SimpleNamespace()
+    )  # The worker creates it when it dequeues the start.
     executor.start(ActorStart([ACTOR, 0, b"class", {}, b"", (CALLER, "")]))
     assert notified == [(messages.ACTOR_EXIT, ACTOR)]

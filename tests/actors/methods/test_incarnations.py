@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from zray.actors.actor_call import ActorCall
 from zray.actors.methods.incarnations import Incarnations
-from zray.actors.work_queue import ActorCall, ActorEnd, ActorStart
+from zray.actors.work_queue import ActorEnd, ActorStart
 
 ACTOR = b"a" * 16
 CALLER = b"c" * 8
@@ -48,13 +49,13 @@ def numbers(calls: list[ActorCall] | None) -> list[int]:
 
 
 def test_calls_that_arrive_before_their_actor_run_first(lives: Incarnations[Actor]) -> None:
-    assert lives.lookup(call(1, 0)) is None
-    assert lives.lookup(call(2, 0)) is None
+    assert lives.lookup([call(1, 0)]) is None
+    assert lives.lookup([call(2, 0)]) is None
     assert numbers(lives.waiting()) == [1, 2]
     actor = Actor(0)
     assert lives.may_start(start(0))
     assert numbers(lives.register(actor)) == [1, 2]
-    assert lives.lookup(call(3, 0)) is actor
+    assert lives.lookup([call(3, 0)]) is actor
     assert lives.waiting() == []
 
 
@@ -68,8 +69,8 @@ def test_a_call_resent_for_the_next_incarnation_waits_for_it(
     lives.register(first)
     assert lives.resolve_end(end(0)) is first
     lives.record_death(first, b"killed")
-    assert lives.lookup(call(1, 0)) is None
-    assert lives.lookup(call(1, 1)) is None
+    assert lives.lookup([call(1, 0)]) is None
+    assert lives.lookup([call(1, 1)]) is None
     assert numbers(lives.waiting()) == [1]
     assert numbers(lives.register(Actor(1))) == [1]
     assert lives.cause(ACTOR) == b""
@@ -80,19 +81,19 @@ def test_a_call_for_the_next_incarnation_never_runs_in_the_current_one(
 ) -> None:
     first = Actor(0)
     lives.register(first)
-    assert lives.lookup(call(2, 1)) is None
-    assert lives.lookup(call(1, 0)) is first
+    assert lives.lookup([call(2, 1)]) is None
+    assert lives.lookup([call(1, 0)]) is first
     lives.record_death(first, b"why")
     assert lives.cause(ACTOR) == b"why"
     second = Actor(1)
     assert numbers(lives.register(second)) == [2]
-    assert lives.lookup(call(3, 0)) is None
-    assert lives.lookup(call(3, 1)) is second
+    assert lives.lookup([call(3, 0)]) is None
+    assert lives.lookup([call(3, 1)]) is second
 
 
 def test_an_incarnation_killed_before_its_start_does_not_start(lives: Incarnations[Actor]) -> None:
-    lives.lookup(call(1, 0))
-    lives.lookup(call(2, 1))
+    lives.lookup([call(1, 0)])
+    lives.lookup([call(2, 1)])
     assert lives.resolve_end(end(0)) is None
     assert not lives.may_start(start(0))
     assert numbers(lives.waiting()) == [2], (
@@ -116,7 +117,7 @@ def test_an_actor_that_ends_with_its_worker_is_still_found(lives: Incarnations[A
     lives.register(actor)
     assert lives.resolve_end(end(0, killed=False)) is actor
     lives.record_death(actor, b"", stays=True)
-    assert lives.lookup(call(1, 0)) is actor
+    assert lives.lookup([call(1, 0)]) is actor
 
 
 @settings(deadline=None)  # A busy machine may pause any example.
@@ -135,7 +136,7 @@ def test_each_incarnation_runs_its_own_calls_in_order_for_any_interleaving(data:
         ready = [each for each in (calls, starts, ends) if each]
         item: Any = data.draw(st.sampled_from(ready)).pop(0)
         if isinstance(item, ActorCall):
-            actor = lives.lookup(item)
+            actor = lives.lookup([item])
             if actor is not None:
                 assert actor.incarnation == item.incarnation
                 actor.ran.append(item.number)

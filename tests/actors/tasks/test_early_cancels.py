@@ -21,7 +21,7 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
     host.queue, host.classes = WorkQueue(), {}
     host._early_cancels, host._expected_tasks = OrderedDict(), []
     host.interrupts = SimpleNamespace(running=None, request=lambda _client, _number: None)
-    host.actors = SimpleNamespace(cancel=lambda *_what: None)
+    host.dispatcher = SimpleNamespace(cancel=lambda *_what: None)
     host.tasks = SimpleNamespace(cancel_waiting=lambda work, item: told.append((work.first, item)))
     host.runtime = SimpleNamespace(
         node=NODE,

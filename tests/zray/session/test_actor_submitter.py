@@ -22,7 +22,7 @@ from hypothesis.stateful import (
 
 from tests.argument_records import stored_call
 from tests.outbox import sent
-from zray.actors.methods.instance import LateCalls
+from zray.actors.methods.mailbox import LateCalls
 from zray.protocol import frames, messages, outcome
 from zray.protocol.ids import external_process_id, node_of, worker_id
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX

@@ -1,0 +1,343 @@
+"""The I/O layer of the mailboxes: it delivers calls to them and carries out their decisions.
+
+A serial actor's calls run here, in the thread that dequeued them. A threaded or async actor has an
+Executor, which gets each call from take(). `Instance.lock` guards the mailbox, and is never held
+while a method runs.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from threading import get_ident
+
+from zray import errors
+from zray.client.actor_client import STREAMING
+from zray.client.deadlines import deadline_exceeded
+from zray.protocol import outcome
+from zray.protocol.method_names import name_of
+from zray.serialization.exceptions import encode_exception
+
+from .. import current_task
+from ..actor_call import ActorCall, Delivery
+from ..replay.context_switch import ContextSwitcher
+from ..telemetry.events import CoalescedSpan
+from .batches import BATCHED, members_of
+from .call_executor import CallExecutor
+from .incarnations import Incarnations
+from .instance import Instance
+from .mailbox import BatchTimer, Callers, Group, Reason, Skip
+
+_now = time.monotonic
+
+
+class Dispatcher:
+    """Drives the mailboxes of one process.
+
+    Args:
+        on_stopped: called with an actor whose mailbox is drained, or whose last serial call has
+            returned after its end.
+    """
+
+    def __init__(
+        self,
+        calls: CallExecutor,
+        incarnations: Incarnations[Instance],
+        on_stopped: Callable[[Instance], None],
+    ) -> None:
+        self.calls, self._incarnations, self._on_stopped = calls, incarnations, on_stopped
+        self.context = context = calls.context
+        self._items, self._started_calls = context.queue.items, context.started_calls
+        self._reply_cache = context.outbound.reply_cache
+        self.callers = Callers(context.runtime.connection.node, self._reply_cache.running)
+        self.switcher: ContextSwitcher | None = None
+        """Set in a shared worker whose actors have journals."""
+
+    # -- Delivery --------------------------------------------------------------------------------
+
+    def deliver(self, calls: Delivery, *, with_following: bool = True) -> Instance | None:
+        """Put dequeued calls into their mailbox, and return the actor to pass to dispatch().
+
+        In a shared worker, the caller holds the dequeue lock.
+
+        Args:
+            with_following: also deliver the actor's calls at the front of the work queue, so that
+                they can share a record of its journal or a checkpoint.
+        """
+        instance, items = self._incarnations.lookup(calls), self._items
+        if instance is None or instance.error is not None:
+            return None  # After a failed __init__, the node notifies all callers.
+        knows = self.context.runtime.connection.transport.knows
+        while True:
+            first = calls[0]
+            is_known = first.client in instance.slots and knows(first.client)
+            if not is_known or first.returns == BATCHED:
+                for each in members_of(first):
+                    self._add_caller(instance, each)
+            with instance.lock:
+                instance.mailbox.put(calls)
+            if not (items and with_following) or type(following := items[0]) is not list:
+                return instance
+            if following[0].actor != first.actor or following[0].incarnation != first.incarnation:
+                return instance
+            calls = following
+            items.popleft()
+
+    def _add_caller(self, instance: Instance, call: ActorCall) -> None:
+        client, connection = call.client, self.context.runtime.connection
+        if client not in instance.slots:
+            slot = instance.slots[client] = self._started_calls.open(instance.actor, client)
+            self._reply_cache.add_caller(client)
+            if instance.recovery is not None:
+                # Only the node's backoff reads this, and the first call shows it a crash loop.
+                self._started_calls.numbers[slot] = call.number
+        if not connection.transport.knows(client):
+            connection.transport.connect(client, f"ipc://{connection.directory}/{client.hex()}")
+
+    def dispatch(self, instance: Instance, span: CoalescedSpan | None = None) -> None:
+        """Start the calls that can start. `span` is the calling thread's span, if it has one."""
+        if instance.executor is None:
+            self._run_serial(instance, span)
+        else:
+            instance.executor.dispatch(instance)
+        if instance.mailbox.timer is not None:
+            with instance.lock:
+                timer, instance.mailbox.timer = instance.mailbox.timer, None
+            if timer is not None:
+                self._items.append(partial(self._read_for_batch, instance, timer))
+
+    # -- Serial actors ---------------------------------------------------------------------------
+
+    def _run_serial(self, instance: Instance, span: CoalescedSpan | None) -> None:
+        """Run calls for one time slice, unless another thread is blocked in one of them."""
+        context, mailbox, lock = self.context, instance.mailbox, instance.lock
+        group, running, thread = mailbox.default, instance.running, get_ident()
+        with lock:
+            if instance.busy:
+                return
+            taken = mailbox.take(group, _now())
+            instance.busy, running.thread = taken is not None, thread
+        if is_main := thread == context.main_thread:
+            current_task.main = running
+        else:
+            current_task.local.set(running)
+        started, has_slice, has_more = self._started_calls.numbers, False, False
+        try:
+            while taken is not None:
+                if instance.recovery is not None:
+                    self._run_journaled(instance, taken, span)
+                elif isinstance(taken, ActorCall):
+                    for each in taken.members or (taken,):
+                        started[instance.slots[each.client]] = each.number
+                    self.calls.execute(instance, taken, running, span)
+                else:
+                    self._skip(instance, taken)
+                if not has_slice and (mailbox.inbox or group.waiting):
+                    has_slice = True
+                    context.start_slice(span)
+                with lock:
+                    if isinstance(taken, ActorCall):
+                        mailbox.finish(group, taken)
+                    if not (mailbox.inbox or group.waiting):
+                        taken = None
+                    elif has_slice and (now := _now()) < context.slice_end:
+                        taken = mailbox.take(group, now)
+                    else:
+                        taken, has_more = None, True
+                    if taken is None:
+                        instance.busy = False
+        except BaseException:  # A signal handler of an embedding program may raise anywhere.
+            with lock:
+                for call in mailbox.running():
+                    mailbox.finish(group, call)
+                instance.busy = False
+            self._items.append(instance)
+            raise
+        finally:
+            if is_main:
+                current_task.main = None
+            else:
+                current_task.local.set(None)
+        if has_more:
+            self._resume(instance)
+        elif mailbox.is_closed or (mailbox.is_draining and mailbox.is_drained):
+            self._on_stopped(instance)
+
+    def _run_journaled(
+        self, instance: Instance, taken: ActorCall | Skip, span: CoalescedSpan | None
+    ) -> None:
+        switcher = self.switcher
+        if switcher is not None:
+            switcher.activate(instance.recovery)
+        try:
+            if instance.mailbox.is_closed:
+                return  # A kill has arrived while another actor was active.
+            if isinstance(taken, ActorCall):
+                instance.recovery.executor.run(taken, span)
+            else:
+                self._skip(instance, taken)
+        finally:
+            if switcher is not None:
+                switcher.deactivate()
+
+    # -- For executors (any thread) --------------------------------------------------------------
+
+    def take(
+        self, instance: Instance, group: Group | None, finished: ActorCall | None = None
+    ) -> ActorCall | None:
+        """Finish a call of the group, if one is given, and start the next one if there is one."""
+        mailbox, started = instance.mailbox, self._started_calls.numbers
+        while True:
+            with instance.lock:
+                if finished is not None and group is not None:
+                    mailbox.finish(group, finished)
+                    finished = None
+                taken = mailbox.take(group, _now())
+                if isinstance(taken, ActorCall):
+                    # After a crash, callers resend the calls above these numbers without a retry.
+                    for each in taken.members or (taken,):
+                        if started[slot := instance.slots[each.client]] < each.number:
+                            started[slot] = each.number
+                    return taken
+                is_drained = mailbox.is_draining and mailbox.is_drained
+            if taken is None:
+                if is_drained:
+                    self._on_stopped(instance)
+                return None
+            self._skip(instance, taken)
+
+    def pause(self, instance: Instance, group: Group, finished: ActorCall | None) -> None:
+        """Do as take() does, but start no call."""
+        if finished is not None:
+            with instance.lock:
+                instance.mailbox.finish(group, finished)
+        self.take(instance, None)
+
+    def ready_groups(self, instance: Instance) -> list[Group]:
+        """Admit the delivered calls, and return the groups in which one can start."""
+        self.take(instance, None)
+        return [group for group in instance.mailbox.groups.values() if group.is_ready]
+
+    def recheck(self, instance: Instance, call: ActorCall) -> bool:
+        """Return whether a call from take() may still run after a delay, and reply if not."""
+        while True:
+            with instance.lock:
+                skip = instance.mailbox.recheck(call, _now())
+            if skip is None:
+                return True
+            self._skip(instance, skip)
+            if not call.members:
+                return False
+
+    # -- Calls that do not run -------------------------------------------------------------------
+
+    def _skip(self, instance: Instance, skip: Skip) -> None:
+        call, recovery = skip.call, instance.recovery
+        if skip.reason is Reason.DUPLICATE:
+            if recovery is not None:
+                recovery.executor.skip(call, cancelled=False)
+            if recovery is None or not recovery.executor.resend(call):
+                self._answer_duplicate(instance, call)
+            return
+        if not call.is_answered:
+            if skip.reason is Reason.EXPIRED:
+                self.calls.reply_all(call, deadline_exceeded(name_of(call.method)))
+            else:
+                self.calls.reply_cancelled(call)
+        if recovery is not None:
+            recovery.executor.skip(call, cancelled=True)
+
+    def _answer_duplicate(self, instance: Instance, call: ActorCall) -> None:
+        """Send a reply again if a broken link may have lost it."""
+        client, number, outbound = call.client, call.number, self.context.outbound
+
+        def lost() -> bytes:
+            reason = "the link to its node ended before the result had arrived"
+            text = (
+                f"{instance.description} may have run this call, and does not run it"
+                f" twice: {reason}."
+                " Call it again if that does no harm"
+            )
+            error = errors.ActorUnavailableError(text, actor_id=instance.actor.hex(), reason=reason)
+            return outcome.error(encode_exception(error, where="actor", pid=os.getpid()))
+
+        for each, result in self._reply_cache.replies_for_duplicate(
+            client, number, call.returns, lost=lost
+        ):
+            outbound.reply(client, each, result, True)
+        if call.returns == STREAMING:
+            outbound.consumed(client, number, -1)
+
+    # -- Batch timers ----------------------------------------------------------------------------
+
+    def _read_for_batch(self, instance: Instance, timer: BatchTimer) -> None:
+        """Let the calls that have arrived join a batch, even if its wait is over."""
+        self.context.runtime.receiver.read_pending()
+        self._items.append(partial(self._on_batch_timer, instance, timer))
+
+    def _on_batch_timer(self, instance: Instance, timer: BatchTimer) -> None:
+        context, is_due = self.context, _now() >= timer.due_at
+        with instance.lock:
+            if not instance.mailbox.is_filling(timer.first):
+                return
+            if is_due:
+                instance.mailbox.batch_due(timer.first)
+        if is_due:
+            self._resume(instance)
+            return
+        again = partial(self._on_batch_timer, instance, timer)
+        with context.runtime.lock:
+            context.runtime.timers.set_alarm(partial(context.call_soon, again), timer.due_at)
+
+    def _resume(self, instance: Instance) -> None:
+        """Have dispatch() called ahead of all other work."""
+        with self.context.dequeue_lock:
+            self._items.appendleft(instance)
+
+    # -- Cancellation ----------------------------------------------------------------------------
+
+    def cancel(self, client: bytes, number: int, recursive: bool) -> None:
+        """Cancel a call. One that has not started never will (I/O thread)."""
+        context = self.context
+        # First, because the call may be in transit, or moving from the work queue to its mailbox.
+        self.callers.cancel_early(client, number)
+        queued = context.queue.find_call(client, number)
+        for instance in list(self._incarnations.current.values()):
+            with instance.lock:
+                call = instance.mailbox.cancel(client, number)
+                if call is None:
+                    continue
+                if (execution := call.execution) is not None:
+                    execution.cancel(number)
+            if call.is_answered:
+                self.calls.reply_cancelled(call)
+                context.runtime.sender.flush()
+            elif execution is not None:
+                execution.cancel_task()
+                if recursive:
+                    current_task.cancel_children(context.runtime, execution.children_to_cancel)
+            return
+        # If its mailbox has seen the early cancellation meanwhile, that has caused a reply.
+        if queued is not None and not queued.is_cancelled:
+            queued.is_cancelled = queued.is_answered = True
+            self.callers.early_cancels.pop((client, number), None)
+            self.calls.reply_cancelled(queued)
+            context.runtime.sender.flush()
+
+    def cancel_own(self, actor: bytes, number: int) -> bool:
+        """Cancel a call of this process to its own actor. Return True if it will never start."""
+        process = self.context.runtime.connection.process
+        # First, because admission records a call's number before it looks for a cancellation.
+        self.callers.cancel_early(process, number)
+        instance = self._incarnations.current.get(actor)
+        return instance is not None and number > instance.mailbox.last_numbers.get(process, 0)
+
+    def waiting_calls(self) -> list[ActorCall]:
+        """Return the calls that have arrived and have not started (any thread)."""
+        calls = self._incarnations.waiting()
+        for instance in list(self._incarnations.current.values()):
+            with instance.lock:
+                calls += instance.mailbox.waiting()
+        return calls + self.context.queue.calls()

@@ -1,0 +1,422 @@
+"""The mailbox of one actor: a state machine that decides which call starts next.
+
+A call passes three stages::
+
+    put() -> inbox -- admission --> waiting in its group -- take() --> running -> finish()
+
+- Admission. Calls are admitted in their order of arrival. A call whose number its caller has used
+  before is a duplicate. A serial actor admits a call only when that call can start, so a checkpoint
+  between two calls finds only finished calls in `last_numbers`.
+- Concurrency. Each group starts its calls in order, up to its limit. No group delays another.
+- Batches. Consecutive calls of a method with `batch_size` stay in the inbox until their batch is
+  full, another method is called, or `batch_wait` is over. They are then admitted as one call.
+- Cancellation and deadlines. A cancelled or expired call keeps its place, and take() returns a Skip
+  at its turn. A journal therefore sees all calls in one order.
+
+The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
+
+from zray.protocol.deadlines import local_time
+
+from ..actor_call import ActorCall, Delivery
+from .batches import BATCHED, batch_of, members_of
+
+CallId = tuple[bytes, int]
+"""A caller and its number for a call."""
+
+_EARLY_CANCELS_MAX = 10_000
+_LATE_MIN = 64
+"""The number of late calls that are remembered before old ones are pruned."""
+
+
+class Reason(Enum):
+    """Why a call does not run."""
+
+    DUPLICATE = auto()
+    CANCELLED = auto()
+    EXPIRED = auto()
+
+
+class Skip(NamedTuple):
+    """A call that has left the mailbox and must not run."""
+
+    call: ActorCall
+    reason: Reason
+
+
+class BatchTimer(NamedTuple):
+    """A request to call batch_due(first) at a time."""
+
+    first: ActorCall
+    due_at: float
+
+
+class MethodPolicy(Protocol):
+    """The options of a method that decide when its calls start."""
+
+    wire_name: str | bytes
+    group: str
+    batch_size: int
+    batch_wait_s: float
+
+
+class Callers:
+    """The state of callers that all mailboxes of a process share.
+
+    Args:
+        node: the node of this process, whose clock the deadlines are converted to.
+        unanswered: ReplyCache.running, to which admission adds the calls of remote callers.
+    """
+
+    def __init__(self, node: bytes, unanswered: Mapping[bytes, dict[int, None]]) -> None:
+        self.node, self.unanswered = node, unanswered
+        self.early_cancels: OrderedDict[CallId, None] = OrderedDict()
+        """The cancellations that may have overtaken their calls. They do not name an actor."""
+
+    def cancel_early(self, client: bytes, number: int) -> None:
+        self.early_cancels[client, number] = None
+        if len(self.early_cancels) > _EARLY_CANCELS_MAX:
+            self.early_cancels.popitem(last=False)
+
+
+class Group:
+    """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
+
+    __slots__ = ("limit", "name", "running", "waiting")
+
+    def __init__(self, name: str, limit: int) -> None:
+        self.name, self.limit = name, limit
+        self.waiting: OrderedDict[ActorCall, None] = OrderedDict()
+        """A FIFO queue. An empty deque would take five times the memory."""
+        self.running: dict[ActorCall, Sequence[ActorCall]] = {}
+        """The running calls. A batch maps to the members with which it has started."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether an admitted call can start."""
+        return bool(self.waiting) and len(self.running) < self.limit
+
+
+class LateCalls:
+    """Deduplicates one caller's calls that arrived out of order."""
+
+    __slots__ = ("_accepted", "_prune_at")
+
+    def __init__(self) -> None:
+        self._accepted: set[int] = set()
+        self._prune_at = _LATE_MIN
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._accepted
+
+    @property
+    def highest(self) -> int:
+        return max(self._accepted, default=0)
+
+    def accept(self, number: int, oldest: int) -> bool:
+        """Return whether a call is new. No call below `oldest` can arrive any more."""
+        if number in self._accepted:
+            return False
+        self._accepted.add(number)
+        if len(self._accepted) > self._prune_at:
+            self._accepted = {each for each in self._accepted if each >= oldest}
+            self._prune_at = max(_LATE_MIN, 2 * len(self._accepted))
+        return True
+
+
+class Mailbox:
+    """The unfinished calls of one incarnation of an actor.
+
+    Args:
+        limits: the limit of each concurrency group. The default group is named "".
+        is_serial: whether the actor runs one synchronous call at a time.
+    """
+
+    __slots__ = (
+        *("_admitted", "_batch_len", "_callers", "_due_len", "_late", "default", "groups", "inbox"),
+        *("is_closed", "is_draining", "is_repeat", "is_serial", "last_numbers", "policy_of"),
+        "timer",
+    )
+
+    def __init__(self, callers: Callers, limits: Mapping[str, int], *, is_serial: bool) -> None:
+        self._callers, self.is_serial = callers, is_serial
+        self.groups = {name: Group(name, limit) for name, limit in limits.items()}
+        self.default = self.groups[""]
+        self.policy_of: Callable[[ActorCall], MethodPolicy | None] | None = None
+        """Set if the actor has groups or batches. It returns None for an unknown method."""
+        self.is_repeat: Callable[[ActorCall, set[Any]], bool] | None = None
+        """Set if the actor has a journal: Deduplicator.is_repeat()."""
+        self.inbox: deque[ActorCall] = deque()
+        self.last_numbers: dict[bytes, int] = {}
+        """Each caller's highest admitted call number. Lower ones are duplicates, unless late."""
+        self._late: dict[bytes, LateCalls] = {}
+        self._admitted: dict[CallId, ActorCall] = {}
+        """An index of a concurrent actor's admitted calls. A member maps to its batch."""
+        self._batch_len = 0
+        """The number of calls at the front of the inbox that wait for their batch to fill."""
+        self._due_len = 0
+        """The number of calls at the front of the inbox whose wait for a batch is over."""
+        self.timer: BatchTimer | None = None
+        """A command for the I/O layer, which resets it."""
+        self.is_draining = self.is_closed = False
+
+    # -- Events ----------------------------------------------------------------------------------
+
+    def put(self, calls: Delivery) -> None:
+        if not self.is_closed:
+            self.inbox += calls
+
+    def take(self, group: Group | None, now: float) -> ActorCall | Skip | None:
+        """Start the next call of a group, or return a call to skip, or None if there is neither.
+
+        The caller handles the result and calls again until it gets None. With no group, the
+        mailbox only admits calls.
+        """
+        callers = self._callers
+        while True:
+            has_room = group is not None and len(group.running) < group.limit
+            if has_room and group is not None and group.waiting:
+                return self._start_waiting(group, now)
+            if not self.inbox or (self.is_serial and not has_room):
+                return None
+            target = self.default
+            if self.policy_of is not None:
+                policy = self.policy_of(self.inbox[0])
+                target = self.groups[policy.group if policy else ""]
+                if not self._is_due(policy, now):
+                    return None
+                if batch := self._admit_batch(policy, now):
+                    target.waiting[batch] = None
+                    continue
+            call = self.inbox.popleft()
+            if not self._admit(call):
+                return Skip(call, Reason.DUPLICATE)
+            may_skip = call.is_cancelled or call.deadline or callers.early_cancels
+            if may_skip and (reason := self._reason_to_skip(call, now)):
+                return Skip(call, reason)
+            if not self.is_serial:
+                self._admitted[call.client, call.number] = call
+            if has_room and target is group:
+                target.running[call] = ()
+                return call
+            target.waiting[call] = None
+
+    def finish(self, group: Group, call: ActorCall) -> None:
+        """Free the slot of a call that take() has started."""
+        members = group.running.pop(call)
+        if not self.is_serial:
+            for each in members or (call,):
+                self._admitted.pop((each.client, each.number), None)
+
+    def recheck(self, call: ActorCall, now: float) -> Skip | None:
+        """Return the Skip of an admitted call, or remove one member of a batch and return its Skip.
+
+        An event loop also asks after take(), because other coroutines run before a new one.
+        """
+        for each in members_of(call):
+            if reason := self._reason_to_skip(each, now):
+                self._admitted.pop((each.client, each.number), None)
+                if call.members:
+                    call.members.remove(each)
+                return Skip(each, reason)
+        return None
+
+    def cancel(self, client: bytes, number: int) -> ActorCall | None:
+        """Mark a call as cancelled and return it, or None if it is not here.
+
+        If it has not started, it becomes `is_answered`, and the I/O layer must reply at once.
+        """
+        waiting = self.find_waiting(client, number)
+        call = waiting or self.find_running(client, number)
+        if call is None or call.is_answered:
+            return None
+        self._callers.early_cancels.pop((client, number), None)
+        call.is_cancelled, call.is_answered = True, waiting is not None
+        return call
+
+    def batch_due(self, first: ActorCall) -> None:
+        """End the wait of the batch that starts with this call, if it is still waiting."""
+        if self.is_filling(first):
+            self._due_len, self._batch_len = self._batch_len, 0
+
+    def drain(self) -> None:
+        """Expect no more calls: no batch waits any longer, and `is_drained` will become true."""
+        self.is_draining = True
+
+    def close(self) -> None:
+        """Drop the waiting calls and all later ones. The node notifies their callers."""
+        self.is_closed, self.timer = True, None
+        self.inbox = deque()  # A journal may be reading the old one.
+        self._batch_len = self._due_len = 0
+        self.policy_of = self.is_repeat = None  # They refer to the actor.
+        for group in self.groups.values():
+            for call in group.waiting:
+                for each in members_of(call):
+                    self._admitted.pop((each.client, each.number), None)
+            group.waiting.clear()
+
+    # -- Queries ---------------------------------------------------------------------------------
+
+    @property
+    def admitted_count(self) -> int:
+        return sum(len(group.waiting) + len(group.running) for group in self.groups.values())
+
+    @property
+    def is_drained(self) -> bool:
+        return self.is_draining and not self.inbox and not self.admitted_count
+
+    def is_filling(self, first: ActorCall) -> bool:
+        """Return whether the batch that starts with this call is waiting for more calls."""
+        return self._batch_len > 0 and self.inbox[0] is first
+
+    def waiting(self) -> list[ActorCall]:
+        calls = [call for group in self.groups.values() for call in group.waiting]
+        return [each for call in (*calls, *self.inbox) for each in members_of(call)]
+
+    def running(self) -> list[ActorCall]:
+        """Return the running calls. A batch counts as one."""
+        return [call for group in self.groups.values() for call in group.running]
+
+    def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
+        if (call := self._find_admitted(client, number)) is not None:
+            return None if self._is_running(call) else _member(call, client, number)
+        for call in self.inbox:
+            if call.number == number and call.client == client:
+                return call if self._is_new(call) else None
+        return None
+
+    def find_running(self, client: bytes, number: int) -> ActorCall | None:
+        call = self._find_admitted(client, number)
+        return _member(call, client, number) if call and self._is_running(call) else None
+
+    def highest_admitted(self) -> dict[bytes, int]:
+        """Return each caller's highest admitted number, including late calls."""
+        highest = dict(self.last_numbers)
+        for client, late in self._late.items():
+            highest[client] = max(late.highest, highest.get(client, 0))
+        return highest
+
+    def check(self) -> None:
+        """Assert the invariants."""
+        admitted: dict[CallId, ActorCall] = {}
+        for group in self.groups.values():
+            assert len(group.running) <= group.limit, f"group {group.name!r} exceeds its limit"
+            assert not group.running.keys() & group.waiting.keys()
+            for call in (*group.waiting, *group.running):
+                admitted.update({(each.client, each.number): call for each in members_of(call)})
+        assert self._admitted.items() <= admitted.items(), "the index has a finished call"
+        assert not self.is_serial or self.admitted_count <= 1, "a serial actor has admitted ahead"
+        assert not (self._batch_len and self._due_len)
+        assert self._batch_len + self._due_len <= len(self.inbox)
+        assert not (self.is_closed and self.waiting()), "a closed mailbox has waiting calls"
+
+    def _find_admitted(self, client: bytes, number: int) -> ActorCall | None:
+        if not self.is_serial:
+            return self._admitted.get((client, number))
+        for call in self.default.running or self.default.waiting:
+            if _member(call, client, number):
+                return call
+        return None
+
+    def _is_running(self, call: ActorCall) -> bool:
+        return any(call in group.running for group in self.groups.values())
+
+    # -- Admission -------------------------------------------------------------------------------
+
+    def _is_new(self, call: ActorCall) -> bool:
+        if call.oldest is not None:
+            return call.number not in self._late.get(call.client, ())
+        return call.number > self.last_numbers.get(call.client, 0)
+
+    def _admit(self, call: ActorCall) -> bool:
+        """Record the number of a call, and return False if it is a duplicate."""
+        client, number = call.client, call.number
+        if call.oldest is not None:
+            if not self._late.setdefault(client, LateCalls()).accept(number, call.oldest):
+                return False
+        elif number > self.last_numbers.get(client, 0):
+            self.last_numbers[client] = number
+        else:
+            return False
+        if client in (unanswered := self._callers.unanswered):
+            unanswered[client][number] = None
+        return True
+
+    def _reason_to_skip(self, call: ActorCall, now: float) -> Reason | None:
+        callers = self._callers
+        if callers.early_cancels and (call.client, call.number) in callers.early_cancels:
+            callers.early_cancels.pop((call.client, call.number), None)
+            call.is_cancelled = True
+        if call.deadline and now >= local_time(call.deadline, callers.node, call.since or now):
+            return Reason.EXPIRED
+        return Reason.CANCELLED if call.is_cancelled else None
+
+    def _start_waiting(self, group: Group, now: float) -> ActorCall | Skip:
+        call = next(iter(group.waiting))
+        # A journal may have logged the batch, which must then run as it is.
+        skip = self.recheck(call, now) if self.is_repeat is None else None
+        if skip is None:
+            group.running[call] = [*call.members] if call.members else ()
+        if skip is None or not call.members:
+            del group.waiting[call]
+        return skip or call
+
+    # -- Batches ---------------------------------------------------------------------------------
+
+    def _is_due(self, policy: MethodPolicy | None, now: float) -> bool:
+        """Return False if the first call of the inbox waits for its batch to fill."""
+        inbox, first = self.inbox, self.inbox[0]
+        if self._due_len or policy is None or not policy.batch_size or first.returns == BATCHED:
+            return True
+        assert self.policy_of is not None
+        length, length_max = self._batch_len or 1, min(len(inbox), policy.batch_size)
+        while length < length_max and self.policy_of(inbox[length]) is policy:
+            length += 1
+        if length == policy.batch_size or length < len(inbox) or self.is_draining:
+            self._due_len, self._batch_len = length, 0
+            return True
+        if not self._batch_len:
+            self.timer = BatchTimer(first, (first.since or now) + policy.batch_wait_s)
+        self._batch_len = length
+        return False
+
+    def _admit_batch(self, policy: MethodPolicy | None, now: float) -> ActorCall | None:
+        """Admit the due calls as a batch. Return None if the first call must be admitted alone.
+
+        A batch ends before a duplicate. In a journal it also ends before any other call that will
+        not run, because a checkpoint may follow the record of that call.
+        """
+        inbox, is_repeat = self.inbox, self.is_repeat
+        if inbox[0].returns == BATCHED:  # An earlier incarnation has started it.
+            for each in members_of(inbox[0]):
+                self._admit(each)
+            return inbox.popleft()
+        if policy is None or not policy.batch_size:
+            self._due_len = self._batch_len = 0
+            return None
+        members, keys = list[ActorCall](), set[Any]()
+        while len(members) < self._due_len and self._is_new(call := inbox[0]):
+            if is_repeat and (self._reason_to_skip(call, now) or is_repeat(call, keys)):
+                break
+            self._admit(call)
+            members.append(inbox.popleft())
+        self._due_len -= len(members) or 1
+        if not members:
+            return None
+        batch = batch_of(members, policy.wire_name, is_logged=is_repeat is not None)
+        if not self.is_serial:
+            self._admitted.update({(each.client, each.number): batch for each in members})
+        return batch
+
+
+def _member(call: ActorCall, client: bytes, number: int) -> ActorCall | None:
+    """Return the call with this id, if it is `call` or in the batch `call`."""
+    found = (each for each in members_of(call) if each.number == number and each.client == client)
+    return next(found, None)

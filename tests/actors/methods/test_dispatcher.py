@@ -1,0 +1,156 @@
+"""What callers cannot see of a worker's dispatch: started calls, time slices and pool threads."""
+
+import pickle
+import queue
+import threading
+
+import pytest
+
+from tests.actors.fakes import CALLER, NODE, FakeRuntime, workplace_of
+from tests.waiting import wait_until
+from zray.actors.actor_call import ActorCall
+from zray.actors.methods import dispatcher, thread_pool
+from zray.actors.methods.actor_executor import ActorExecutor
+from zray.actors.methods.instance import Instance
+from zray.actors.work_queue import ActorStart
+
+ACTOR = b"a" * 16
+DETAILS = {
+    **{"class": "Log", "name": None, "isolation": "process", "async": False, "groups": {}},
+    **{"resources": {}, "gpus": [], "methods": {}, "pending": -1},
+}
+
+
+class Log:
+    """An actor that records its calls, together with its worker."""
+
+    def __init__(self, concurrency):
+        runtime = FakeRuntime()
+        runtime.transport.knows, runtime.node = lambda _peer: True, NODE[:4] + bytes(4)
+        runtime.wake_reader = lambda: None
+        self.context = workplace_of(runtime)
+        self.actors = actors = ActorExecutor(self.context)
+        details = {**DETAILS, "concurrency": concurrency}
+        start = ActorStart([ACTOR, 0, b"class", details, b"", (CALLER, "")])
+        self.instance = Instance(start, actors.dispatcher.callers)
+        self.instance.value = self
+        actors._choose_executor(self.instance)
+        actors.incarnations.register(self.instance)
+        self.started, self.threads, self.now, self.gate = [], [], 0.0, threading.Event()
+
+    def last_started(self):
+        return self.context.started_calls.numbers[self.instance.slots[CALLER]]
+
+    def note(self):
+        self.started.append(self.last_started())
+        self.threads.append(threading.current_thread())
+
+    def take_long(self):
+        self.now = float("inf")
+
+    def leave(self):
+        self.context.request_exit("the test asks")
+
+    def block(self):
+        assert self.gate.wait(30)
+
+    def send(self, *methods):
+        first = self.instance.mailbox.last_numbers.get(CALLER, 0) + 1
+        calls = [
+            ActorCall(CALLER, [ACTOR, number, method, 1, pickle.dumps((), 5)], 0)
+            for number, method in enumerate(methods, first)
+        ]
+        self.actors.dispatcher.dispatch(self.actors.dispatcher.deliver(calls))
+
+    def note_and_become_idle(self):
+        self.send("note")
+        pool = self.actors.threads._pools[self.instance.mailbox.default]
+        wait_until(lambda: len(pool.idle) == pool.size)
+
+
+@pytest.fixture
+def serial(monkeypatch):
+    log = Log(1)
+    monkeypatch.setattr(dispatcher, "_now", lambda: log.now)
+    return log
+
+
+@pytest.fixture
+def threaded(monkeypatch):
+    monkeypatch.setattr(thread_pool, "_IDLE_S", 0.01)
+    before, log = set(threading.enumerate()), Log(2)
+    yield log
+    log.gate.set()
+    log.actors.threads.abandon(log.instance)
+    wait_until(lambda: set(threading.enumerate()) <= before, what="the end of idle threads")
+
+
+def test_each_call_is_recorded_as_started_before_it_runs(serial):
+    serial.send("note", "note", "note")
+    assert serial.started == [1, 2, 3]
+
+
+@pytest.mark.parametrize("method", ["take_long", "leave"])
+def test_a_time_slice_ends_when_results_are_due_or_the_worker_exits(serial, method):
+    serial.send("note", method, "note")
+    assert serial.started == [1]
+    assert serial.context.queue.items[0] is serial.instance
+
+
+def test_a_call_is_recorded_as_started_only_when_it_gets_a_slot(threaded):
+    threaded.send("block", "block", "note")
+    assert threaded.last_started() == 2
+    threaded.gate.set()
+    wait_until(lambda: threaded.started == [3])
+
+
+def test_calls_rotate_over_the_threads_of_their_group(threaded):
+    for _ in range(6):
+        threaded.note_and_become_idle()
+    assert len(set(threaded.threads)) == 2
+    assert threaded.threads[:2] * 3 == threaded.threads
+
+
+def test_a_group_gets_no_extra_thread_while_its_own_are_becoming_idle(threaded, monkeypatch):
+    wait = threaded.actors.threads._wait
+    monkeypatch.setattr(threaded.actors.threads, "_wait", lambda *a: threaded.block() or wait(*a))
+    for _ in range(2):
+        threaded.send("note")
+        wait_until(lambda: not threaded.instance.running_calls())
+    threaded.send("note")
+    threaded.gate.set()
+    wait_until(lambda: len(threaded.threads) == 3)
+    assert len(set(threaded.threads)) == 2
+
+
+def test_an_idle_thread_is_reused_if_no_new_thread_can_start(threaded, monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    threaded.note_and_become_idle()
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    threaded.note_and_become_idle()
+    assert threaded.threads[0] is threaded.threads[1]
+
+
+def test_idle_threads_exit_in_a_shared_worker_and_later_calls_get_new_ones(threaded):
+    threaded.context.shared = True
+    threaded.note_and_become_idle()
+    wait_until(lambda: not threaded.threads[0].is_alive())
+    threaded.note_and_become_idle()
+    assert threaded.started == [1, 2]
+
+
+def test_a_call_handed_to_a_thread_that_is_about_to_exit_still_runs(threaded, monkeypatch):
+    class Late(queue.SimpleQueue):
+        def get(self, block=True, timeout=None):
+            if timeout is not None and threaded.started == [1]:
+                threaded.send("note")  # Before the thread checks whether it is still idle.
+                raise queue.Empty
+            return super().get(block, timeout)
+
+    monkeypatch.setattr(thread_pool, "_Handoff", Late)
+    threaded.context.shared = True
+    threaded.send("note")
+    wait_until(lambda: len(threaded.threads) == 2)
+    assert threaded.threads[0] is threaded.threads[1]
