@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -79,6 +80,13 @@ class TellerProcess:
                     self._offset += len(line)
                     oracle.add_log(*(row := json.loads(line)))
                     self.is_running = self.is_running and row != ["paused"]
+
+    def explain(self) -> str:
+        """Return the end of the teller's error output, with its stacks."""
+        errors_path = self._path.with_suffix(".err")
+        self._process.send_signal(signal.SIGUSR1)
+        wait_until(lambda: " in <module>" in errors_path.read_text())
+        return f"{errors_path.name}:\n{errors_path.read_text()[-4000:]}"
 
     def kill(self, oracle: Oracle | None) -> None:
         """Kill the teller, after which the oracle has its whole log."""
@@ -207,7 +215,11 @@ class Checker:
 
         for teller in self._tellers.values():
             teller.command("pause")
-        wait_until(are_paused, self._bound_s, what="the outcomes of the tellers' calls")
+        try:
+            wait_until(are_paused, self._bound_s)
+        except AssertionError as error:
+            stuck = [each.explain() for each in self._tellers.values() if each.is_running]
+            raise AssertionError("\n".join(["calls have no outcome", *stuck])) from error
 
     def _audit(self) -> None:
         """Read statements until no transfer is in flight, and have the oracle check them."""

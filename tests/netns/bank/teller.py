@@ -12,10 +12,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import faulthandler
 import json
 import os
 import queue
 import random
+import signal
 import sys
 import threading
 import time
@@ -26,12 +29,15 @@ from typing import Any, NamedTuple
 import zray
 from tests.netns.bank.accounts import ACCOUNTS, NAMESPACE, Hop
 from zray import errors
+from zray.util import state
 
 PENDING_MAX = 24
 RUSH_S = 0.3
 """How long a teller orders transfers as fast as it can, so that a fault hits calls in flight."""
 LARGE_BYTES = 1 << 20
 RETRY_S = 0.3
+STUCK_S = 20.0
+"""A teller that cannot pause for this long explains its oldest call on stderr."""
 ACTOR_ERRORS = (errors.ActorDiedError, errors.ActorUnavailableError)
 NODE_ERRORS = (errors.NodeDiedError, errors.NodeStartError)
 
@@ -93,6 +99,10 @@ class Teller:
             self._rush_until = time.monotonic() + RUSH_S
         elif command == "pause":
             try:
+                self._collect(len(self._pending), timeout_s=STUCK_S)
+                for reply in [*self._pending][:1]:
+                    with contextlib.suppress(errors.ZrayError):
+                        print(state.why(reply), file=sys.stderr, flush=True)
                 self._collect(len(self._pending), timeout_s=None)
             finally:
                 log("paused")
@@ -141,6 +151,7 @@ class Teller:
 
 
 if __name__ == "__main__":
+    faulthandler.register(signal.SIGUSR1)
     teller = Teller(sys.argv[1], sys.argv[2], float(sys.argv[3]))
     threading.Thread(target=teller.read_commands, daemon=True).start()
     teller.run()
