@@ -7,6 +7,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol.rows import MethodCall
+
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
@@ -27,16 +29,16 @@ class ActorCall:
     arguments: bytes
 
     def __init__(
-        self, client: bytes, row: Sequence[Any], incarnation: int, since: float | None = None
+        self, client: bytes, row: MethodCall, incarnation: int, since: float | None = None
     ) -> None:
         self.client = client
         self.since = since
         """The time.monotonic() at which its message arrived, if known."""
         self.incarnation = incarnation
         """The incarnation that the caller addressed, which may not have started here yet."""
-        self.oldest: int | None = None
+        self.oldest = row.oldest
         """For a call that later ones have overtaken: the lowest number that may still arrive."""
-        self.deadline: Sequence[Any] | None = None
+        self.deadline: Sequence[Any] | None = row.deadline
         """A Deadline (zray/protocol/deadlines.py)."""
         self.members: list[ActorCall] | None = None
         """The calls of a batch (methods/batches.py)."""
@@ -47,9 +49,8 @@ class ActorCall:
         """Set when the method starts."""
         self.retries = 0
         """The number of retries for retry_exceptions so far."""
-        if len(row) > 5:
-            *row, self.oldest, self.deadline = row
-        self.actor, self.number, self.method, self.returns, self.arguments = row
+        self.actor, self.number, self.method = row.actor, row.number, row.method
+        self.returns, self.arguments = row.returns, row.arguments
 
 
 Delivery = list[ActorCall]
@@ -57,7 +58,7 @@ Delivery = list[ActorCall]
 
 
 def deliveries_of(
-    client: bytes, rows: Sequence[Sequence[Any]], incarnation: int, now: float
+    client: bytes, rows: Sequence[MethodCall], incarnation: int, now: float
 ) -> list[Delivery]:
     """Return the calls of a message, grouped by actor."""
     if len(rows) == 1:

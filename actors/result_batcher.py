@@ -14,10 +14,12 @@ from typing import Any
 from zray.client.core_worker import CoreWorker
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
+from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_MAX_US, RESULT_DELAY_US
 from zray.protocol.packing import pack_bytes, packb
-from zray.session.outbox import QueuedMessage, pack_message
+from zray.protocol.rows import Report
+from zray.session.outbox import QueuedMessage
 
 from .methods.reply_cache import ReplyCache
 from .work_queue import TaskRange
@@ -115,8 +117,7 @@ class ResultBatcher:
                 client, number, result, special = unsent[0]
                 payloads: tuple[bytes, ...] = ()
                 if len(result) < _SEPARATE_BYTES_MIN:
-                    fields = ([number], [result], special)
-                    header = packb((messages.REPLIES, *fields))
+                    header = encode_unbounded(messages.Replies([number], [result], special))
                 else:
                     row = _replies_message(client, [number], [result], special, node=self._node)
                     _client, header, payloads = row
@@ -159,7 +160,7 @@ class ResultBatcher:
         """Yield one message for each range and each caller, and a progress report for the node."""
         replies: dict[bytes, tuple[Any, Any]] = {}
         special_clients: set[bytes] = set()
-        reports: list[list[Any]] = []
+        reports: list[Report] = []
         node, local, remote = self._node, 0, 0
         if _are_replies_to_one(gathered):
             (client, *_), numbers, outcomes, specials = zip(*gathered, strict=True)
@@ -182,30 +183,30 @@ class ResultBatcher:
                 else:
                     remote += count
                 if work.reconstruct:
-                    reconstructed = (work.client, *fields, values)
-                    yield pack_message(self._node, messages.RECONSTRUCTED, *reconstructed)
+                    assert not isinstance(values, bytes)
+                    yield (
+                        node,
+                        encode_unbounded(messages.Reconstructed(work.client, *fields, values)),
+                        (),
+                    )
                 elif isinstance(values, bytes):
                     if values:
-                        yield pack_message(
-                            work.client, messages.MAP_RESULTS, *fields, payloads=(values,)
-                        )
+                        yield work.client, encode_unbounded(messages.MapResults(*fields)), (values,)
                 else:
                     is_separate = len(values) > 1 and _use_separate_frames(
                         values, work.client, node
                     )
                     payloads = tuple(values) if is_separate else (pack_bytes(values),)
-                    header_fields = (*fields, special, busy_us)
-                    yield pack_message(
-                        work.client, messages.RESULTS, *header_fields, payloads=payloads
-                    )
+                    results = messages.Results(*fields, special, busy_us)
+                    yield work.client, encode_unbounded(results), payloads
                 if not work.direct:
-                    report: list[Any] = [work.client, work.first, low, low + count, busy_us]
-                    if special or work.used is not None:
-                        report.append(failed_items(values, low, count) if special else [])
-                    if work.used is not None:
-                        report.append(work.used)
-                        work.used = None
-                    reports.append(report)
+                    failed = failed_items(values, low, count) if special else ()
+                    reports.append(
+                        Report(
+                            work.client, work.first, low, low + count, busy_us, failed, work.used
+                        )
+                    )
+                    work.used = None
         for client, (numbers, outcomes) in replies.items():
             is_special = client in special_clients
             if self._remote_calls:
@@ -218,7 +219,7 @@ class ResultBatcher:
                 part = slice(at, at + CALLS_MAX)
                 yield _replies_message(client, numbers[part], outcomes[part], is_special, node=node)
         if reports:
-            yield pack_message(self._node, messages.FINISHED, reports)
+            yield self._node, encode_unbounded(messages.Finished(reports)), ()
         is_stream = remote >= _REMOTE_STREAM_MIN or local >= _LOCAL_STREAM_MIN
         self.delay_s = min(2 * self.delay_s, _DELAY_MAX_S) if is_stream else _DELAY_S
 
@@ -228,12 +229,7 @@ class ResultBatcher:
         with self.runtime.lock:
             self.runtime.session.outbox.message(
                 work.client,
-                messages.RESULTS,
-                work.first,
-                item,
-                1,
-                True,
-                0,
+                messages.Results(work.first, item, 1, True, 0),
                 payloads=(packb(result),),
             )
         self.runtime.sender.flush()
@@ -247,7 +243,7 @@ class ResultBatcher:
     def send_item(self, client: bytes, number: int, index: int, outcome: bytes) -> None:
         """Send one item at once, because its consumer may be waiting for it."""
         with self.runtime.lock:
-            self.runtime.session.outbox.message(client, messages.YIELDED, number, index, outcome)
+            self.runtime.session.outbox.message(client, messages.Yielded(number, index, outcome))
         self.runtime.sender.flush()
 
     def yield_item(
@@ -345,8 +341,8 @@ def _replies_message(
 ) -> QueuedMessage:
     if _use_separate_frames(outcomes, client, node):
         payloads = tuple(outcomes)
-        return pack_message(client, messages.REPLIES, numbers, [], special, payloads=payloads)
-    return pack_message(client, messages.REPLIES, numbers, outcomes, special)
+        return client, encode_unbounded(messages.Replies(numbers, [], special)), payloads
+    return client, encode_unbounded(messages.Replies(numbers, outcomes, special)), ()
 
 
 def failed_items(outcomes: list[bytes] | bytes, low: int, count: int) -> list[int]:

@@ -285,7 +285,7 @@ class ValueIO:
         if self.work is None:
             self.release_ahead()  # Left by cancelled calls. An actor may never be idle.
         replies = runtime.rpc.request(
-            messages.ADD_REF, [stored_id, *self._upcoming_objects(stored_id)], True
+            messages.AddRef([stored_id, *self._upcoming_objects(stored_id)], True)
         )
         ((_stored_id, location), *others) = replies
         if others:
@@ -357,7 +357,7 @@ class ValueIO:
                 else:
                     unknown.append(stored_id)
         if unknown:
-            replies = runtime.rpc.request(messages.ADD_REF, unknown, True)
+            replies = runtime.rpc.request(messages.AddRef(unknown, True))
             with runtime.lock:
                 for stored_id, location in replies:
                     if location is not None:
@@ -393,12 +393,12 @@ class ValueIO:
                 call = unpackb(work.payload)[task_number_of(number) - work.first]
                 with runtime.lock:
                     submitted = (work.task_class.number, packb([call]))
-                    runtime.session.outbox.call(messages.LEASED_TASK, result_id, *submitted)
+                    runtime.session.outbox.call(messages.LeasedTask(result_id, *submitted))
             return result
         data = blob.to_bytes(encoded)
         if nested_ids:
             with runtime.lock:
-                runtime.session.outbox.call(messages.ADD_NESTED_REFS, result_id, nested_ids, holder)
+                runtime.session.outbox.call(messages.AddNestedRefs(result_id, nested_ids, holder))
             return outcome.with_refs(nested_ids, data)
         return data
 

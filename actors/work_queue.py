@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from zray.client.task_context import ExecutionInfo
 from zray.protocol.arguments import calls_in, task_name
+from zray.protocol.rows import ActorStart, Usage
 from zray.protocol.specs import TaskSpec
 
 from .actor_call import ActorCall, Delivery
@@ -63,8 +64,7 @@ class LoadedTaskClass:
         "writable",
     )
 
-    def __init__(self, row: Sequence[Any], number: int = 0) -> None:
-        spec = TaskSpec(*row)
+    def __init__(self, spec: TaskSpec, number: int = 0) -> None:
         self.number = number
         """The number that its client gave it."""
         self.function_id = spec.function_id
@@ -146,7 +146,7 @@ class TaskRange:
         self.cancelled: set[int] | None = None
         self.superseded: set[int] | None = None
         """Items that another attempt has finished. Their interruption here is not reported."""
-        self.used: list[int] | None = None
+        self.used: Usage | None = None
         """The usage of its last long task, for the next report (telemetry/resource_usage.py)."""
         self.transferred: list[Any] = []
         """Argument references from the lease holder, which are released at the end."""
@@ -164,17 +164,6 @@ class TaskRange:
         if self.calls is None:
             self.calls = calls_in(self.payload)
         return task_name(self.calls, item) or self.task_class.name
-
-
-class ActorStart:
-    """A request to create an actor."""
-
-    __slots__ = ("actor", "arguments", "class_id", "details", "incarnation", "owner")
-
-    def __init__(self, row: list[Any]) -> None:
-        (self.actor, self.incarnation, self.class_id, self.details, self.arguments, self.owner) = (
-            row
-        )
 
 
 class ActorEnd:
@@ -220,9 +209,9 @@ class WorkQueue:
             work.next = min(work.next, item)
             return item
 
-    def steal(self, count: int | None) -> list[list[Any]]:
+    def steal(self, count: int | None) -> list[tuple[bytes, int, int, int]]:
         """Remove up to `count` unstarted tasks from the tail and return their ranges."""
-        rows: list[list[Any]] = []
+        rows: list[tuple[bytes, int, int, int]] = []
         remaining = count if count is not None else 1 << 60
         with self.lock:
             ranges = self.ranges()
@@ -234,7 +223,7 @@ class WorkQueue:
                 taken = min(remaining, work.high - work.next)
                 if taken <= 0 or work.direct:
                     continue
-                rows.append([work.client, work.first, work.high - taken, work.high])
+                rows.append((work.client, work.first, work.high - taken, work.high))
                 work.high -= taken
                 remaining -= taken
         rows.reverse()

@@ -27,6 +27,7 @@ from zray.protocol import messages
 from zray.protocol.ids import node_of
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
+from zray.protocol.rows import ActorStart
 from zray.serialization import child_processes, sources
 from zray.store.started_calls import StartedCallsWriter
 
@@ -47,7 +48,7 @@ from .telemetry import breakpoint_hook, log_prefix
 from .telemetry.events import CoalescedSpan
 from .telemetry.slow_imports import SlowImports
 from .telemetry.stack_dump import WorkerInspector
-from .work_queue import ActorEnd, ActorStart, LoadedTaskClass, TaskRange
+from .work_queue import ActorEnd, LoadedTaskClass, TaskRange
 
 _EARLY_MAX = 10_000
 _NEXT_MAX = 64
@@ -101,13 +102,13 @@ class WorkerLoop:
         child_processes.install()
         runtime.connection.control_handlers.update(
             {
-                messages.STEAL_REQUEST: self._on_steal_request,
-                messages.INTERRUPT: self._on_interrupt,
-                messages.SUPERSEDED: self._on_superseded,
-                messages.EXIT: self._on_exit,
-                messages.END_ACTOR: self._on_end_actor,
-                messages.RELEASE_ACTOR: self.actors.release,
-                messages.EVENTS_REQUEST: context.events.send,
+                messages.StealRequest: self._on_steal_request,
+                messages.Interrupt: self._on_interrupt,
+                messages.Superseded: self._on_superseded,
+                messages.Exit: self._on_exit,
+                messages.EndActor: self._on_end_actor,
+                messages.ReleaseActor: lambda message: self.actors.release(message.actor),
+                messages.EventsRequest: lambda message: context.events.send(message.request),
             }
         )
         debug_state.install(runtime, WorkerInspector(context, self.actors).details)
@@ -386,7 +387,7 @@ class WorkerLoop:
             ):
                 return
             self._reported_blocked = is_blocked
-            self.runtime.sender.notify(messages.BLOCKED if is_blocked else messages.UNBLOCKED)
+            self.runtime.sender.notify(messages.Blocked() if is_blocked else messages.Unblocked())
 
     def _is_worth_reporting(self) -> bool:
         """Return whether blocking frees anything: a CPU, or tasks queued after the blocked one.
@@ -424,20 +425,19 @@ class WorkerLoop:
 
     # -- Incoming messages -----------------------------------------------------------------------
 
-    def _on_message(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        _version, kind, _payload_count, *fields = message
-        if kind == messages.CALL:
-            (rows, incarnation), now = fields, time.monotonic()
+    def _on_message(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes]) -> None:
+        if isinstance(message, messages.Call):
             if payloads and node_of(sender) == self.runtime.connection.node:
                 self._accept_transfer(unpackb(payloads[0]))
-            self._enqueue(deliveries_of(sender, rows, incarnation, now))
-        elif kind == messages.RUN:
-            self._on_run(sender, fields, payloads)
-        elif kind == messages.START_ACTOR:
-            (actors,) = fields
-            self._enqueue([ActorStart(row) for row in actors])
-        elif kind == messages.CONSUMED:
-            self.context.outbound.consumed(sender, *fields)
+            self._enqueue(
+                deliveries_of(sender, message.calls, message.incarnation, time.monotonic())
+            )
+        elif isinstance(message, messages.Run):
+            self._on_run(sender, message, payloads)
+        elif isinstance(message, messages.StartActor):
+            self._enqueue(message.actors)
+        elif isinstance(message, messages.Consumed):
+            self.context.outbound.consumed(sender, message.number, message.index)
 
     def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""
@@ -454,25 +454,35 @@ class WorkerLoop:
         arrived = self.runtime.connection.transport.arrived
         run_all(map(called, (self.queue.items.extend, arrived.__delitem__), (items, 0)))
 
-    def _on_run(self, sender: bytes, fields: list[Any], payloads: list[bytes]) -> None:
-        client, number, spec, first, count, low, high, mode, gpus, transferred = fields
-        key = (client, number)
+    def _on_run(self, sender: bytes, run: messages.Run, payloads: list[bytes]) -> None:
+        client, first, low, high = run.client, run.first, run.low, run.high
+        key = (client, run.class_no)
         task_class = self.classes.get(key)
         if task_class is None:
-            task_class = self.classes[key] = LoadedTaskClass(spec, number)
+            assert run.spec is not None, "the first RUN of a class has its spec"
+            task_class = self.classes[key] = LoadedTaskClass(run.spec, run.class_no)
         runtime = self.runtime
-        if not runtime.connection.transport.knows(client) and mode < 2:
+        if not runtime.connection.transport.knows(client) and run.mode < 2:
             # A lease holder is on this node, so its socket is in the same directory.
             runtime.connection.transport.connect(
                 client, f"ipc://{runtime.connection.directory}/{client.hex()}"
             )
         direct = sender != runtime.connection.node
         work = TaskRange(
-            client, task_class, first, count, low, high, mode, payloads[0], gpus, direct=direct
+            client,
+            task_class,
+            first,
+            run.count,
+            low,
+            high,
+            run.mode,
+            payloads[0],
+            run.gpus,
+            direct=direct,
         )
-        if transferred:
+        if run.transferred:
             with runtime.lock:
-                work.transferred = runtime.session.references.accept_transfer(transferred)
+                work.transferred = runtime.session.references.accept_transfer(run.transferred)
         early = self._cancelled_early(client, first, low, high) if self._early_cancels else ()
         if early:
             work.cancelled = {item for _, _, item in early}
@@ -493,13 +503,14 @@ class WorkerLoop:
 
     # -- The control channel (I/O thread) --------------------------------------------------------
 
-    def _on_steal_request(self, count: int | None) -> None:
+    def _on_steal_request(self, message: messages.StealRequest) -> None:
         self.runtime.receiver.read_in_background()
         self.tasks.on_long_task()  # The node may be asking only because results are unsent.
-        rows = self.queue.steal(count)
-        self.runtime.sender.notify(messages.STEAL_REPLY, rows)
+        rows = self.queue.steal(message.count)
+        self.runtime.sender.notify(messages.StealReply(rows))
 
-    def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
+    def _on_interrupt(self, message: messages.Interrupt) -> None:
+        client, first, item = message.client, message.first, message.item
         runtime = self.runtime
         runtime.receiver.read_in_background()
         work = self.queue.cancel(client, first, item, self._running_item(first))
@@ -508,10 +519,10 @@ class WorkerLoop:
             return
         execution = self.interrupts.request(client, first + item)
         if execution is not None:
-            if recursive:
+            if message.recursive:
                 current_task.cancel_children(runtime, execution.children_to_cancel)
             return
-        self.dispatcher.cancel(client, first + item, recursive)
+        self.dispatcher.cancel(client, first + item, message.recursive)
         self._early_cancels[(client, first, item)] = None
         # The task may be in the transport, which is otherwise not read while user code runs.
         self._expected_tasks.append(item)
@@ -523,12 +534,13 @@ class WorkerLoop:
         running = self.interrupts.running
         return running.current_number() - first if running is not None else -1
 
-    def _on_superseded(self, client: bytes, first: int, item: int) -> None:
+    def _on_superseded(self, message: messages.Superseded) -> None:
         """Stop a task that another attempt has finished.
 
         A task that is not here has either finished or is in flight, and then runs in vain.
         Remembering the message for it could stop a later, legitimate attempt.
         """
+        client, first, item = message.client, message.first, message.item
         self.runtime.receiver.read_in_background()
         self.queue.supersede(client, first, item)
         if self.queue.cancel(client, first, item, self._running_item(first)) is None:
@@ -536,26 +548,26 @@ class WorkerLoop:
             if execution is not None:
                 current_task.cancel_children(self.runtime, execution.children_to_cancel)
 
-    def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
+    def _on_end_actor(self, message: messages.EndActor) -> None:
         self.runtime.receiver.read_in_background()
-        end = ActorEnd(actor, incarnation, killed=bool(killed))
+        end = ActorEnd(message.actor, message.incarnation, killed=message.killed)
         if end.killed:
             self.actors.kill(end)  # Now, ahead of the queued calls that it must prevent.
-            self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
+            self.runtime.sender.notify(messages.ActorKilled(end.actor, end.incarnation))
         else:
             self.queue.items.append(end)
         self.context.wake_main()
 
-    def _on_exit(self, reason: str) -> None:
+    def _on_exit(self, message: messages.Exit) -> None:
         # A task's result is sent before current_task.main is cleared, so a graceful EXIT may arrive
         # while the last task still appears to be running.
-        self._is_graceful_exit = reason in _GRACEFUL_REASONS
+        self._is_graceful_exit = message.reason in _GRACEFUL_REASONS
         if self.runtime.connection.node_died is not None or not (
             self._is_graceful_exit or current_task.main is None
         ):
             # The node is dead or user code is running, so exit immediately.
             self.context.exit_now(0 if self.runtime.connection.node_died is None else 1)
-        self.context.request_exit(reason or "the node asked")
+        self.context.request_exit(message.reason or "the node asked")
 
 
 class _ServesShared(threading.local):

@@ -48,8 +48,9 @@ from zray.host.resources import has_spare_cpus
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.poller import READABLE
-from zray.protocol import frames, messages
-from zray.protocol.ids import PROCESS_ID_BYTES, ProcessId
+from zray.protocol import messages
+from zray.protocol.codec import Decoder, encode
+from zray.protocol.ids import PROCESS_ID_BYTES
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.limits import (
     REPLY_BACKLOG_BYTES_MAX,
@@ -72,7 +73,7 @@ from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
 from .handlers.process_death import end_owned_work, process_died
 from .handlers.process_messages import MESSAGE_HANDLERS
-from .handlers.process_rpc import notification_handlers, request_handlers
+from .handlers.process_rpc import RPC_HANDLERS
 from .memory_monitor import MemoryMonitor
 from .objects.directory import ObjectDirectory
 from .objects.restart_pins import RestartPins
@@ -87,7 +88,6 @@ from .processes.log_rotation import rotate_log
 from .processes.outcomes import error_outcome
 from .processes.registry import Process, Processes
 from .processes.sender import ProcessSender
-from .processes.validation import check_fields
 from .processes.worker_pool import describe_exit
 from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
@@ -107,6 +107,8 @@ _TICK_MIN_S = 0.002
 """The shortest interval between two scheduler ticks, which only detect delays longer than this. A
 tick in every iteration would take a sixth of the iteration's time."""
 _SWEEP_S = 0.5
+_MESSAGES = Decoder(MESSAGE_HANDLERS)
+_RPCS = Decoder(RPC_HANDLERS)
 _BATCH_MESSAGES = 1000
 """The limit on inbox messages per iteration, so that the unix streams get their turn."""
 _FORK_WARNING_S = 10.0
@@ -167,8 +169,6 @@ class Node:
         self._set_up_revival(io)
         self.autoscaler = AutoscalerStatus()
         self.deadlock_detector = DeadlockMonitor(self)
-        self.notification_handlers = notification_handlers(self)
-        self.request_handlers = request_handlers(self)
         self.cluster: Cluster | None = None
         """Set by join(); None on a standalone node."""
         self.on_ready: Callable[[], None] | None = None
@@ -379,9 +379,9 @@ class Node:
         for process_id, deltas, results in releases:
             self.objects.release(process_id, deltas, results)
 
-    def defer_rpc(self, process: Process, kind: int, *fields: Any) -> bool:
+    def defer_rpc(self, process: Process, rpc: messages.Rpc) -> bool:
         """Defer an RPC whose object or actor is unknown. Return False if it was deferred before."""
-        return self.deferred_calls.defer(process, frames.pack(kind, *fields))
+        return self.deferred_calls.defer(process, encode(rpc))
 
     def _timeout_s(self, now: float) -> float:
         if self.deferred_calls.waiting or self.releases:
@@ -412,21 +412,16 @@ class Node:
                 self._malformed += 1  # The sender never completed a handshake.
             return
         try:
-            message = frames.unpack(header)
-            _version, kind, _payload_count, *fields = message
-            handler = MESSAGE_HANDLERS.get(kind)
-            if handler is None:
-                raise errors.RemoteProtocolError("not a message for a node")
-            check_fields(message)
+            message = _MESSAGES.decode(header)
             cluster = self.cluster
             if cluster is not None and cluster.spillback_handlers.forward_message(
-                process, kind, header
+                process, message, header
             ):
-                if kind == messages.ACTOR_STARTED:
+                if isinstance(message, messages.ActorStarted):
                     # The actor's references are counted on this node.
-                    self.restart_pins.on_actors_started(*fields)
+                    self.restart_pins.on_actors_started(message)
                 return
-            handler(self, process, payloads, *fields)
+            MESSAGE_HANDLERS[type(message)](self, process, payloads, message)
         except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
 
@@ -555,18 +550,13 @@ class Node:
 
     # -- processes -------------------------------------------------------------------------------
 
-    def _joined(
-        self,
-        stream: unix_stream.Channel,
-        role: str,
-        process_id: bytes,
-        pid: int,
-        details: dict[str, Any],
-    ) -> None:
+    def _joined(self, stream: unix_stream.Channel, hello: messages.Hello) -> None:
         """Register a connection with a valid HELLO as a process's control channel or RPC stream.
 
         Raises OSError, without any effect, if no descriptor is available.
         """
+        process_id, role, pid = hello.process, hello.role, hello.pid
+        details = hello.details
         if role == "calls":
             process = self.processes.by_id[process_id]
             process.rpc_stream = stream
@@ -579,7 +569,7 @@ class Node:
             self.peers.connect(process_id, details["endpoint"] + LISTENER_SUFFIX)
         process = self.processes.join(process_id, role, pid, stream, details)
         if role == "observer":
-            stream.queue(frames.pack(messages.WELCOME, {"node": self.node_id}))
+            stream.queue(encode(messages.Welcome({"node": self.node_id})))
             self.loop.watch(stream.fileno(), lambda: self._read_control_channel(process))
             return
         self.processes.by_routing_id[self.routing_id(process_id)] = process
@@ -598,7 +588,7 @@ class Node:
             "spin": self._may_spin,
             "in_cluster": bool(self.objects.node_id),
         }
-        stream.queue(frames.pack(messages.WELCOME, welcome), descriptors)
+        stream.queue(encode(messages.Welcome(welcome)), descriptors)
         self.loop.watch(stream.fileno(), lambda: self._read_control_channel(process))
         if role == "driver":
             now = self.clock()
@@ -648,25 +638,14 @@ class Node:
     def handle_rpc(self, process: Process, packed: bytes) -> None:
         """Handle one RPC of a process. A malformed RPC is counted and is never fatal."""
         try:
-            message = frames.unpack(packed)
-            kind = message[frames.KIND]
-            caller: ProcessId | Process = process.process_id
-            handler = self.notification_handlers.get(kind)
-            if handler is None:
-                caller = process
-                handler = self.request_handlers.get(kind)
-                if handler is None:
-                    raise errors.RemoteProtocolError("not a call to a node")
-            check_fields(message)
+            rpc = _RPCS.decode(packed)
             cluster = self.cluster
-            if cluster is not None and cluster.spillback_handlers.forward_rpc(
-                process, kind, packed
-            ):
+            if cluster is not None and cluster.spillback_handlers.forward_rpc(process, rpc, packed):
                 return
-            handler(caller, *message[frames.FIELDS])
+            RPC_HANDLERS[type(rpc)](self, process, rpc)
         except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
-            if frames.packed_kind(packed) in messages.REQUESTS:
+            if (kind := _RPCS.type_of(packed)) and issubclass(kind, messages.Request):
                 self.sender.reply(process, None, error)
 
     def defer_fork(self, command: Fork, error: OSError) -> None:
@@ -685,11 +664,11 @@ class Node:
 
     def _reclaim_from_clients(self) -> None:
         for process_id in self.processes.by_id:
-            self.sender.notify_best_effort(process_id, messages.RECLAIM_STORE)
+            self.sender.notify_best_effort(process_id, messages.ReclaimStore())
 
     def _unpin(self, objects_by_process: dict[bytes, list[bytes]]) -> None:
         for process_id, objects in objects_by_process.items():
-            self.sender.notify_best_effort(process_id, messages.UNPIN, objects)
+            self.sender.notify_best_effort(process_id, messages.Unpin(objects))
 
     # -- shutdown --------------------------------------------------------------------------------
 
@@ -699,7 +678,7 @@ class Node:
         if self.cluster is not None and self.role is Role.NODE and self.loop.is_stop_requested:
             self.cluster.draining.announce_stop()
         for process_id in list(self.processes.by_id):
-            self.sender.notify(process_id, messages.EXIT, f"the node stops: {self.loop.stopping}")
+            self.sender.notify(process_id, messages.Exit(f"the node stops: {self.loop.stopping}"))
         self._await_workers()
         all_ended = self.workers.close()
         self.handshakes.close()

@@ -24,7 +24,8 @@ from zray.net import node_sockets, tokens, unix_stream
 from zray.net.fds import ACCEPT_RESERVE, has_room_for_peer
 from zray.net.poller import new_poller
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
 from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION, SIGTERM_DRAIN_S
 from zray.protocol.roles import Role
@@ -300,9 +301,7 @@ def _open_cluster_io(
         context=context,
         inbox=PeerInbox(routes, links),
         links=links,
-        deliveries=RelaySender(
-            node.node_id, node.secret, frames.pack(messages.FORWARDED, payloads=1)
-        ),
+        deliveries=RelaySender(node.node_id, node.secret, encode(messages.Forwarded())),
         bulk=bulk,
         bulk_address=bulk_address,
         has_room_for_peer=has_room_for_peer,

@@ -46,93 +46,105 @@ def about(module: ModuleType) -> tuple[str, str]:
 # -------------------------------------------------------------------------------------- protocol
 
 
-def channels(names: Sequence[str], *tables: str) -> dict[str, str]:
-    """Return the description of each channel, taken from the message tables' docstrings."""
-    descriptions: dict[str, str] = {}
-    for what in tables:
-        name = ""
-        for line in what.splitlines():
-            first, _, rest = line.partition(" ")
-            if first in names:
-                name, line = first, rest
-                descriptions[name] = ""
-            if name:
-                descriptions[name] = f"{descriptions[name]} {line.strip()}".strip()
-    return {name: descriptions.get(name, "") for name in names}
+def fields_of(record: Any) -> str:
+    return ", ".join(f"`{name}`" for name in record.__struct_fields__) or "none"
+
+
+def meaning_of(record: Any) -> str:
+    return " ".join(record.__doc__.split())
+
+
+def message_table(kinds: Iterable[Any]) -> list[str]:
+    """Return the table of these message classes."""
+    from zray.protocol.codec import kind_of, name_of
+
+    return table(
+        ("kind", "message", "sender → receiver", "fields", "payload", "meaning"),
+        [
+            (
+                kind_of(each),
+                f"**{name_of(each)}**",
+                f"{each.sender} → {each.receiver}",
+                fields_of(each),
+                each.payload or "none",
+                meaning_of(each),
+            )
+            for each in sorted(kinds, key=kind_of)
+        ],
+    )
 
 
 def protocol_page() -> str:
     """Return the protocol page: ids, framing, and the messages of each channel."""
     from zray.protocol import (
         arguments,
-        frames,
+        codec,
         ids,
         legacy_arguments,
         limits,
         messages,
+        metrics,
         outcome,
         peer_messages,
+        rows,
         transfer_messages,
     )
 
-    first, what = about(messages)
-    every = (*messages.MESSAGES, *peer_messages.PEER_MESSAGES)
-    named = list(dict.fromkeys(row.channel for row in every))
-    intro = what.partition("mailbox ")[0].strip()
     body = [
-        f"Version {limits.PROTOCOL_VERSION}. {len(every)} messages.",
+        f"Version {limits.PROTOCOL_VERSION}.",
         'The words MUST and SHOULD are those of RFC 2119. A "process" is a driver or a worker; a'
         ' "client" is a process that submits work, as any worker may too.',
         "",
         "## Framing",
         "",
-        f"{intro}",
+        about(codec)[1],
         "",
         "```",
-        "message  = header *payload        ; payload_count frames",
-        "header   = msgpack-array(version, kind, payload_count, *fields)",
+        "message  = header *payload",
+        "header   = msgpack-array(kind, *fields)",
         "payload  = *OCTET                 ; opened by the last reader only",
         "```",
         "",
-        "A header with another version, an unknown kind or too few fields MUST raise"
+        "A header with an unknown kind, a malformed field or too few fields MUST raise"
         " RemoteProtocolError where it is read, and MUST NOT stop the reader.",
         "",
     ]
-    formats = {ids: "Identities", frames: "Headers", outcome: "Outcomes"}
+    formats = {ids: "Identities", outcome: "Outcomes"}
     formats |= {arguments: "Arguments", legacy_arguments: "Arguments of release 0.1"}
     for module, title in formats.items():
         sentence, details = about(module)
         body += [f"## {title}", "", sentence, "", details, ""]
-    for channel, text in channels(named, what, about(peer_messages)[1]).items():
-        rows = [row for row in every if row.channel == channel]
-        body += [f"## Channel: {channel}", "", text, ""]
-        body += table(
-            ("kind", "message", "sender → receiver", "fields", "payload", "meaning", "since"),
-            [
-                (
-                    row.kind,
-                    f"**{row.name}**",
-                    f"{row.sender} → {row.receiver}",
-                    ", ".join(f"`{name}`" for name in row.fields) or "none",
-                    row.payload or "none",
-                    row.text,
-                    row.since,
-                )
-                for row in rows
-            ],
-        )
+    for channel in messages.LocalMessage.__subclasses__():
+        body += [f"## Channel: {channel.channel}", "", meaning_of(channel), ""]
+        body += message_table(codec.kinds_of(channel))
+    modules = (rows.__name__, metrics.__name__)
+    records = [each for each in codec.Row.__subclasses__() if each.__module__ in modules]
+    body += ["## Records inside messages", ""]
+    body += table(
+        ("record", "fields", "meaning"),
+        sorted((each.__name__, fields_of(each), meaning_of(each)) for each in records),
+    )
+    body += ["## Channel: link", "", about(peer_messages)[1].partition("\nlink ")[2].strip(), ""]
+    body += table(
+        ("kind", "message", "fields", "payload", "meaning"),
+        [
+            (row.kind, f"**{row.name}**", ", ".join(row.fields), row.payload or "none", row.text)
+            for row in peer_messages.PEER_MESSAGES
+        ],
+    )
     body += also_on_links(peer_messages)
     sentence, details = about(transfer_messages)
     body += ["## Bulk ports", "", sentence, "", "```", details, "```"]
-    return page("Protocol", "zray/protocol", first, "", *body)
+    return page(
+        "Protocol", "zray/protocol", "The messages within a node and between nodes.", "", *body
+    )
 
 
 def also_on_links(tables: Any) -> list[str]:
     """Describe the process messages that a node relays unchanged to other nodes."""
-    from zray.protocol.messages import NAMES
 
     def names(kinds: Iterable[int]) -> str:
-        return ", ".join(f"**{NAMES[kind]}**" for kind in kinds)
+        return ", ".join(f"**{tables.PEER_ROWS[kind].name}**" for kind in kinds)
 
     return [
         f"On behalf of its processes a node also sends {names(tables.AS_CLIENT)};"

@@ -12,7 +12,8 @@ from functools import partial
 import msgpack
 
 from tests.whitebox.cluster.interrupting import interrupted_at, places_of
-from zray.protocol import frames, messages
+from tests.wire import plain, received
+from zray.protocol import messages
 from zray.protocol.specs import TaskSpec
 from zray.session.session import Session
 
@@ -83,22 +84,24 @@ class LeaseCluster:
         self.session.check()
         self._deliver()
 
-    def tell(self, sender, kind, *fields, payloads=()):
-        message = frames.unpack(frames.pack(kind, *fields, payloads=len(payloads)))
-        self.act(kind, partial(self.session.handle, sender, message, list(payloads)))
+    def tell(self, sender, message, payloads=()):
+        self.act(
+            type(message).__name__,
+            partial(self.session.handle, sender, received(message), list(payloads)),
+        )
 
     def _deliver(self):
         outbox = self.session.outbox
-        for _version, kind, _count, *fields in map(frames.unpack, outbox.calls):
-            if kind == messages.LEASE:
+        for kind, *fields in map(plain, outbox.calls):
+            if kind == messages.Lease:
                 self.requests.append(fields[0])
-            elif kind == messages.RETURN_LEASE:
+            elif kind == messages.ReturnLease:
                 assert not self.workers.pop(fields[0]), "a busy worker was returned"
         for peer, header, payloads in outbox.messages:
-            _version, kind, _count, *fields = frames.unpack(header)
-            rows = [fields[3:7]] if kind == messages.RUN else [row[1:5] for row in fields[0]]
+            kind, *fields = plain(header)
+            rows = [fields[3:7]] if kind == messages.Run else [row[1:5] for row in fields[0]]
             for (first, _size, low, high), payload in zip(rows, payloads, strict=True):
-                if kind == messages.RUN:
+                if kind == messages.Run:
                     assert peer in self.workers, "a task went to a worker without a lease"
                     self.workers[peer].append([first, low, high])
                 else:
@@ -124,7 +127,7 @@ class LeaseCluster:
         self.finished[first + item] += 1
         busy_us = self.rng.choice((50, 50, 200, 500, 500, 5000))
         payloads = (msgpack.packb([value_of(first + item)]),)
-        self.tell(sender, messages.RESULTS, first, item, 1, False, busy_us, payloads=payloads)
+        self.tell(sender, messages.Results(first, item, 1, False, busy_us), payloads=payloads)
 
     # -- steps -----------------------------------------------------------------------------------
 
@@ -146,7 +149,7 @@ class LeaseCluster:
             if self.rng.random() < 0.1:
                 self.act("revoke", partial(self.leases.on_revoked, worker, busy=False))
         is_revoked = worker is not None and self.rng.random() < 0.15
-        self.tell(NODE, messages.LEASED, self.requests.pop(0), worker, "", is_revoked)
+        self.tell(NODE, messages.Leased(self.requests.pop(0), worker, "", is_revoked))
 
     def finish_leased(self):
         if worker := self._some_worker(busy=True):
@@ -169,7 +172,7 @@ class LeaseCluster:
             requeued = [[first, item + 1, high]] * (item + 1 < high) + behind
             queue[:] = [[first, item, item + 1]]
             for row in requeued:
-                self.tell(worker, messages.TASKS_RETURNED, *row)
+                self.tell(worker, messages.TasksReturned(*row))
 
     def revoke(self):
         if worker := self._some_worker():
@@ -187,7 +190,7 @@ class LeaseCluster:
                 if self.tasks.batch_of(number).task_class.max_retries == 0:
                     self.may_crash.add(number)
             del self.workers[worker]
-            self.tell(NODE, messages.PROCESS_DIED, worker, "killed")
+            self.tell(NODE, messages.ProcessDied(worker, "killed"))
 
     def cancel(self):
         if pending := [number for number in self.arguments if number not in self.session.results]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zray.protocol import frames
+from tests.wire import plain
 from zray.session.outbox import Outbox
 
 
@@ -13,9 +13,9 @@ def taken(outbox: Outbox) -> list[list[Any]]:
     calls, outbox.calls = outbox.calls, []
     queued, outbox.messages = outbox.messages, []
     packed = [*calls, *(header for _peer, header, _payloads in queued)]
-    return [[message[1], *message[3:]] for message in map(frames.unpack, packed)]
+    return [plain(header) for header in packed]
 
 
-def sent(outbox: Outbox, kind: int) -> list[list[Any]]:
+def sent(outbox: Outbox, kind: type) -> list[list[Any]]:
     """Empty the outbox, and return the fields of its RPCs and messages of one kind."""
     return [fields for each, *fields in taken(outbox) if each == kind]

@@ -70,5 +70,5 @@ def apply_memory_pressure(size_bytes: int) -> None:
     """Allocate and free store memory, which makes the workers return what they cache."""
     runtime = global_state.runtime()
     with contextlib.suppress(ObjectStoreFullError):
-        offset = runtime.rpc.request(messages.ALLOCATE, size_bytes)[0]
-        runtime.sender.notify(messages.FREE, [offset])
+        offset = runtime.rpc.request(messages.Allocate(size_bytes))[0]
+        runtime.sender.notify(messages.Free([offset]))

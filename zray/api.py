@@ -314,7 +314,7 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
     if handle is None:
         searched = runtime().job.namespace if namespace is None else namespace
         query = {"name": name, "namespace": searched}
-        reason = runtime().rpc.request(messages.INSPECT, "missing_actor", query)
+        reason = runtime().rpc.request(messages.Inspect("missing_actor", query))
         raise errors.ActorNotFoundError(
             f"Failed to look up actor with name {name!r} in namespace {searched!r}: {reason}",
             name=name,

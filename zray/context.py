@@ -123,8 +123,8 @@ class RuntimeContext:
         """Return the cluster's session name, which is the same for all jobs."""
         table, key = "zray", b"session_name"
         proposed = f"session_{self.get_node_id()}".encode()
-        _runtime().rpc.request(messages.KV, "put", [table, key, proposed, False])
-        stored: bytes = _runtime().rpc.request(messages.KV, "get", [table, key])
+        _runtime().rpc.request(messages.Kv("put", [table, key, proposed, False]))
+        stored: bytes = _runtime().rpc.request(messages.Kv("get", [table, key]))
         return stored.decode()
 
     @property
@@ -162,7 +162,7 @@ class RuntimeContext:
     def get_node_labels(self) -> dict[str, str]:
         """Return the labels of the node that this process runs on."""
         node_id = self.get_node_id()
-        rows: list[dict[str, Any]] = _runtime().rpc.request(messages.INSPECT, "nodes", {})
+        rows: list[dict[str, Any]] = _runtime().rpc.request(messages.Inspect("nodes", {}))
         return next((dict(row["Labels"]) for row in rows if row["NodeID"] == node_id), {})
 
     @property

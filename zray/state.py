@@ -20,7 +20,7 @@ def ask(what: str, *, address: str | None = None, **arguments: Any) -> Any:
         arguments: the query's parameters, such as limit=1000 for objects.
     """
     if address is None:
-        return global_state.runtime_for_query().rpc.request(messages.INSPECT, what, arguments)
+        return global_state.runtime_for_query().rpc.request(messages.Inspect(what, arguments))
     with AdminClient(address) as observer:
         return observer.query(what, **arguments)
 

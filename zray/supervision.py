@@ -117,7 +117,7 @@ def watch_route(runtime: CoreWorker, route: ActorRoute) -> ObjectRef[ActorEnd]:
                 session.watches.actor_ended(route.actor, route.end_reason, route.cause)
                 session.after_arrival()
             elif route.state == UNBOUND:  # This process has never subscribed to that id.
-                session.outbox.call(messages.WATCH_ACTOR, route.actor)
+                session.outbox.call(messages.WatchActor(route.actor))
         runtime.sender.flush()
     except BaseException:
         connection.after_interrupt()

@@ -25,6 +25,7 @@ from zray.client.task_context import Execution
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.packing import unpackb
+from zray.protocol.rows import ActorStart
 from zray.store.started_calls import StartedCallsWriter
 
 from .. import current_task
@@ -35,14 +36,12 @@ from ..methods.call_executor import use_retry
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
 from ..telemetry.stack_dump import WorkerInspector
-from ..work_queue import ActorEnd, ActorStart
+from ..work_queue import ActorEnd
 from .argument_wait import ArgumentWaiter
 from .generators import NonBlockingGeneratorRunner
 
 _log = logging.getLogger("zray")
 _EXHAUSTED = object()
-_ACTOR = 0
-"""The position of the actor's id in a row of CALL."""
 _ONLY_INCARNATION = 0
 """The incarnation of a served object, which never restarts."""
 
@@ -82,9 +81,11 @@ class Service(ExecutionContext):
         runtime.hooks.before_kill = self._on_kill
         runtime.hooks.execution = self._execution
         runtime.hooks.on_submitted = lambda number: current_task.record_child(runtime, number)
-        runtime.connection.control_handlers[messages.END_ACTOR] = self._on_end_actor
-        runtime.connection.control_handlers[messages.INTERRUPT] = self._on_interrupt
-        runtime.connection.control_handlers[messages.EVENTS_REQUEST] = self._send_events
+        runtime.connection.control_handlers[messages.EndActor] = self._on_end_actor
+        runtime.connection.control_handlers[messages.Interrupt] = self._on_interrupt
+        runtime.connection.control_handlers[messages.EventsRequest] = lambda message: (
+            self._send_events(message.request)
+        )
         install(runtime, WorkerInspector(self, self.actors).details)
 
     def run_async_on(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -214,18 +215,19 @@ class Service(ExecutionContext):
 
     # -- Incoming messages -----------------------------------------------------------------------
 
-    def _on_message(self, sender: bytes, message: list[Any], _payloads: list[bytes]) -> None:
-        _version, kind, _payload_count, *fields = message
+    def _on_message(
+        self, sender: bytes, message: messages.ToWorker, _payloads: list[bytes]
+    ) -> None:
         items = self.queue.items
-        if kind == messages.CALL:
-            (rows, incarnation), now = fields, time.monotonic()
+        if isinstance(message, messages.Call):
+            rows = message.calls
             if self._retiring:  # The callers learn from the death notice that these have not run.
-                rows = [row for row in rows if row[_ACTOR] not in self._retiring]
-            items.extend(deliveries_of(sender, rows, incarnation, now))
-        elif kind == messages.START_ACTOR:
-            items.extend(map(ActorStart, *fields))
-        elif kind == messages.CONSUMED:
-            self.outbound.consumed(sender, *fields)
+                rows = [row for row in rows if row.actor not in self._retiring]
+            items.extend(deliveries_of(sender, rows, message.incarnation, time.monotonic()))
+        elif isinstance(message, messages.StartActor):
+            items.extend(message.actors)
+        elif isinstance(message, messages.Consumed):
+            self.outbound.consumed(sender, message.number, message.index)
         self._wake()  # A thread that waits for something else may have read it.
 
     def _send_events(self, request_id: int | None = None) -> None:
@@ -248,11 +250,11 @@ class Service(ExecutionContext):
 
     # -- Termination -----------------------------------------------------------------------------
 
-    def _on_end_actor(self, actor: bytes, incarnation: int, killed: bool) -> None:
-        end = ActorEnd(actor, incarnation, killed=bool(killed))
+    def _on_end_actor(self, message: messages.EndActor) -> None:
+        end = ActorEnd(message.actor, message.incarnation, killed=message.killed)
         if end.killed:
             self._end_killed(end)  # Now, ahead of the queued calls that it must prevent.
-            self.runtime.sender.notify(messages.ACTOR_KILLED, end.actor, end.incarnation)
+            self.runtime.sender.notify(messages.ActorKilled(end.actor, end.incarnation))
         else:
             self.runtime.receiver.read_pending()
             self.queue.items.append(end)
@@ -261,22 +263,23 @@ class Service(ExecutionContext):
         """End a local actor that this program kills, or the node would wait for the program."""
         if actor in self._handles:
             self._end_killed(ActorEnd(actor, _ONLY_INCARNATION, killed=True))
-            self.runtime.sender.notify(messages.ACTOR_EXIT, actor, cause, KILLED)
+            self.runtime.sender.notify(messages.ActorExit(actor, cause, KILLED))
 
     def _end_killed(self, end: ActorEnd) -> None:
         self.actors.kill(end)
         self.generators.close_all_except(self.actors.instances)
 
-    def _on_interrupt(self, client: bytes, first: int, item: int, recursive: bool) -> None:
+    def _on_interrupt(self, message: messages.Interrupt) -> None:
+        client, first, item = message.client, message.first, message.item
         self.runtime.receiver.read_pending()
         running = self.generators.cancel(client, first + item)
         if running is None:
-            self._dispatcher.cancel(client, first + item, recursive)
+            self._dispatcher.cancel(client, first + item, message.recursive)
             return
         call = client, first + item, running.name
         result = self.actors.calls.cancelled_outcome(*call, had_begun=True)
         self.outbound.reply(client, first + item, result, True)
-        if recursive:
+        if message.recursive:
             current_task.cancel_children(self.runtime, running.children_to_cancel)
 
     def _stream_failed(self, call: ActorCall, running: Execution, error: BaseException) -> None:

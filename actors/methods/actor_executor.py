@@ -26,6 +26,7 @@ from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, EndReason
 from zray.protocol.ids import number_of, owner_of
+from zray.protocol.rows import ActorStart
 from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.instance_state import START_HOOK
@@ -34,7 +35,7 @@ from .. import current_task
 from ..execution_context import ExecutionContext
 from ..replay.recovery import Recovery
 from ..telemetry.events import CALL, CoalescedSpan
-from ..work_queue import ActorEnd, ActorStart, captured_group_of
+from ..work_queue import ActorEnd, captured_group_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
@@ -166,7 +167,7 @@ class ActorExecutor:
         if isinstance(instance.executor, GroupLoops):
             instance.executor.abandon(instance)
         failed = instance.actor, instance.incarnation, cause
-        context.runtime.sender.notify(messages.ACTOR_LOAD_FAILED, *failed)
+        context.runtime.sender.notify(messages.ActorLoadFailed(*failed))
 
     def _finish_start(
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
@@ -220,8 +221,7 @@ class ActorExecutor:
         with context.runtime.lock:
             context.runtime.session.outbox.message(
                 context.runtime.connection.node,
-                messages.ACTOR_STARTED,
-                [[start.actor, start.incarnation, instance.error]],
+                messages.ActorStarted([(start.actor, start.incarnation, instance.error)]),
             )
         context.outbound.actor_started()
         if exits is not None:
@@ -359,7 +359,7 @@ class ActorExecutor:
             if incarnation_id not in self._killed:
                 return
             self._killed.discard(incarnation_id)
-        self.context.runtime.sender.notify(messages.ACTOR_EXIT, incarnation_id[0], b"", KILLED)
+        self.context.runtime.sender.notify(messages.ActorExit(incarnation_id[0], b"", KILLED))
 
     def _close_journal(self, instance: Instance) -> None:
         if self.dispatcher.switcher is not None and instance.recovery is not None:
@@ -434,7 +434,7 @@ class ActorExecutor:
 
         def report() -> None:
             context.runtime.sender.flush()
-            context.runtime.sender.notify(messages.ACTOR_EXIT, instance.actor, cause, reason)
+            context.runtime.sender.notify(messages.ActorExit(instance.actor, cause, reason))
 
         if context.shared:
             with self._switched_to(instance):
@@ -507,10 +507,9 @@ class ActorExecutor:
         for instance in instances:
             if instance.ended:
                 self.context.runtime.sender.notify(
-                    messages.ACTOR_EXIT,
-                    instance.actor,
-                    self.incarnations.cause(instance.actor),
-                    EXITED,
+                    messages.ActorExit(
+                        instance.actor, self.incarnations.cause(instance.actor), EXITED
+                    )
                 )
 
 

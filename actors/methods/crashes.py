@@ -98,11 +98,11 @@ class CrashHandler:
             result = _without_exception(error, label)
         numbers = context.started_calls.numbers
         started = {caller: numbers[slot] for caller, slot in list(instance.slots.items())}
-        failed = [[call.client, call.number] for call in calls]
+        failed = [(call.client, call.number) for call in calls]
         context.runtime.sender.flush()  # The replies of earlier calls go first.
         context.runtime.receiver.drain_outbound(_DRAIN_S)
         fields = (instance.actor, instance.incarnation, summary, result, failed, started)
-        context.runtime.sender.notify(messages.ACTOR_CRASHED, *fields)
+        context.runtime.sender.notify(messages.ActorCrashed(*fields))
         if not context.shared:
             if calls:
                 self._record_event(calls[0], label)

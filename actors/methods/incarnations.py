@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic, Protocol, TypeVar
 
+from zray.protocol.rows import ActorStart
+
 from ..actor_call import ActorCall, Delivery
-from ..work_queue import ActorEnd, ActorStart
+from ..work_queue import ActorEnd
 
 _REMEMBERED_MAX = 10_000
 

@@ -19,6 +19,7 @@ from zray.actor import ActorExit
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.options.table import MethodOptions
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
+from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import stored_code
@@ -26,7 +27,7 @@ from zray.serialization.instance_state import START_HOOK, run_start_hook
 
 from ..actor_call import ActorCall
 from ..replay.idempotency_keys import split_key
-from ..work_queue import ActorStart, group_of
+from ..work_queue import group_of
 from .mailbox import Callers, Mailbox
 from .versions import ClassVersion
 

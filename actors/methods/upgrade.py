@@ -59,7 +59,7 @@ def upgrade(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) ->
     instance.place.methods = spec.methods
     instance.set_printed_name()
     announced = (instance.actor, spec.class_id, spec.class_name, spec.methods, spec.script_modules)
-    announce = partial(context.runtime.sender.notify, messages.ACTOR_UPGRADED, *announced)
+    announce = partial(context.runtime.sender.notify, messages.ActorUpgraded(*announced))
     if recovery is None:
         announce()
     else:

@@ -15,12 +15,11 @@ import select
 import signal
 import socket
 import time
-from functools import partial
-from typing import Any
 
 from zray.net.unix_stream import Channel
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import Decoder, encode, kinds_of
 from zray.store.lease_table import LeaseTable
 
 from ..runtime_env.file_cache import CacheEvictor
@@ -29,6 +28,8 @@ from .forker import IGNORED_SIGNALS, Forker
 from .lease_fencing import LeaseFencing
 from .reaper import Reaper, adopt_orphans, kill_all
 from .template_table import ForkRequest
+
+_COMMANDS = Decoder(kinds_of(messages.ToZygote))
 
 
 def serve(descriptor: int, directory: str, started_fd: int) -> int:
@@ -70,13 +71,13 @@ class _Zygote:
             channel,
             adopts_orphans=adopt_orphans(),
             on_forked=self._forked,
-            on_preloaded=partial(self._send, messages.PRELOADED),
+            on_preloaded=lambda job, warning: self._send(messages.Preloaded(job, warning)),
         )
 
     def run(self) -> None:
         wake = WakeupFd()
         signal.signal(signal.SIGCHLD, lambda _number, _frame: wake.set())
-        self._send(messages.ZYGOTE_READY, os.getpid())
+        self._send(messages.ZygoteReady(os.getpid()))
         alive = True
         while alive:
             forking_s = self._forker.run()
@@ -91,24 +92,22 @@ class _Zygote:
             wake.clear()
             received, alive = self._channel.drain()
             for packed in received:
-                _version, kind, _payload_count, *fields = frames.unpack(packed)
-                self._handle(kind, fields)
+                self._handle(_COMMANDS.decode(packed))
         kill_all(self._children)
 
-    def _handle(self, kind: int, fields: list[Any]) -> None:
+    def _handle(self, message: messages.ToZygote) -> None:
         descriptors = self._channel.descriptors
-        if kind == messages.FORK:
-            process, details = fields
+        if isinstance(message, messages.Fork):
             outputs = descriptors.popleft(), descriptors.popleft()
-            self._forker.request(ForkRequest(process, details["env"], details["region"], outputs))
-        elif kind == messages.START_TEMPLATE:
-            self._forker.table.prepare(*fields)
-        elif kind == messages.STOP_TEMPLATES:
-            self._forker.table.job_ended(*fields)
-        elif kind == messages.FENCE_WORKER:
+            self._forker.request(ForkRequest(message.process, message.env, message.region, outputs))
+        elif isinstance(message, messages.StartTemplate):
+            self._forker.table.prepare(message.env_vars)
+        elif isinstance(message, messages.StopTemplates):
+            self._forker.table.job_ended(message.job)
+        elif isinstance(message, messages.FenceWorker):
             if self._fencing is None:  # The first such message carries the node's lease table.
                 self._fencing = LeaseFencing(LeaseTable(descriptors.popleft(), writable=False))
-            process, slot = fields
+            process, slot = message.process, message.slot
             pids = [pid for pid, child in self._children.items() if child == process]
             for pid in pids:
                 self._fencing.add(pid, slot)
@@ -116,10 +115,10 @@ class _Zygote:
                 self._unfenced[process] = slot
 
     def _forked(self, request: ForkRequest, pid: int) -> None:
-        self._send(messages.FORKED, request.process, pid)
+        self._send(messages.Forked(request.process, pid))
         slot = self._unfenced.pop(request.process, None)
         if pid in self._early_exits:
-            self._send(messages.CHILD_EXITED, pid, self._early_exits.pop(pid))
+            self._send(messages.ChildExited(pid, self._early_exits.pop(pid)))
         elif pid > 0:
             self._reaper.worker_started(pid, request.process, request.outputs)
             self._evictor.worker_started(pid, request.variables)
@@ -141,15 +140,15 @@ class _Zygote:
                 continue
             if self._fencing is not None:
                 self._fencing.forget(pid)
-            self._send(messages.CHILD_EXITED, pid, status)
+            self._send(messages.ChildExited(pid, status))
         if not self._forker.is_forking:
             self._early_exits.clear()
             self._unfenced.clear()
 
-    def _send(self, kind: int, *fields: Any) -> None:
+    def _send(self, message: messages.FromZygote) -> None:
         self._channel.socket.setblocking(True)
         with contextlib.suppress(OSError):  # The next read finds that the node has gone.
-            self._channel.send(frames.pack(kind, *fields))
+            self._channel.send(encode(message))
         self._channel.socket.setblocking(False)
 
 

@@ -16,6 +16,7 @@ from zray import errors
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.packing import packb
+from zray.protocol.rows import MethodCall
 from zray.refs import ObjectRef, restore
 from zray.store.journal import Journal
 
@@ -132,7 +133,7 @@ class Deduplicator:
         """Do as record() does for a fast-path call whose outcome turns out to refer to objects."""
         client, call_number, result, _special = reply
         self.hold_nested(result)
-        call = ActorCall(client, [self._actor, call_number, self.table.method, 1, b""], 0)
+        call = ActorCall(client, MethodCall(self._actor, call_number, self.table.method, 1, b""), 0)
         self.record(call, [reply], number)
 
     def record_replayed(self, method: str | bytes, result: bytes, number: int) -> None:
@@ -303,7 +304,9 @@ class Deduplicator:
                 runtime = self._context.runtime
                 with runtime.lock:
                     result_id = object_id(call.client, number)
-                    runtime.session.outbox.call(messages.ADD_NESTED_REFS, result_id, contained)
+                    runtime.session.outbox.call(
+                        messages.AddNestedRefs(result_id, contained, call.client)
+                    )
             replies.append((call.client, number, result, True))
         return replies
 

@@ -18,7 +18,8 @@ from typing import NoReturn
 from zray import errors
 from zray.host import durable_directory
 from zray.host.fsync import sync_directory
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
+from zray.protocol.codec import encode
 from zray.protocol.end_reasons import CRASHED
 from zray.protocol.specs import DurableSpec
 from zray.serialization.exceptions import encode_exception
@@ -119,7 +120,7 @@ class Durability:
         cause = outcome.error(encode_exception(error, where=instance.class_name, pid=os.getpid()))
         connection.send_lock.acquire()
         with contextlib.suppress(OSError):
-            exit_message = frames.pack(messages.ACTOR_EXIT, instance.actor, cause, CRASHED)
+            exit_message = encode(messages.ActorExit(instance.actor, cause, CRASHED))
             connection.rpc_stream.send([exit_message], lambda: None)
             time.sleep(_EXIT_WAIT_S)
         os._exit(1)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any
 from weakref import WeakValueDictionary
 
 from zray.client.core_worker import CoreWorker
@@ -31,10 +30,10 @@ _NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
 class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):
     """Routes each JOURNAL_ACK to the OutputCommit of its actor."""
 
-    def __call__(self, actor: ActorId, *fields: Any) -> None:
-        commit = self.get(actor)
+    def __call__(self, ack: messages.JournalAck) -> None:
+        commit = self.get(ack.actor)
         if commit is not None:  # Otherwise the actor has ended.
-            commit.on_ack(*fields)
+            commit.on_ack(ack.calls, ack.started, ack.request)
 
 
 class OutputCommit:
@@ -62,7 +61,7 @@ class OutputCommit:
         exceed those of earlier incarnations, whose acknowledgements may still arrive."""
         self._progress = threading.Condition()
         handlers = runtime.connection.control_handlers
-        router = handlers.setdefault(messages.JOURNAL_ACK, _AckRouter())
+        router = handlers.setdefault(messages.JournalAck, _AckRouter())
         assert isinstance(router, _AckRouter)
         router[instance.actor] = self
 
@@ -86,7 +85,7 @@ class OutputCommit:
     def _request(self, objects: list[ObjectId] | None = None) -> None:
         self._is_in_flight = True
         self._runtime.sender.notify(
-            messages.JOURNALED, self._actor, self._request_id, objects or []
+            messages.Journaled(self._actor, self._request_id, objects or [])
         )
 
     def await_started(self, call: int, *, is_sending: bool) -> None:

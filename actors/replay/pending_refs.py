@@ -156,7 +156,7 @@ class PendingSubmissions:
         results = [row.result for row in rows if not _has_key(row)]
         if not results:
             return rows, refs
-        replies = dict(runtime.rpc.request(messages.ADD_REF, results, True))
+        replies = dict(runtime.rpc.request(messages.AddRef(results, True)))
         for result_id, location in replies.items():
             if location is not None:
                 with runtime.lock:

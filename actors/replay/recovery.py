@@ -40,6 +40,7 @@ from typing import Any
 
 from zray import errors
 from zray.protocol.packing import packb
+from zray.protocol.rows import ActorStart
 from zray.store.journal import RUNNING
 from zray.store.journal_reader import ABORTED
 
@@ -47,7 +48,6 @@ from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
-from ..work_queue import ActorStart
 from . import recorded_clocks
 from .components import Components
 from .context_switch import ContextSwitcher

@@ -26,6 +26,7 @@ from zray import errors
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
+from zray.protocol.rows import ActorStart, MethodCall
 from zray.serialization import functions, sources, stored_code
 from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, Origin
@@ -35,7 +36,6 @@ from ..execution_context import ExecutionContext
 from ..methods.instance import SYSTEM_METHODS, Instance
 from ..methods.versions import ClassVersion
 from ..telemetry import log_prefix
-from ..work_queue import ActorStart
 from . import rng_state
 from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
@@ -293,7 +293,9 @@ class Restorer:
         for attempt in attempts:
             client, number, *rest = attempt.row
             if task_number_of(number) > instance.mailbox.last_numbers.get(client, 0):
-                call = ActorCall(client, [instance.actor, number, *rest], instance.incarnation)
+                call = ActorCall(
+                    client, MethodCall(instance.actor, number, *rest), instance.incarnation
+                )
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
 

@@ -74,4 +74,4 @@ class LongTaskMonitor:
     def return_tasks(self, client: bytes, first: int, low: int, high: int) -> None:
         runtime = self._context.runtime
         with runtime.lock:
-            runtime.session.outbox.message(client, messages.TASKS_RETURNED, first, low, high)
+            runtime.session.outbox.message(client, messages.TasksReturned(first, low, high))

@@ -142,7 +142,7 @@ class TaskExecutor:
         failure = outcome.error(encode_exception(error, where=work.name_of(low), pid=os.getpid()))
         items, is_code = (work.client, work.first, low, high), work.task_class.function is None
         context.runtime.sender.notify(
-            messages.LOAD_FAILED, *items, failed_high, is_code, printable(str(error)), failure
+            messages.LoadFailed(*items, failed_high, is_code, printable(str(error)), failure)
         )
 
     def _run_items(

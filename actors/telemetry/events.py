@@ -11,7 +11,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import msgpack
 
@@ -27,6 +26,7 @@ from zray.protocol.limits import (
     FUNCTIONS_COUNTED_MAX,
     USAGE_ROWS_MAX,
 )
+from zray.protocol.rows import TaskStats, Usage
 
 from .resource_usage import UsageMonitor
 from .task_stats import ErrorStats, Run, Totals, totals_by_function
@@ -181,7 +181,7 @@ class EventReporter:
         self.errors = ErrorStats()
         self.usage: UsageMonitor | None = None
         """Set only in a worker. An embedding program's usage is not measured."""
-        self._used: list[list[Any]] = []
+        self._used: list[tuple[str, bool, Usage]] = []
         self.span = CoalescedSpan(self.record)
         """The main thread's span."""
 
@@ -193,10 +193,10 @@ class EventReporter:
         if self.errors.record(error, where):
             self._schedule_report()
 
-    def record_usage(self, name: str, is_class: bool, used: list[int]) -> None:
+    def record_usage(self, name: str, is_class: bool, used: Usage) -> None:
         """Queue the resource usage of a function or class for the next report."""
         if len(self._used) < USAGE_ROWS_MAX:
-            self._used.append([name[:FUNCTION_NAME_CHARACTERS_MAX], is_class, *used])
+            self._used.append((name[:FUNCTION_NAME_CHARACTERS_MAX], is_class, used))
 
     def send(self, request_id: int | None = None) -> None:
         """Send the buffered events (any thread).
@@ -219,10 +219,11 @@ class EventReporter:
             # Pack in parts, so that user code does not wait for the GIL for long.
             part = rows[at : at + EVENTS_BATCH_MAX]
             notify(
-                messages.EVENTS,
-                self._pack(part, offset),
-                _stats_field(0, totals_by_function(map(_run_of, part))),
-                None,
+                messages.Events(
+                    self._pack(part, offset),
+                    TaskStats(functions=totals_by_function(map(_run_of, part))),
+                    None,
+                )
             )
             yield
         if self.usage is not None and rows:
@@ -233,14 +234,14 @@ class EventReporter:
             )
         if self._used:
             used, self._used = self._used, []
-            notify(messages.EVENTS, b"", [*_stats_field(0, []), used], None)
+            notify(messages.Events(b"", TaskStats(usage=used)))
         errors, left_out = self.errors.take()
         for at in range(0, len(errors), _ERRORS_PER_MESSAGE):
             error_rows = errors[at : at + _ERRORS_PER_MESSAGE]
-            notify(messages.EVENTS, b"", _stats_field(0, [], error_rows), None)
+            notify(messages.Events(b"", TaskStats(errors=error_rows)))
         if dropped or left_out or request_id is not None:
             missed = totals_by_function(self.buffer.missed())
-            notify(messages.EVENTS, b"", _stats_field(dropped, missed, [], left_out), request_id)
+            notify(messages.Events(b"", TaskStats(dropped, missed, [], left_out), request_id))
 
     def _pack(self, rows: list[Row], offset: float) -> bytes:
         worker, pid = self._worker, self._pid
@@ -267,10 +268,3 @@ class EventReporter:
 def _run_of(row: Row) -> Run:
     kind, name, _client, _number, began, ended, count, failed = row
     return name, kind == CALL, count, failed, ended - began
-
-
-def _stats_field(
-    dropped: int, functions: list[Any], errors: list[Any] | None = None, left_out: int = 0
-) -> list[Any]:
-    """Return the field of EVENTS that is_task_stats() validates."""
-    return [dropped, functions, errors or [], left_out]

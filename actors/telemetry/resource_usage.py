@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
+from zray.protocol.rows import Usage
+
 from ..work_queue import TaskRange
 
 MEASURED_S = 0.05
@@ -59,7 +61,7 @@ class UsageMonitor:
 
     def __init__(
         self,
-        report: Callable[[str, bool, list[int]], None],
+        report: Callable[[str, bool, Usage], None],
         read: Callable[[], Reading] = read_process,
     ) -> None:
         self._report = report
@@ -88,7 +90,7 @@ class UsageMonitor:
                 return
             task_class.measurements_left -= 1  # The usage of the first runs sizes the later ones.
         took_us, cpu_us, peak_bytes = self._sample(task_class.name, took_s)
-        used = [took_us, -1 if took_s < _CPU_KNOWN_S else cpu_us, peak_bytes]
+        used = (took_us, -1 if took_s < _CPU_KNOWN_S else cpu_us, peak_bytes)
         if work.direct:
             self._report(task_class.name, False, used)
             return
@@ -116,7 +118,7 @@ class UsageMonitor:
             took_s, self._calls_s = self._calls_s, 0.0
             self._report(name, True, self._sample(name, took_s))
 
-    def _sample(self, name: str, took_s: float) -> list[int]:
+    def _sample(self, name: str, took_s: float) -> Usage:
         """Return [elapsed microseconds, CPU microseconds or -1, peak bytes]."""
         last, self._last = self._last, self._read()
         quick_s, self._quick_s = self._quick_s, 0.0
@@ -125,4 +127,4 @@ class UsageMonitor:
         cpu_s = self._last.cpu_s - last.cpu_s - quick_s
         cpu_us = int(max(0.0, cpu_s) * 1e6) if quick_s <= _QUICK_SHARE * took_s else -1
         peak_bytes = max(0, self._last.peak_bytes - self._before_bytes)
-        return [int(took_s * 1e6), cpu_us, peak_bytes]
+        return int(took_s * 1e6), cpu_us, peak_bytes

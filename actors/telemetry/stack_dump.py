@@ -16,13 +16,14 @@ from zray.client.debug_state import ROWS_MAX, awaited_ids, fold_rows, stack_of
 from zray.client.task_context import Execution
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import name_of
+from zray.protocol.rows import ActorStart
 from zray.session.debug_state import counted_rows
 
 from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
-from ..work_queue import ActorStart, TaskRange
+from ..work_queue import TaskRange
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""

@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterable
 from threading import Lock
 from types import TracebackType
-from typing import Any
 
 from msgspec import Struct
 
@@ -23,6 +22,7 @@ from zray.protocol.limits import (
     FUNCTION_NAME_CHARACTERS_MAX,
     FUNCTIONS_COUNTED_MAX,
 )
+from zray.protocol.rows import ErrorRow, FunctionRow
 
 Run = tuple[str, bool, int, int, float]
 """(name, whether it is an actor call, number of runs, number of failures, seconds)."""
@@ -85,19 +85,19 @@ class ErrorStats:
             self._errors[group_key] = _ErrorGroup(*details, 1, time.time())
         return is_first
 
-    def take(self) -> tuple[list[list[Any]], int]:
+    def take(self) -> tuple[list[ErrorRow], int]:
         """Remove and return a row for each kind of error, and the number of errors left out."""
         with self._lock:
             errors, self._errors = self._errors, {}
             left_out, self._left_out = self._left_out, 0
         rows = [
-            [*group_key, row.message, row.traceback, row.count, row.first_time]
+            (*group_key, row.message, row.traceback, row.count, row.first_time)
             for group_key, row in errors.items()
         ]
         return rows, left_out
 
 
-def totals_by_function(runs: Iterable[Run]) -> list[list[Any]]:
+def totals_by_function(runs: Iterable[Run]) -> list[FunctionRow]:
     """Return [name, is an actor call, runs, failures, seconds] for each function."""
     totals: dict[tuple[str, bool], Totals] = {}
     for name, is_call, ran, failed, busy_s in runs:
@@ -110,7 +110,7 @@ def totals_by_function(runs: Iterable[Run]) -> list[list[Any]]:
         row.failed += failed
         row.busy_s += busy_s
     return [
-        [name[:FUNCTION_NAME_CHARACTERS_MAX], is_call, row.ran, row.failed, row.busy_s]
+        (name[:FUNCTION_NAME_CHARACTERS_MAX], is_call, row.ran, row.failed, row.busy_s)
         for (name, is_call), row in totals.items()
     ]
 

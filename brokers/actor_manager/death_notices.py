@@ -7,16 +7,16 @@ actor is permanently dead, and an ActorUnavailableError if the actor is restarti
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any
 
 from zray import errors
 from zray.protocol import messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId
+from zray.protocol.rows import ActorStatus, CrashedCalls
 
 from ..processes.outcomes import error_outcome
 from ..processes.sender import ProcessSender
-from .manager import DEAD, RESTARTING, STARTING, Actor, Crash, Death
+from .manager import DEAD, RESTARTING, STARTING, Actor, Death
 
 _RESTART_STATES = (RESTARTING, STARTING)
 """The states in which an actor's previous incarnation, if there was one, has just ended."""
@@ -29,7 +29,7 @@ _CACHE_SIZE = 256
 """The number of serialized errors to cache, because many callers may get the same one."""
 
 
-def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]) -> None:
+def send_states(sender: ProcessSender, process: ProcessId, rows: list[ActorStatus]) -> None:
     """Send ACTOR_STATE to a process, and alert it even if it is idle and does not read its
     transport.
 
@@ -38,27 +38,28 @@ def send_states(sender: ProcessSender, process: ProcessId, rows: list[list[Any]]
     background thread reads at once.
     """
     ended = [
-        [actor, incarnation - 1]
-        for actor, state, _process, _endpoint, incarnation, _cause, begun, *_crash in rows
-        if (incarnation and state in _RESTART_STATES and begun is None)
-        or incarnation == _AFTER_SERVED
+        (row.actor, row.incarnation - 1)
+        for row in rows
+        if (row.incarnation and row.state in _RESTART_STATES and row.started is None)
+        or row.incarnation == _AFTER_SERVED
     ]
     if ended:
-        sender.notify(process, messages.INCARNATIONS_ENDED, ended)
-    sender.send(process, messages.ACTOR_STATE, rows)
+        sender.notify(process, messages.IncarnationsEnded(ended))
+    sender.send(process, messages.ActorState(rows))
 
 
-def death_row(actor: ActorId, death: Death | None) -> list[Any]:
+def death_row(actor: ActorId, death: Death | None) -> ActorStatus:
     """Return the row of ACTOR_STATE for a dead actor. `death` is None if it is unknown here."""
     reason = NODE_LOST if death is None else death.reason
     incarnation = _AFTER_SERVED if death is not None and death.is_served else _AFTER_ALL
-    row = [actor, DEAD, None, None, incarnation, death_outcome(actor, death), reason]
-    return row if death is None else row + crash_fields(death.crash)
+    cause = death_outcome(actor, death)
+    crash = None if death is None else crashed_calls(death.crash)
+    return ActorStatus(actor, DEAD, None, None, incarnation, cause, crash=crash, reason=reason)
 
 
-def crash_fields(crash: Crash | None) -> list[Any]:
-    """Return the optional last field of an ACTOR_STATE row, as a list of no or one item."""
-    return [] if crash is None or not crash.calls else [[crash.error, crash.calls]]
+def crashed_calls(crash: messages.ActorCrashed | None) -> CrashedCalls | None:
+    """Return the calls that an incarnation's crash has failed, if there are any."""
+    return None if crash is None or not crash.calls else CrashedCalls(crash.error, crash.calls)
 
 
 def death_outcome(actor: ActorId, death: Death | None) -> bytes:

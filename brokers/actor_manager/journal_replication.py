@@ -214,7 +214,7 @@ class JournalReplication:
         replica.progress = done, begun
         if replica.worker:
             self._sender.notify(
-                replica.worker, messages.JOURNAL_ACK, actor, done, begun, replica.request
+                replica.worker, messages.JournalAck(actor, done, begun, replica.request)
             )
 
     def objects_replicated(self, actor: ActorId, request: int) -> None:

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import astuple
+
 from zray.net.node_sockets import ProcessDealers
 from zray.protocol import peer_messages
+from zray.protocol.codec import kind_of
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.store.lease_table import SLOTS, LeaseTable
 
@@ -108,7 +111,9 @@ class LeaseEnforcement:
         fences, members = self.fences, self._members
         for message in self.leases.outbox.take():
             if message.peer in members:
-                members.send(message.peer, message.kind, *message.fields)
+                members.send(
+                    message.peer, kind_of(type(message.message)), *astuple(message.message)
+                )
         commands, fences.commands = fences.commands, []
         for command in commands:
             if isinstance(command, FreeName):

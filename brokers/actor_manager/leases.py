@@ -35,8 +35,8 @@ from __future__ import annotations
 from typing import Never
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ProcessId
-from zray.protocol.peer_messages import ACTOR_LEASE_RENEWED, RENEW_ACTOR_LEASE
 
 from ..peers.membership import LEASE_MARGIN_S
 from ..processes.outbox import Outbox
@@ -113,7 +113,7 @@ class ActorLeases:
 
     def _request_renewal(self, owner_node: NodeId, now: float) -> None:
         self._renew_at[owner_node] = now + RENEW_INTERVAL_S
-        self.outbox.send(owner_node, RENEW_ACTOR_LEASE, now)
+        self.outbox.send(owner_node, peer_messages.RenewActorLease(now))
 
     def _drop_expired(self, now: float) -> None:
         """Drop the leases that expired long ago."""
@@ -129,7 +129,7 @@ class ActorLeases:
         if lease_s <= 0:
             return  # This node's lease has expired, so a successor may be taking over.
         self.extend(executing_node, now)
-        self.outbox.send(executing_node, ACTOR_LEASE_RENEWED, stamp, lease_s)
+        self.outbox.send(executing_node, peer_messages.ActorLeaseRenewed(stamp, lease_s))
 
     def extend(self, executing_node: NodeId, now: float) -> float:
         """Record that a node may run this node's actors for another LEASE_S, and return that time.

@@ -43,7 +43,6 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from msgspec import Struct
 
@@ -130,16 +129,6 @@ Command = (
 )
 
 
-class Crash(Struct, frozen=True):
-    """An exception that has ended an incarnation, as ACTOR_CRASHED reports it."""
-
-    summary: str
-    error: bytes
-    calls: list[list[Any]]
-    """The [caller, number] of each call that raised the exception. It is empty for __init__."""
-    started_calls: dict[ProcessId, int]
-
-
 class _LoadFailures(Struct, frozen=True):
     """The attempts to load an actor since its last start."""
 
@@ -168,7 +157,7 @@ class Death(Struct, frozen=True):
     """The actor was lost with a node, so it may be revived (brokers/failover/revival.py)."""
     reason: EndReason = CRASHED
     is_shared: bool = False
-    crash: Crash | None = None
+    crash: messages.ActorCrashed | None = None
     history: tuple[Restart, ...] = ()
     exceeded_policy: RestartSpec | None = None
     """The restart_policy whose limit has ended the actor."""
@@ -246,9 +235,9 @@ class Actor:
         """The reason why the previous incarnation ended."""
         self.reason: EndReason = CRASHED
         """The category of `cause`."""
-        self.crash: Crash | None = None
+        self.crash: messages.ActorCrashed | None = None
         """The exception that ended the previous incarnation, if one did."""
-        self.reported_crash: Crash | None = None
+        self.reported_crash: messages.ActorCrashed | None = None
         """The exception that is ending the current incarnation."""
         self.alive_since: float | None = None
         """The time at which __init__ of the current incarnation returned."""
@@ -665,24 +654,16 @@ class ActorManager:
         actor.cause, actor.crash, actor.started_calls = actor.cause or _NOT_LOADED, None, {}
         self._publish(actor)
 
-    def upgraded(
-        self,
-        worker: ProcessId,
-        actor_id: ActorId,
-        class_id: bytes,
-        class_name: str,
-        methods: Any,
-        script_modules: list[str] | None,
-    ) -> Actor | None:
+    def upgraded(self, worker: ProcessId, upgrade: messages.ActorUpgraded) -> Actor | None:
         """Handle ACTOR_UPGRADED: restarts and new handles use this class. Return the actor."""
-        actor = self.actors.get(actor_id)
+        actor = self.actors.get(upgrade.actor)
         if actor is None or actor.worker != worker or actor.is_served:
             return None
-        actor.class_id = class_id
-        actor.details = {**actor.details, "class": class_name, "methods": methods}
-        if script_modules is not None:
-            actor.details["script_modules"] = script_modules
-        self.commands.append(RecordActorState(actor_id))
+        actor.class_id = upgrade.class_id
+        actor.details = {**actor.details, "class": upgrade.class_name, "methods": upgrade.methods}
+        if upgrade.script_modules is not None:
+            actor.details["script_modules"] = upgrade.script_modules
+        self.commands.append(RecordActorState(upgrade.actor))
         return actor
 
     def take_over(self, actor: Actor, dead_node: NodeId, cause: Cause) -> None:
@@ -752,7 +733,7 @@ class ActorManager:
 
     def _send_end(self, actor: Actor, worker: ProcessId, *, killed: bool) -> None:
         """Ask a worker to end an actor: after the calls it has received, or at once if `killed`."""
-        self.commands.notify(worker, messages.END_ACTOR, actor.actor, actor.incarnation, killed)
+        self.commands.notify(worker, messages.EndActor(actor.actor, actor.incarnation, killed))
         if killed:
             self.unconfirmed_kills.setdefault(actor.actor, {})[actor.incarnation] = worker
             if actor.is_journaled:
@@ -761,7 +742,7 @@ class ActorManager:
     def _release_killed(self, actor_id: ActorId) -> None:
         """Let shared workers release the objects of killed incarnations, after the recovery."""
         for worker in sorted(self._retaining_workers.pop(actor_id, ())):
-            self.commands.notify(worker, messages.RELEASE_ACTOR, actor_id)
+            self.commands.notify(worker, messages.ReleaseActor(actor_id))
 
     def kill_confirmed(self, worker: ProcessId, actor_id: ActorId, incarnation: int) -> None:
         """Handle ACTOR_KILLED: the worker starts no more calls of a killed incarnation."""
@@ -833,10 +814,10 @@ class ActorManager:
                 actor.worker, "zray.kill(no_restart=False) ended that incarnation"
             )
 
-    def crashed(self, worker: ProcessId, actor_id: ActorId, incarnation: int, crash: Crash) -> None:
+    def crashed(self, worker: ProcessId, crash: messages.ActorCrashed) -> None:
         """Handle ACTOR_CRASHED. A worker that is not shared exits by itself afterward."""
-        actor = self.actors.get(actor_id)
-        if actor is None or actor.worker != worker or actor.incarnation != incarnation:
+        actor = self.actors.get(crash.actor)
+        if actor is None or actor.worker != worker or actor.incarnation != crash.incarnation:
             return
         actor.reported_crash = crash
         if worker in self.shared_workers.kinds:
@@ -1007,7 +988,7 @@ class ActorManager:
             self._skip_incarnation(actor)
             return True
         if (crash := actor.reported_crash) is not None:
-            cause, reason, started_calls = crash.summary, CRASHED, crash.started_calls
+            cause, reason, started_calls = crash.summary, CRASHED, crash.started
         may_restart = actor.restarts_left != 0 and self._is_still_referenced(actor)
         restart = self._next_restart(actor, cause, reason, started_calls) if may_restart else None
         if restart is None:

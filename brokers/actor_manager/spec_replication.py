@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Never
 
+from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId
-from zray.protocol.peer_messages import FORGET_ACTOR, REPLICATE_ACTOR
 from zray.protocol.specs import ActorSpec
 
 from ..processes.jobs import JOB_VARIABLE
@@ -69,24 +69,25 @@ class SpecReplication:
             worker = _worker_of(actor)
             self.outbox.send(
                 self.successor,
-                REPLICATE_ACTOR,
-                actor.actor,
-                actor.owner,
-                actor.class_id,
-                actor.details,
-                actor.arguments,
-                actor.incarnation,
-                actor.restarts_left,
-                None if worker is None else [worker, self._pid_of(worker)],
-                actor.moves_from or actor.journal_node,
-                self._job_of(actor.details["env"][JOB_VARIABLE]),
+                peer_messages.ReplicateActor(
+                    actor.actor,
+                    actor.owner,
+                    actor.class_id,
+                    actor.details,
+                    actor.arguments,
+                    actor.incarnation,
+                    actor.restarts_left,
+                    None if worker is None else [worker, self._pid_of(worker)],
+                    actor.moves_from or actor.journal_node,
+                    self._job_of(actor.details["env"][JOB_VARIABLE]),
+                ),
             )
 
     def actor_ended(self, actor_id: ActorId) -> None:
         """Delete the replica of an actor that is dead or can no longer restart."""
         if actor_id in self.replicated:
             self.replicated.discard(actor_id)
-            self.outbox.send(self.successor, FORGET_ACTOR, actor_id)
+            self.outbox.send(self.successor, peer_messages.ForgetActor(actor_id))
 
     # -- as the successor ------------------------------------------------------------------------
 

@@ -11,11 +11,14 @@ back.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+
+from msgspec.structs import replace
 
 from zray.protocol import messages
+from zray.protocol.codec import kind_of
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
+from zray.protocol.rows import ActorStatus
 
 from ..peers.members import Members
 from ..processes.registry import Processes
@@ -76,7 +79,7 @@ class ActorSubscriptions:
             self._report_dead(actor, sorted(self._forget(actor)), cause)
         elif owner_node in self._members:
             self._subscribed_at[actor] = owner_node
-            self._members.send(owner_node, messages.WATCH_ACTOR, actor)
+            self._members.send(owner_node, kind_of(messages.WatchActor), actor)
         else:
             for process in sorted(self._forget(actor)):
                 self._watch_here(process, actor)
@@ -92,10 +95,10 @@ class ActorSubscriptions:
         for actor in sorted(self.awaiting_failover):
             self._subscribe(actor, "its owner node is dead, and no node has taken it over")
 
-    def on_actor_state(self, rows: list[list[Any]]) -> None:
+    def on_actor_state(self, rows: list[ActorStatus]) -> None:
         """Handle ACTOR_STATE from an owner node: forward each row to the actor's watchers."""
         for row in rows:
-            actor, state, worker, _endpoint, incarnation, cause, started_calls, *crash = row
+            actor, worker, started = row.actor, row.process, row.started
             endpoint = None
             if worker is not None:
                 local_worker = self._processes.by_id.get(worker)
@@ -109,12 +112,9 @@ class ActorSubscriptions:
                 if worker is not None:
                     owner_node = self._subscribed_at.get(actor, node_of(actor))
                     self.by_place.setdefault((owner_node, worker), set()).add(process)
-                last = (
-                    started_calls.get(process, 0) if type(started_calls) is dict else started_calls
-                )
-                place = (state, worker, endpoint, incarnation)
-                send_states(self._sender, process, [[actor, *place, cause, last, *crash]])
-            if state == "DEAD":
+                last = started.get(process, 0) if isinstance(started, dict) else started
+                send_states(self._sender, process, [replace(row, endpoint=endpoint, started=last)])
+            if row.state == "DEAD":
                 self._forget(actor)
 
     def node_joined(self, node: NodeId) -> None:
@@ -138,7 +138,7 @@ class ActorSubscriptions:
         for place in places:
             watchers |= self.by_place.pop(place)
         for process in sorted(watchers):
-            self._sender.send(process, messages.PROCESS_DIED, worker, reason)
+            self._sender.send(process, messages.ProcessDied(worker, reason))
 
     def node_lost(self, node: NodeId, cause: str) -> None:
         """Report the workers of a lost node as dead, and resubscribe to the actors that it
@@ -164,4 +164,4 @@ class ActorSubscriptions:
     def _report_dead(self, actor: ActorId, processes: Iterable[ProcessId], cause: str) -> None:
         row = death_row(actor, Death(cause, "", "", 0, crashed=False, reason=NODE_LOST))
         for process in processes:
-            self._sender.send(process, messages.ACTOR_STATE, [row])
+            self._sender.send(process, messages.ActorState([row]))

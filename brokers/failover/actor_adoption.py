@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
+from zray.protocol.messages import ActorExit
 from zray.protocol.roles import Role
 
 from ..actor_manager.manager import Actor
@@ -40,7 +41,7 @@ class WorkerFailover:
             ),
             self._has_successor,
         )
-        self._unhandled_messages: list[tuple[ProcessId, bytes]] = []
+        self._unhandled_messages: list[tuple[ProcessId, ActorExit]] = []
         """The messages that local workers sent to the dead owner node, which this node has yet to
         handle."""
 
@@ -130,12 +131,11 @@ class WorkerFailover:
             return False
         grant = grants.leases.pop(worker)
         self._cluster.lease_enforcement.take_over_running(actor.actor, worker)
-        self._unhandled_messages += [(worker, packed) for packed in grant.exit_messages]
+        self._unhandled_messages += [(worker, each) for each in grant.exit_messages]
         return True
 
     def replay_messages(self) -> None:
         """Handle the messages of reclaimed local workers, once their actors are registered."""
         messages, self._unhandled_messages = self._unhandled_messages, []
-        for worker, packed in messages:
-            message = frames.unpack(packed)
-            self._node.notification_handlers[message[frames.KIND]](worker, *message[frames.FIELDS])
+        for worker, message in messages:
+            self._node.actor_manager.exited(worker, message.actor, message.cause, message.reason)

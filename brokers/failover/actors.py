@@ -11,6 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import astuple
+
+from zray.protocol.codec import kind_of
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.roles import Role
 
@@ -126,7 +129,9 @@ class ActorFailover:
 
     def _send(self) -> None:
         for message in self.spec_replication.outbox.take():
-            self._members.send(message.peer, message.kind, *message.fields)
+            self._members.send(
+                message.peer, kind_of(type(message.message)), *astuple(message.message)
+            )
 
     # -- failovers on other nodes ----------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from zray.protocol.ids import (
     task_number_of,
     task_of,
 )
+from zray.protocol.rows import Batch
 
 from ..objects.reconstruction import BEYOND_CAP, OWNER_DIED, RUNS_ONCE, LineageBatch
 from ..objects.types import Resubmit
@@ -168,7 +169,7 @@ def handle_leased_task(
         return
     first, retries = task_number_of(number_of(object_id)), task_class.spec.max_retries
     job = job_of(task_class.scheduling_key.env)
-    row = [class_number, first, 1, 0, 1, 0, retries]
+    row = Batch(class_number, first, 1, 0, 1, 0, retries)
     work = Range(task_class, first, 1, 0, 1, 0, arguments, retries)
     work.record = node.local_tables.tasks_submitted(job, client, [row], [arguments])
     batch = batch_of(task_of(object_id), work)

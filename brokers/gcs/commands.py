@@ -21,8 +21,8 @@ from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
 from zray.protocol.journal_records import ENDED, LOST, RECORD_PREFIX
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
+from zray.protocol.peer_validators import is_actor_spec
 from zray.protocol.roles import PEER_ROLES
-from zray.protocol.task_validators import is_actor_spec
 from zray.protocol.validators import is_count, is_flag, row_of
 
 from ..raft.log import VOTER_ID_BYTES

@@ -14,6 +14,7 @@ from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
 from zray.protocol.ids import node_of
+from zray.protocol.rows import ActorStart, ActorStatus
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.serialization.exceptions import encode_exception
 from zray.store.journal import journal_exists, journal_path
@@ -47,8 +48,8 @@ def _perform_commands(node: Node) -> None:
         for machine in (scheduler, actors):
             if machine.commands:
                 commands: list[Any] = machine.commands.take()
-                states: dict[bytes, list[Any]] = {}
-                starts: dict[bytes, list[Any]] = {}
+                states: dict[bytes, list[ActorStatus]] = {}
+                starts: dict[bytes, list[ActorStart]] = {}
                 for command in commands:
                     kind = type(command)
                     if kind is manager.PublishActorState:
@@ -65,7 +66,7 @@ def _perform_commands(node: Node) -> None:
 def perform_objects(node: Node) -> None:
     """Carry out the object directory's pending commands."""
     commands, node.objects.commands = node.objects.commands, []
-    located: dict[bytes, list[Any]] = {}
+    located: dict[bytes, list[tuple[bytes, bytes, int]]] = {}
     remote: list[types.Command] = []
     for command in commands:
         if isinstance(command, types.Locate):
@@ -90,26 +91,26 @@ def perform_objects(node: Node) -> None:
     if remote and node.cluster is not None:
         node.cluster.remote_objects.perform(remote)
     for process, rows in located.items():
-        node.sender.send(process, messages.LOCATED, rows)
+        node.sender.send(process, messages.Located(rows))
 
 
 def _send_gathered(
     node: Node,
-    states: dict[bytes, list[Any]],
-    starts: dict[bytes, list[Any]],
+    states: dict[bytes, list[ActorStatus]],
+    starts: dict[bytes, list[ActorStart]],
 ) -> None:
-    for worker, rows in starts.items():
-        node.sender.send(worker, messages.START_ACTOR, rows)
+    for worker, actors in starts.items():
+        node.sender.send(worker, messages.StartActor(actors))
     for process, rows in states.items():
         death_notices.send_states(node.sender, process, rows)
 
 
-def _notify(node: Node, message: outbox.Notify) -> None:
-    node.sender.notify(message.peer, message.kind, *message.fields)
+def _notify(node: Node, command: outbox.Notify) -> None:
+    node.sender.notify(command.peer, command.message)
 
 
-def _send(node: Node, message: outbox.Send) -> None:
-    node.sender.send(message.peer, message.kind, *message.fields, payloads=message.payloads)
+def _send(node: Node, command: outbox.Send) -> None:
+    node.sender.send(command.peer, command.message, payloads=command.payloads)
 
 
 # -- scheduler -------------------------------------------------------------------------------------
@@ -124,17 +125,18 @@ def _run(node: Node, command: scheduling.Run) -> None:
     spec = task_class.spec if command.introduce else None
     node.sender.send(
         command.worker,
-        messages.RUN,
-        task_class.client,
-        task_class.key[1],
-        spec,
-        work.first,
-        work.count,
-        command.low,
-        command.high,
-        work.mode,
-        list(command.gpu_ids),
-        [],
+        messages.Run(
+            task_class.client,
+            task_class.key[1],
+            spec,
+            work.first,
+            work.count,
+            command.low,
+            command.high,
+            work.mode,
+            list(command.gpu_ids),
+            [],
+        ),
         payloads=(work.payload,),
     )
     if command.introduce:
@@ -155,7 +157,7 @@ def _probe_worker(node: Node, command: scheduling.ProbeWorker) -> None:
 
 
 def _lease_reply(node: Node, command: scheduling.LeaseReply) -> None:
-    endpoint = None
+    endpoint = ""
     process = node.processes.by_id.get(command.worker or b"")
     if process is None:
         command.worker = None  # The worker has died in this iteration.
@@ -164,11 +166,7 @@ def _lease_reply(node: Node, command: scheduling.LeaseReply) -> None:
         endpoint = process.details["endpoint"]
     node.sender.send(
         command.client,
-        messages.LEASED,
-        command.class_number,
-        command.worker,
-        endpoint,
-        command.is_revoked,
+        messages.Leased(command.class_number, command.worker, endpoint, command.is_revoked),
     )
 
 
@@ -212,7 +210,7 @@ def _tasks_failed(
         node.local_tables.task_failed(client, first + item, name, str(error))
     node.local_tables.function_stats.add(name, False, ran=len(items), failed=len(items), busy_s=0.0)
     failure = failure or outcome.error(encode_exception(error, where="node"))
-    node.sender.send(client, messages.TASK_FAILED, first, items, failure)
+    node.sender.send(client, messages.TaskFailed(first, items, failure))
 
 
 def _end_tasks(
@@ -299,7 +297,7 @@ def _worker_assigned(node: Node, command: scheduling.WorkerAssigned) -> None:
 # -- actor manager -------------------------------------------------------------------------------
 
 
-def _state_row(node: Node, command: manager.PublishActorState) -> list[Any]:
+def _state_row(node: Node, command: manager.PublishActorState) -> ActorStatus:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None:
         return death_notices.death_row(command.actor, node.actor_manager.dead.get(command.actor))
@@ -312,10 +310,12 @@ def _state_row(node: Node, command: manager.PublishActorState) -> list[Any]:
     place = (actor.state, actor.worker, endpoint, actor.incarnation)
     cause = death_notices.restart_outcome(actor)
     started = _started_calls_of(command.process, actor)
-    return [actor.actor, *place, cause, started, *death_notices.crash_fields(actor.crash)]
+    return ActorStatus(
+        actor.actor, *place, cause, started, death_notices.crashed_calls(actor.crash)
+    )
 
 
-def _started_calls_of(receiver: bytes, actor: manager.Actor) -> Any:
+def _started_calls_of(receiver: bytes, actor: manager.Actor) -> int | dict[bytes, int] | None:
     """Return the receiver's last call that had started in the actor's previous incarnation.
 
     For a node, the result maps each of its processes to that call. None means unknown, and -1 that
@@ -335,7 +335,9 @@ def _started_calls_of(receiver: bytes, actor: manager.Actor) -> Any:
     return started_calls.get(receiver, 0)
 
 
-def _gather_start(node: Node, command: manager.Start, starts: dict[bytes, list[Any]]) -> None:
+def _gather_start(
+    node: Node, command: manager.Start, starts: dict[bytes, list[ActorStart]]
+) -> None:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is None or actor.worker is None or not node.revival.may_start(actor):
         return
@@ -343,15 +345,16 @@ def _gather_start(node: Node, command: manager.Start, starts: dict[bytes, list[A
         return
     owner = node.processes.by_id.get(actor.owner)
     endpoint = owner.details["endpoint"] if owner is not None else ""
+    assert actor.arguments is not None
     starts.setdefault(actor.worker, []).append(
-        [
+        ActorStart(
             actor.actor,
             actor.incarnation,
             actor.class_id,
             {**actor.details, "gpus": list(_gpus(node, actor))},
             actor.arguments,
-            [actor.owner, endpoint],
-        ]
+            (actor.owner, endpoint),
+        )
     )
     worker = node.workers.by_process.get(actor.worker)
     if worker is not None:
@@ -478,7 +481,7 @@ def _restore(node: Node, command: types.Restore) -> None:
 
 
 def _notify_orphaned(node: Node, command: types.NotifyOrphaned) -> None:
-    node.sender.send(command.owner, messages.ORPHANED_RESULTS, command.objects)
+    node.sender.send(command.owner, messages.OrphanedResults(command.objects))
 
 
 def _replicated(node: Node, command: types.Replicated) -> None:
@@ -531,35 +534,33 @@ _PERFORM: dict[type, Callable[[Any, Any], None]] = {
 }
 
 
-def cancel(
-    node: Node,
-    process: Process,
-    worker: bytes | None,
-    first: int,
-    item: int,
-    force: bool,
-    recursive: bool,
-    name: str,
-) -> None:
+def cancel(node: Node, process: Process, rpc: messages.Cancel) -> None:
     """Handle CANCEL: remove a queued task, interrupt a running one, or kill its worker."""
+    worker, first, item = rpc.worker, rpc.first, rpc.item
     client = process.process_id
     if worker is None:
-        removed, worker = node.scheduler.cancel(client, first, item, force=force)
+        removed, worker = node.scheduler.cancel(client, first, item, force=rpc.force)
         if removed:
-            _cancelled(node, client, first, item, name)
+            _cancelled(node, client, first, item, rpc.name)
             return
     if worker is None:
         return  # The task has finished, so its outcome stands.
-    if force:
+    if rpc.force:
         node.scheduler.suppress_retry(worker, client, first, item)
-        _cancelled(node, client, first, item, name)
+        _cancelled(node, client, first, item, rpc.name)
         kill_worker(node, worker)
     elif node.cluster is not None and node_of(worker) != node.node_id:
         node.cluster.members.send(
-            node_of(worker), peer_messages.CANCEL_AT_WORKER, worker, client, first, item, recursive
+            node_of(worker),
+            peer_messages.CANCEL_AT_WORKER,
+            worker,
+            client,
+            first,
+            item,
+            rpc.recursive,
         )
     else:
-        node.sender.notify(worker, messages.INTERRUPT, client, first, item, recursive)
+        node.sender.notify(worker, messages.Interrupt(client, first, item, rpc.recursive))
 
 
 def _cancelled(node: Node, client: bytes, first: int, item: int, name: str) -> None:

@@ -11,14 +11,16 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
 from zray.net.peer_router import LinkMessage, Payload, Sender
 from zray.protocol import frames, messages
 from zray.protocol import peer_messages as link
+from zray.protocol.codec import Decoder, Message, convert, kind_of
 from zray.protocol.ids import ActorId, NodeId, ObjectId
 from zray.protocol.roles import Role, may_claim
+from zray.protocol.rows import ActorStatus
 from zray.store.journal_files import JournalPart
 
 from ..failover import object_recovery
@@ -29,12 +31,11 @@ from ..peers import authorization
 from ..peers.members import Member
 from ..peers.relay import RELAY_ONE
 from ..peers.validation import BreachError, ForeignError, RoleError, check_link_message, check_role
-from ..processes.validation import check_fields
 from ..resources.node_resources import read_request
 from ..scheduling.spillback_handlers import WORK_MESSAGES, WORK_RPCS
 from .process_death import end_job
 from .process_messages import MESSAGE_HANDLERS
-from .process_rpc import KILLED
+from .process_rpc import KILLED, RPC_HANDLERS
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -43,10 +44,12 @@ if TYPE_CHECKING:
 _RELAY = link.PEER_ROWS[link.RELAY]
 _RELAYED = frozenset((link.RELAY, link.GCS_RAFT))
 """The messages that only pass through this node and change none of its state."""
-_CONTROL_MESSAGES = frozenset(
+M = TypeVar("M", bound=Message)
+_FROM_WORKER = Decoder([*WORK_MESSAGES, *WORK_RPCS])
+_CONTROL_MESSAGES = Decoder(
     (
-        *(messages.STEAL_REQUEST, messages.SUPERSEDED),
-        *(messages.END_ACTOR, messages.RELEASE_ACTOR, messages.EXIT),
+        *(messages.StealRequest, messages.Superseded),
+        *(messages.EndActor, messages.ReleaseActor, messages.Exit),
     )
 )
 """The control messages that a requester may send to a granted worker."""
@@ -310,8 +313,10 @@ def _group_request(
 def object_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
     directory, remote_objects = cluster.node.objects, cluster.remote_objects
     return {
-        messages.ADD_REF: lambda peer, objects, _certain: remote_objects.on_add_ref(peer, objects),
-        messages.REMOVE_REF: directory.release,
+        kind_of(messages.AddRef): lambda peer, objects, _certain: remote_objects.on_add_ref(
+            peer, objects
+        ),
+        kind_of(messages.RemoveRef): directory.release,
         link.ADD_REF_ACK: remote_objects.on_add_ref_ack,
         link.STORED_AT: partial(_stored_at, cluster.node),
         link.LOCATE_REMOTE: directory.locate,
@@ -361,10 +366,12 @@ def actor_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
         cluster.actor_subscriptions,
     )
     return {
-        messages.WATCH_ACTOR: partial(_watch_actor, node),
-        messages.KILL_ACTOR: partial(_kill_actor, node),
-        messages.ACTOR_STATE: lambda _peer, states: subscriptions.on_actor_state(states),
-        messages.PROCESS_DIED: subscriptions.worker_died,
+        kind_of(messages.WatchActor): partial(_watch_actor, node),
+        kind_of(messages.KillActor): partial(_kill_actor, node),
+        kind_of(messages.ActorState): lambda _peer, states: subscriptions.on_actor_state(
+            convert(states, list[ActorStatus])
+        ),
+        kind_of(messages.ProcessDied): subscriptions.worker_died,
         link.ACTOR_REQUEST: partial(_actor_request, cluster),
         link.ACTOR_REPLY: cluster.remote_actors.on_reply,
         link.RENEW_ACTOR_LEASE: leases.on_renew,
@@ -440,7 +447,7 @@ def spillback_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
         link.TO_WORKER: partial(_to_worker, cluster),
         link.CONTROL_WORKER: partial(_control_worker, node),
         link.CANCEL_AT_WORKER: lambda _peer, worker, *call: node.sender.notify(
-            worker, messages.INTERRUPT, *call
+            worker, messages.Interrupt(*call)
         ),
         link.KILL_WORKER: scheduler.remote_grants.on_end_worker,
         link.FROM_WORKER: partial(_from_worker, cluster),
@@ -466,33 +473,26 @@ def _to_worker(cluster: Cluster, peer: bytes, worker: bytes, *payloads: Payload)
 
 def _control_worker(node: Node, peer: bytes, worker: bytes, packed: bytes) -> None:
     if node.scheduler.remote_grants.is_granted_to(peer, worker):
-        message = _unpack_forwarded(packed)
-        if message[frames.KIND] not in _CONTROL_MESSAGES:
-            raise BreachError("CONTROL_WORKER with a message that is not about its work")
-        node.sender.notify(worker, message[frames.KIND], *message[frames.FIELDS])
+        node.sender.notify(worker, _decode_forwarded(_CONTROL_MESSAGES, packed))
 
 
 def _from_worker(cluster: Cluster, _peer: bytes, worker: bytes, packed: bytes) -> None:
     process = cluster.remote_workers.get(worker)
     if process is None:
         return  # The worker was returned or reported dead while this was in transit.
-    _version, kind, _payload_count, *fields = _unpack_forwarded(packed)
-    if kind in WORK_MESSAGES:
-        MESSAGE_HANDLERS[kind](cluster.node, process, [], *fields)
-    elif kind in WORK_RPCS:
-        cluster.node.notification_handlers[kind](worker, *fields)
+    message = _decode_forwarded(_FROM_WORKER, packed)
+    if isinstance(message, messages.ToNode):
+        MESSAGE_HANDLERS[type(message)](cluster.node, process, [], message)
     else:
-        raise BreachError("FROM_WORKER with a message that is not about its work")
+        RPC_HANDLERS[type(message)](cluster.node, process, message)
 
 
-def _unpack_forwarded(packed: bytes) -> list[Any]:
-    """Unpack and validate a message for or from a worker that another node has forwarded."""
+def _decode_forwarded(decoder: Decoder[M], packed: bytes) -> M:
+    """Decode a message for or from a worker that another node has forwarded."""
     try:
-        message = frames.unpack(packed)
-        check_fields(message)
+        return decoder.decode(packed)
     except errors.RemoteProtocolError as error:
         raise BreachError(f"a malformed message is passed on: {error}") from None
-    return message
 
 
 def _worker_died(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol import messages
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     FILES,
@@ -30,8 +31,9 @@ def install(node: Node, node_env: dict[str, Any] | None) -> None:
         node.workers.start_template(merge_runtime_env({}, node_env))
 
 
-def start_for_job(node: Node, process: Process, variables: dict[str, str]) -> None:
+def start_for_job(node: Node, process: Process, rpc: messages.Preload) -> None:
     """Handle PRELOAD."""
+    variables = rpc.env_vars
     job = node.job_of(process)
     # Only a worker can fetch the files of a runtime_env, so their template waits for the first.
     if job and preload_of(variables) and f'"{FILES}' not in variables[ENVIRONMENT_VARIABLE]:

@@ -213,7 +213,7 @@ def announce_death(
     if process is not None:
         for other in sorted(process.death_subscribers):
             if _may_report(node, process_id, other):
-                node.sender.send(other, messages.PROCESS_DIED, process_id, text)
+                node.sender.send(other, messages.ProcessDied(process_id, text))
     worker = node.scheduler.workers.get(process_id)
     node.scheduler.worker_died(process_id, text, task_log)
     if worker is not None:

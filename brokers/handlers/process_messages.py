@@ -1,6 +1,6 @@
 """The node's handlers for the messages that its processes send to its inbox.
 
-Each handler takes the node, the sending process, the payloads, and the fields of its message.
+Each handler takes the node, the sending process, the payloads, and its message.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import messages
-from zray.protocol.task_validators import BATCH_INPUTS
+from zray.protocol.codec import Message
 
 from ..objects.locality import inputs_at
 from ..processes.registry import Process
@@ -18,10 +18,9 @@ from ..processes.registry import Process
 if TYPE_CHECKING:
     from ..node import Node
 
-Handler = Callable[..., None]
 
-
-def _submit(node: Node, process: Process, payloads: list[bytes], batches: list[Any]) -> None:
+def _submit(node: Node, process: Process, payloads: list[bytes], message: messages.Submit) -> None:
+    batches = message.batches
     if len(batches) != len(payloads):
         raise RemoteProtocolError("SUBMIT needs one payload for each batch")
     job = node.job_of(process)
@@ -30,14 +29,15 @@ def _submit(node: Node, process: Process, payloads: list[bytes], batches: list[A
     )
     node.scheduler.state.now = node.loop.now
     inputs = {
-        at: inputs_at(node.objects, batch[BATCH_INPUTS], node.node_id)
+        at: inputs_at(node.objects, batch.inputs, node.node_id)
         for at, batch in enumerate(batches)
-        if len(batch) > BATCH_INPUTS
+        if batch.inputs
     }
     node.scheduler.submit(process.process_id, batches, payloads, inputs, record=record)
 
 
-def _finished(node: Node, process: Process, _: list[bytes], reports: list[Any]) -> None:
+def _finished(node: Node, process: Process, _: list[bytes], message: messages.Finished) -> None:
+    reports = message.reports
     names = node.scheduler.state.function_names(process.process_id, reports)
     functions = [name for name in names if name is not None]
     if functions:
@@ -46,18 +46,24 @@ def _finished(node: Node, process: Process, _: list[bytes], reports: list[Any]) 
     node.scheduler.finished(process.process_id, reports, node.loop.now)
 
 
-def _reconstructed(node: Node, _process: Process, _: list[bytes], *fields: Any) -> None:
-    node.objects.reconstruction.on_reconstructed(*fields)
+def _reconstructed(
+    node: Node, _process: Process, _: list[bytes], message: messages.Reconstructed
+) -> None:
+    node.objects.reconstruction.on_reconstructed(
+        message.client, message.first, message.low, message.count, message.outcomes
+    )
 
 
-def _actor_started(node: Node, process: Process, _: list[bytes], started: list[Any]) -> None:
-    for actor_id, incarnation, error in started:
+def _actor_started(
+    node: Node, process: Process, _: list[bytes], message: messages.ActorStarted
+) -> None:
+    for actor_id, incarnation, error in message.started:
         node.actor_manager.started(process.process_id, actor_id, incarnation, error)
 
 
-def _reconcile(node: Node, process: Process, _: list[bytes], tasks: list[Any]) -> None:
+def _reconcile(node: Node, process: Process, _: list[bytes], message: messages.Reconcile) -> None:
     def answer() -> None:
-        node.scheduler.reconcile(process.process_id, tasks)
+        node.scheduler.reconcile(process.process_id, message.tasks)
 
     if node.cluster is None:
         answer()
@@ -65,11 +71,11 @@ def _reconcile(node: Node, process: Process, _: list[bytes], tasks: list[Any]) -
         node.cluster.relays.when_delivered(process.process_id, answer)
 
 
-MESSAGE_HANDLERS: dict[int, Handler] = {
-    messages.SUBMIT: _submit,
-    messages.FINISHED: _finished,
-    messages.RECONSTRUCTED: _reconstructed,
-    messages.ACTOR_STARTED: _actor_started,
-    messages.RECONCILE: _reconcile,
-    messages.PING: lambda *_: None,
+MESSAGE_HANDLERS: dict[type[Message], Callable[[Node, Process, list[bytes], Any], None]] = {
+    messages.Submit: _submit,
+    messages.Finished: _finished,
+    messages.Reconstructed: _reconstructed,
+    messages.ActorStarted: _actor_started,
+    messages.Reconcile: _reconcile,
+    messages.Ping: lambda *_: None,
 }

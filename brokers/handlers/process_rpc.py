@@ -1,21 +1,20 @@
 """The node's handlers for the RPCs that its processes send on their unix streams.
 
-A handler is a method of one component, or a function here if it involves several. It gets the
-caller, and the fields in the order of zray/protocol/messages.py.
+A handler takes the node, the calling process and its RPC.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
 from zray.protocol import messages, peer_messages
-from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
-from zray.protocol.specs import ActorSpec, TaskSpec
+from zray.protocol.codec import Message, kind_of
+from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
+from zray.protocol.specs import ActorSpec
 
-from ..actor_manager.manager import Crash
 from ..failover import object_recovery
 from ..objects.allocator import Extent
 from ..objects.types import LocateTicket
@@ -28,108 +27,61 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
     from ..node import Node
 
+R = TypeVar("R", bound=messages.Rpc)
+Handler = Callable[["Node", Process, R], None]
+
 KILLED = "zray.kill() ended it"
 
-
-def notification_handlers(node: Node) -> dict[int, Callable[..., None]]:
-    """Return the handlers for one-way RPCs that need only the caller's process id."""
-    scheduler, actor_manager = node.scheduler, node.actor_manager
-    return {
-        messages.FREE: node.store.freed,
-        messages.REGISTER: partial(_register, node),
-        messages.LEASED_TASK: partial(object_recovery.handle_leased_task, node),
-        messages.SHARE: partial(_share, node),
-        messages.ADD_NESTED_REFS: partial(_add_nested_refs, node),
-        messages.REMOVE_REF: lambda *release: node.releases.append(release),
-        messages.UNPINNED: node.store.unpinned,
-        messages.BLOCKED: scheduler.blocked,
-        messages.UNBLOCKED: scheduler.unblocked,
-        messages.STEAL_REPLY: scheduler.reclaimed,
-        messages.LOAD_FAILED: scheduler.load_failed,
-        messages.ACTOR_LOAD_FAILED: actor_manager.load_failed,
-        messages.LEASE: scheduler.lease,
-        messages.RETURN_LEASE: scheduler.unlease,
-        messages.ACTOR_ARGUMENTS: actor_manager.arguments_arrived,
-        messages.ACTOR_EXIT: actor_manager.exited,
-        messages.ACTOR_CRASHED: partial(_actor_crashed, node),
-        messages.ACTOR_UPGRADED: partial(_actor_upgraded, node),
-        messages.ACTOR_KILLED: actor_manager.kill_confirmed,
-        messages.JOURNALED: partial(_journaled, node),
-    }
+RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
+    messages.Preload: preloading.start_for_job,
+    messages.Cancel: cancel,
+}
 
 
-def request_handlers(node: Node) -> dict[int, Callable[..., None]]:
-    """Return the handlers for RPCs that may reply or be deferred. Each handler gets the Process."""
-    return {
-        messages.REGISTER_TASK_SPEC: partial(_register_task_spec, node),
-        messages.PRELOAD: partial(preloading.start_for_job, node),
-        messages.PUT_FUNCTION: partial(_put_function, node),
-        messages.GET_FUNCTION: partial(_get_function, node),
-        messages.ALLOCATE: partial(_allocate, node),
-        messages.SPARES: partial(_spares, node),
-        messages.ADD_REF: partial(_add_ref, node),
-        messages.TRANSFER_REFS: partial(_transfer_refs, node),
-        messages.LOCATE: partial(_locate, node),
-        messages.CREATE_ACTOR: partial(_create_actor, node),
-        messages.WATCH_ACTOR: partial(_watch_actor, node),
-        messages.KILL_ACTOR: partial(_kill_actor, node),
-        messages.NAMED_ACTOR: partial(_named_actor, node),
-        messages.LIST_NAMED: partial(_list_named, node),
-        messages.HAS_DURABLE_STATE: partial(_has_durable_state, node),
-        messages.DELETE_DURABLE_STATE: partial(_delete_durable_state, node),
-        messages.CANCEL: partial(cancel, node),
-        messages.KV: partial(_kv, node),
-        messages.GROUP: node.placement_groups.on_client_request,
-        messages.INSPECT: partial(_inspect, node),
-        messages.STOP: lambda process, reason: node.loop.stop(
-            f"{process} asked: {reason}", is_requested=True
-        ),
-        messages.DRAIN_NODE: partial(_drain_node, node),
-        messages.VOTERS: partial(_voters, node),
-        messages.BACKUP: partial(_backup, node),
-        messages.EVENTS: partial(_events, node),
-        messages.LINEAGE_RECORDS: partial(_lineage_records, node),
-        messages.METRICS: partial(_metrics, node),
-        messages.STATE: node.process_queries.on_state,
-        messages.GOODBYE: partial(_goodbye, node),
-    }
+def _handles(kind: type[R]) -> Callable[[Handler[R]], Handler[R]]:
+    return partial(RPC_HANDLERS.setdefault, kind)
 
 
-def _actor_upgraded(node: Node, worker: ProcessId, actor_id: bytes, *fields: Any) -> None:
-    actor = node.actor_manager.upgraded(worker, actor_id, *fields)
+@_handles(messages.ActorUpgraded)
+def _actor_upgraded(node: Node, worker: Process, rpc: messages.ActorUpgraded) -> None:
+    actor = node.actor_manager.upgraded(worker.process_id, rpc)
     if actor is not None:
-        node.shared_tables.class_changed(actor_id, actor.class_id, actor.details)
+        node.shared_tables.class_changed(rpc.actor, actor.class_id, actor.details)
 
 
-def _journaled(
-    node: Node, worker: ProcessId, actor: ActorId, request: int, objects: list[ObjectId]
-) -> None:
+@_handles(messages.Journaled)
+def _journaled(node: Node, caller: Process, rpc: messages.Journaled) -> None:
     if node.cluster is not None:  # A standalone node replicates no journals.
-        if objects:
-            node.objects.replication.request(actor, request, objects)
-        node.cluster.journals.on_journaled(worker, actor)
+        if rpc.objects:
+            node.objects.replication.request(rpc.actor, rpc.request, rpc.objects)
+        node.cluster.journals.on_journaled(caller.process_id, rpc.actor)
 
 
 # -- code ------------------------------------------------------------------------------------------
 
 
-def _register_task_spec(node: Node, process: Process, class_number: int, row: list[Any]) -> None:
-    job, spec = node.job_of(process), TaskSpec(*row)
+@_handles(messages.RegisterTaskSpec)
+def _register_task_spec(node: Node, process: Process, rpc: messages.RegisterTaskSpec) -> None:
+    job, spec = node.job_of(process), rpc.spec
     spec = spec._replace(
         env_vars=with_job_and_owner(spec.env_vars, job, node.fate_sharing.owner_of(process))
     )
-    node.local_tables.class_declared(job, process.process_id, class_number, spec)
-    node.scheduler.declare(process.process_id, class_number, spec)
+    node.local_tables.class_declared(job, process.process_id, rpc.class_no, spec)
+    node.scheduler.declare(process.process_id, rpc.class_no, spec)
 
 
-def _put_function(node: Node, process: Process, function: bytes, code: bytes) -> None:
+@_handles(messages.PutFunction)
+def _put_function(node: Node, process: Process, rpc: messages.PutFunction) -> None:
+    function, code = rpc.function, rpc.code
     code_arrived(node, function, code)
     if node.cluster is not None:
         node.cluster.remote_functions.put(function, code, node.job_of(process))
     node.shared_tables.put_function(function, code)
 
 
-def _get_function(node: Node, process: Process, function: bytes) -> None:
+@_handles(messages.GetFunction)
+def _get_function(node: Node, process: Process, rpc: messages.GetFunction) -> None:
+    function = rpc.function
     code = node.local_tables.function(function)
     if code is not None:
         _reply_with_code(node, process, function, code)
@@ -172,7 +124,8 @@ def _wait_for_code(node: Node, process: Process, function: bytes) -> None:
 # -- objects ---------------------------------------------------------------------------------------
 
 
-def _allocate(node: Node, process: Process, nbytes: int) -> None:
+@_handles(messages.Allocate)
+def _allocate(node: Node, process: Process, rpc: messages.Allocate) -> None:
     def done(extent: Extent | None, error: Exception | None) -> None:
         value = None
         if extent is not None:
@@ -180,22 +133,18 @@ def _allocate(node: Node, process: Process, nbytes: int) -> None:
             value = [extent.offset, extent.nbytes, extent.fresh, spares]
         node.sender.reply(process, value, error)
 
-    node.store.allocate(process.process_id, nbytes, node.loop.now, done)
+    node.store.allocate(process.process_id, rpc.nbytes, node.loop.now, done)
 
 
-def _spares(node: Node, process: Process, nbytes: int) -> None:
-    node.sender.reply(process, node.store.lease_ahead(process.process_id, nbytes))
+@_handles(messages.Spares)
+def _spares(node: Node, process: Process, rpc: messages.Spares) -> None:
+    node.sender.reply(process, node.store.lease_ahead(process.process_id, rpc.nbytes))
 
 
-def _register(
-    node: Node,
-    process: ProcessId,
-    object_id: ObjectId,
-    offset: int,
-    nbytes: int,
-    contained: list[ObjectId],
-    holder: ProcessId,
-) -> None:
+@_handles(messages.Register)
+def _register(node: Node, caller: Process, rpc: messages.Register) -> None:
+    process, object_id, offset = caller.process_id, rpc.object, rpc.offset
+    holder = rpc.holder
     if not node.store.owns(process, offset):
         raise errors.RemoteProtocolError("REGISTER of an extent that is not the sender's")
     node.store.registered(offset)
@@ -203,33 +152,24 @@ def _register(
     if holder == node.node_id and object_recovery.is_redundant_result(node, object_id):
         node.store.free_extent(offset)
         return
-    node.objects.register(process, object_id, offset, nbytes, contained, holder)
+    node.objects.register(process, object_id, offset, rpc.nbytes, rpc.contained, holder)
     object_recovery.on_local_object_created(node, process, object_id)
-    if contained:
+    if rpc.contained:
         object_recovery.on_refs_shared(node, process)
 
 
-def _share(
-    node: Node,
-    process: ProcessId,
-    object_id: ObjectId,
-    outcome: bytes | None,
-    contained: list[ObjectId],
-    first: bool,
-) -> None:
-    node.objects.share(process, object_id, outcome, contained, first=first)
-    object_recovery.on_refs_shared(node, process, object_id, outcome)
+@_handles(messages.Share)
+def _share(node: Node, caller: Process, rpc: messages.Share) -> None:
+    node.objects.share(caller.process_id, rpc.object, rpc.outcome, rpc.contained, first=rpc.first)
+    object_recovery.on_refs_shared(node, caller.process_id, rpc.object, rpc.outcome)
 
 
-def _add_nested_refs(
-    node: Node,
-    process: ProcessId,
-    object_id: ObjectId,
-    held: list[ObjectId],
-    holder: ProcessId,
-) -> None:
-    node.objects.register_inline_result(process, object_id, held, _current_holder(node, holder))
-    object_recovery.on_refs_shared(node, process)
+@_handles(messages.AddNestedRefs)
+def _add_nested_refs(node: Node, caller: Process, rpc: messages.AddNestedRefs) -> None:
+    node.objects.register_inline_result(
+        caller.process_id, rpc.object, rpc.objects, _current_holder(node, rpc.holder)
+    )
+    object_recovery.on_refs_shared(node, caller.process_id)
 
 
 def _current_holder(node: Node, holder: ProcessId) -> ProcessId:
@@ -237,61 +177,103 @@ def _current_holder(node: Node, holder: ProcessId) -> ProcessId:
     return node.objects.ownership.owner_node(holder) if holder == node_of(holder) else holder
 
 
-def _add_ref(node: Node, process: Process, object_ids: list[ObjectId], certain: bool) -> None:
+@_handles(messages.AddRef)
+def _add_ref(node: Node, process: Process, rpc: messages.AddRef) -> None:
+    object_ids = rpc.objects
     objects = node.objects
     if node.cluster is not None:
         node.cluster.relays.lineage_barrier.references_received(process.process_id)
-    if not certain:
+    if not rpc.certain:
         objects.add_refs(process.process_id, object_ids)
         return
-    if not objects.knows(object_ids) and node.defer_rpc(
-        process, messages.ADD_REF, object_ids, certain
-    ):
+    if not objects.knows(object_ids) and node.defer_rpc(process, rpc):
         return
     node.sender.reply(process, objects.add_refs_and_locate(process.process_id, object_ids))
 
 
-def _transfer_refs(
-    node: Node, process: Process, receiver: ProcessId, object_ids: list[ObjectId]
-) -> None:
+@_handles(messages.TransferRefs)
+def _transfer_refs(node: Node, process: Process, rpc: messages.TransferRefs) -> None:
     # The sender got the result directly from a worker, whose own RPC about it may still be unread.
     objects = node.objects
-    if not objects.knows(object_ids) and node.defer_rpc(
-        process, messages.TRANSFER_REFS, receiver, object_ids
-    ):
+    if not objects.knows(rpc.objects) and node.defer_rpc(process, rpc):
         return
-    objects.transfer_refs(process.process_id, receiver, object_ids)
+    objects.transfer_refs(process.process_id, rpc.process, rpc.objects)
 
 
-def _locate(
-    node: Node, process: Process, object_ids: list[ObjectId], purpose: int, ticket: int
-) -> None:
+@_handles(messages.Locate)
+def _locate(node: Node, process: Process, rpc: messages.Locate) -> None:
     objects = node.objects
-    if not objects.knows(object_ids) and node.defer_rpc(
-        process, messages.LOCATE, object_ids, purpose, ticket
-    ):
+    if not objects.knows(rpc.objects) and node.defer_rpc(process, rpc):
         return
     # This is a command, because replies that are already queued must keep the earlier ticket.
-    objects.commands.append(LocateTicket(process.process_id, ticket))
-    objects.locate(process.process_id, object_ids, purpose)
+    objects.commands.append(LocateTicket(process.process_id, rpc.ticket))
+    objects.locate(process.process_id, rpc.objects, rpc.purpose)
+
+
+@_handles(messages.Free)
+def _free(node: Node, process: Process, rpc: messages.Free) -> None:
+    node.store.freed(process.process_id, rpc.offsets)
+
+
+@_handles(messages.LeasedTask)
+def _leased_task(node: Node, process: Process, rpc: messages.LeasedTask) -> None:
+    object_recovery.handle_leased_task(
+        node, process.process_id, rpc.object, rpc.class_no, rpc.arguments
+    )
+
+
+@_handles(messages.RemoveRef)
+def _remove_ref(node: Node, process: Process, rpc: messages.RemoveRef) -> None:
+    node.releases.append((process.process_id, rpc.deltas, rpc.results))
+
+
+@_handles(messages.Unpinned)
+def _unpinned(node: Node, process: Process, rpc: messages.Unpinned) -> None:
+    node.store.unpinned(process.process_id, rpc.objects)
+
+
+# -- tasks -----------------------------------------------------------------------------------------
+
+
+@_handles(messages.Blocked)
+def _blocked(node: Node, process: Process, _rpc: messages.Blocked) -> None:
+    node.scheduler.blocked(process.process_id)
+
+
+@_handles(messages.Unblocked)
+def _unblocked(node: Node, process: Process, _rpc: messages.Unblocked) -> None:
+    node.scheduler.unblocked(process.process_id)
+
+
+@_handles(messages.StealReply)
+def _steal_reply(node: Node, process: Process, rpc: messages.StealReply) -> None:
+    node.scheduler.reclaimed(process.process_id, rpc.ranges)
+
+
+@_handles(messages.LoadFailed)
+def _load_failed(node: Node, process: Process, rpc: messages.LoadFailed) -> None:
+    node.scheduler.load_failed(process.process_id, rpc)
+
+
+@_handles(messages.Lease)
+def _lease(node: Node, process: Process, rpc: messages.Lease) -> None:
+    node.scheduler.lease(process.process_id, rpc.class_no)
+
+
+@_handles(messages.ReturnLease)
+def _return_lease(node: Node, process: Process, rpc: messages.ReturnLease) -> None:
+    node.scheduler.unlease(process.process_id, rpc.worker)
 
 
 # -- actors ----------------------------------------------------------------------------------------
 
 
-def _create_actor(
-    node: Node,
-    process: Process,
-    actor_id: ActorId,
-    class_id: bytes,
-    details: ActorSpec,
-    arguments: bytes | None,
-) -> None:
+@_handles(messages.CreateActor)
+def _create_actor(node: Node, process: Process, rpc: messages.CreateActor) -> None:
+    actor_id, class_id, details = rpc.actor, rpc.class_id, rpc.options
     if details["isolation"] == "service" and process.role != "driver":
         raise errors.RemoteProtocolError("only a program of its own can serve its objects")
-    if details["name"] is not None and node.defer_rpc(
-        process, messages.CREATE_ACTOR, actor_id, class_id, details, arguments
-    ):
+    if details["name"] is not None and node.defer_rpc(process, rpc):
         return  # First handle other processes' pending RPCs about this name.
     job = node.job_of(process)
     owner = node.fate_sharing.owner_of(process, details.pop("creator", b""))
@@ -301,7 +283,7 @@ def _create_actor(
     def begin(journal_node: NodeId = b"") -> None:
         may_move = journal_node == node.node_id and details.get("survives") == "node"
         node.actor_manager.create(
-            *(process.process_id, actor_id, class_id, details, arguments),
+            *(process.process_id, actor_id, class_id, details, rpc.arguments),
             journal_node=journal_node,
             may_move=may_move,
         )
@@ -349,25 +331,24 @@ def _name_taken(details: ActorSpec) -> errors.NameTakenError:
     )
 
 
-def _actor_crashed(
-    node: Node, worker: ProcessId, actor: ActorId, incarnation: int, *fields: Any
-) -> None:
-    node.actor_manager.crashed(worker, actor, incarnation, Crash(*fields))
-
-
-def _watch_actor(node: Node, process: Process, actor: ActorId) -> None:
+@_handles(messages.WatchActor)
+def _watch_actor(node: Node, process: Process, rpc: messages.WatchActor) -> None:
+    actor = rpc.actor
     cluster = node.cluster
     if cluster is not None and cluster.membership.owner_node_of(actor) != node.node_id:
         cluster.actor_subscriptions.watch(process.process_id, actor)
         return
-    if not node.actor_manager.knows(actor) and node.defer_rpc(process, messages.WATCH_ACTOR, actor):
+    if not node.actor_manager.knows(actor) and node.defer_rpc(process, rpc):
         return
     node.actor_manager.watch(process.process_id, actor)
 
 
-def _kill_actor(node: Node, process: Process, actor: ActorId, no_restart: bool) -> None:
+@_handles(messages.KillActor)
+def _kill_actor(node: Node, process: Process, rpc: messages.KillActor) -> None:
     """Kill an actor. Reply once the incarnation has stopped and, if it is dead, its name is
     free."""
+
+    actor, no_restart = rpc.actor, rpc.no_restart
 
     def settled(incarnations: int, error: Exception | None) -> None:
         reply = partial(node.sender.reply, process, incarnations)
@@ -384,27 +365,25 @@ def _kill_actor(node: Node, process: Process, actor: ActorId, no_restart: bool) 
             if error is not None or not owner_node:
                 settled(0, error)
             elif owner_node == node.node_id:  # This node has taken the actor over meanwhile.
-                _kill_actor(node, process, actor, no_restart)
+                _kill_actor(node, process, rpc)
             else:
-                cluster.members.send(owner_node, messages.KILL_ACTOR, actor, no_restart)
+                cluster.members.send(owner_node, kind_of(messages.KillActor), actor, no_restart)
                 cluster.remote_actors.query(actor, settled)
 
         cluster.remote_actors.await_owner_node(
             actor, node.loop.now, reached, extra_wait_s=cluster.membership.extra_wait_s
         )
         return
-    if not node.actor_manager.knows(actor) and node.defer_rpc(
-        process, messages.KILL_ACTOR, actor, no_restart
-    ):
+    if not node.actor_manager.knows(actor) and node.defer_rpc(process, rpc):
         return
     node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
     node.actor_terminations.when_published(actor, node.loop.now, settled)
 
 
-def _named_actor(
-    node: Node, process: Process, name: str, namespace: str, reply_object: ObjectId
-) -> None:
-    if node.defer_rpc(process, messages.NAMED_ACTOR, name, namespace, reply_object):
+@_handles(messages.NamedActor)
+def _named_actor(node: Node, process: Process, rpc: messages.NamedActor) -> None:
+    reply_object = rpc.holder_ref
+    if node.defer_rpc(process, rpc):
         return  # First handle other processes' pending RPCs about this name.
     objects = node.objects
     # The reply is an object of the caller. It references the actor until the caller has its own
@@ -416,52 +395,84 @@ def _named_actor(
         if entry is not None:
             objects.add_nested_refs(reply_object, entry, [actor])
 
-    node.journaled_names.find(name, namespace, hold, partial(node.sender.reply, process))
+    node.journaled_names.find(rpc.name, rpc.namespace, hold, partial(node.sender.reply, process))
 
 
-def _list_named(node: Node, process: Process, namespace: str | None) -> None:
-    if not node.defer_rpc(process, messages.LIST_NAMED, namespace):
-        node.shared_tables.actor_names(namespace, partial(node.sender.reply, process))
+@_handles(messages.ListNamed)
+def _list_named(node: Node, process: Process, rpc: messages.ListNamed) -> None:
+    if not node.defer_rpc(process, rpc):
+        node.shared_tables.actor_names(rpc.namespace, partial(node.sender.reply, process))
 
 
-def _has_durable_state(node: Node, process: Process, namespace: str, name: str) -> None:
-    node.journaled_names.has_state(namespace, name, partial(node.sender.reply, process))
+@_handles(messages.HasDurableState)
+def _has_durable_state(node: Node, process: Process, rpc: messages.HasDurableState) -> None:
+    node.journaled_names.has_state(rpc.namespace, rpc.name, partial(node.sender.reply, process))
 
 
-def _delete_durable_state(node: Node, process: Process, namespace: str, name: str) -> None:
-    node.journaled_names.delete_state(namespace, name, partial(node.sender.reply, process))
+@_handles(messages.DeleteDurableState)
+def _delete_durable_state(node: Node, process: Process, rpc: messages.DeleteDurableState) -> None:
+    node.journaled_names.delete_state(rpc.namespace, rpc.name, partial(node.sender.reply, process))
+
+
+@_handles(messages.ActorLoadFailed)
+def _actor_load_failed(node: Node, process: Process, rpc: messages.ActorLoadFailed) -> None:
+    node.actor_manager.load_failed(process.process_id, rpc.actor, rpc.incarnation, rpc.error)
+
+
+@_handles(messages.ActorArguments)
+def _actor_arguments(node: Node, process: Process, rpc: messages.ActorArguments) -> None:
+    node.actor_manager.arguments_arrived(process.process_id, rpc.actor, rpc.arguments, rpc.error)
+
+
+@_handles(messages.ActorExit)
+def _actor_exit(node: Node, process: Process, rpc: messages.ActorExit) -> None:
+    node.actor_manager.exited(process.process_id, rpc.actor, rpc.cause, rpc.reason)
+
+
+@_handles(messages.ActorCrashed)
+def _actor_crashed(node: Node, process: Process, rpc: messages.ActorCrashed) -> None:
+    node.actor_manager.crashed(process.process_id, rpc)
+
+
+@_handles(messages.ActorKilled)
+def _actor_killed(node: Node, process: Process, rpc: messages.ActorKilled) -> None:
+    node.actor_manager.kill_confirmed(process.process_id, rpc.actor, rpc.incarnation)
 
 
 # -- everything else -------------------------------------------------------------------------------
 
 
-def _kv(node: Node, process: Process, op: str, arguments: list[Any]) -> None:
-    node.shared_tables.kv(op, arguments, partial(node.sender.reply, process))
+@_handles(messages.Kv)
+def _kv(node: Node, process: Process, rpc: messages.Kv) -> None:
+    node.shared_tables.kv(rpc.op, rpc.arguments, partial(node.sender.reply, process))
 
 
-def _inspect(node: Node, process: Process, query: str, arguments: dict[str, Any]) -> None:
+@_handles(messages.Inspect)
+def _inspect(node: Node, process: Process, rpc: messages.Inspect) -> None:
     from ..state_api import cluster_queries  # Imported lazily: it is large and rarely used.
 
-    cluster_queries.inspect(node, process, query, arguments)
+    cluster_queries.inspect(node, process, rpc.what, rpc.arguments)
 
 
-def _metrics(node: Node, process: Process, rows: list[list[Any]]) -> None:
-    node.local_tables.metrics.update(process.process_id, rows, node.clock())
+@_handles(messages.Metrics)
+def _metrics(node: Node, process: Process, rpc: messages.Metrics) -> None:
+    node.local_tables.metrics.update(process.process_id, rpc.rows, node.clock())
 
 
-def _events(
-    node: Node, process: Process, packed: bytes, statistics: list[Any], request: int | None
-) -> None:
-    node.local_tables.record_worker_events(process.process_id, process.pid, packed, statistics)
-    _runs, _functions, _errors, _errors_dropped, *usage = statistics
-    for name, is_class, *used in usage[0] if usage else ():
+@_handles(messages.Events)
+def _events(node: Node, process: Process, rpc: messages.Events) -> None:
+    node.local_tables.record_worker_events(process.process_id, process.pid, rpc.events, rpc.stats)
+    for name, is_class, used in rpc.stats.usage:
         node.scheduler.auto_resources.usage.record_usage(name, used, is_class=is_class)
-    if request is not None:
-        node.process_queries.on_events_sent(process, request)
+    if rpc.request is not None:
+        node.process_queries.on_events_sent(process, rpc.request)
 
 
-def _lineage_records(node: Node, process: Process, records: bytes, dropped: int) -> None:
-    node.local_tables.record_origins(node.job_of(process), process.process_id, records, dropped)
+@_handles(messages.LineageRecords)
+def _lineage_records(node: Node, process: Process, rpc: messages.LineageRecords) -> None:
+    node.local_tables.record_origins(
+        node.job_of(process), process.process_id, rpc.records, rpc.dropped
+    )
 
 
 def _cluster(node: Node) -> Cluster:
@@ -472,30 +483,33 @@ def _cluster(node: Node) -> Cluster:
     return node.cluster
 
 
-def _drain_node(
-    node: Node, _process: Process, target: NodeId, timeout_s: float, force: bool
-) -> None:
+@_handles(messages.DrainNode)
+def _drain_node(node: Node, _process: Process, rpc: messages.DrainNode) -> None:
+    target = rpc.node
     cluster = _cluster(node)
     if target == node.node_id:
-        cluster.draining.begin(timeout_s, force=force)
+        cluster.draining.begin(rpc.timeout_s, force=rpc.force)
     elif target in cluster.members:
-        cluster.members.send(target, peer_messages.DRAIN, timeout_s, force)
+        cluster.members.send(target, peer_messages.DRAIN, rpc.timeout_s, rpc.force)
 
 
-def _voters(node: Node, process: Process, op: str, target: NodeId | None) -> None:
+@_handles(messages.Voters)
+def _voters(node: Node, process: Process, rpc: messages.Voters) -> None:
     voters = _cluster(node).gcs_service.voters
-    voters.execute(op, target, partial(node.sender.reply, process))
+    voters.execute(rpc.op, rpc.node, partial(node.sender.reply, process))
 
 
-def _backup(node: Node, process: Process, position: bytes) -> None:
+@_handles(messages.Backup)
+def _backup(node: Node, process: Process, rpc: messages.Backup) -> None:
     voters = _cluster(node).gcs_service.voters
-    voters.backup(position, partial(node.sender.reply, process))
+    voters.backup(rpc.cursor, partial(node.sender.reply, process))
 
 
-def _goodbye(node: Node, process: Process, failed: bool, done: bool, exiting: bool) -> None:
-    process.sent_goodbye, process.has_failed, process.is_done = True, failed, done
+@_handles(messages.Goodbye)
+def _goodbye(node: Node, process: Process, rpc: messages.Goodbye) -> None:
+    process.sent_goodbye, process.has_failed, process.is_done = True, rpc.failed, rpc.done
     if process.role == "driver":
-        if exiting:
+        if rpc.exiting:
             node.driver_exits.watch(process.process_id, process.control_channel.peer_pid)
         # Send the job's pending output first, because the reply is the last thing that the driver
         # reads.
@@ -503,3 +517,18 @@ def _goodbye(node: Node, process: Process, failed: bool, done: bool, exiting: bo
         node.log_forwarder.flush()
         node.log_forwarder.flush_repeats(process.process_id.hex())
         node.sender.reply(process, True)
+
+
+@_handles(messages.Group)
+def _group(node: Node, process: Process, rpc: messages.Group) -> None:
+    node.placement_groups.on_client_request(process, rpc.op, rpc.arguments)
+
+
+@_handles(messages.State)
+def _state(node: Node, process: Process, rpc: messages.State) -> None:
+    node.process_queries.on_state(process, rpc.request, rpc.state)
+
+
+@_handles(messages.Stop)
+def _stop(node: Node, process: Process, rpc: messages.Stop) -> None:
+    node.loop.stop(f"{process} asked: {rpc.reason}", is_requested=True)

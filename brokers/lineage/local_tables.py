@@ -22,6 +22,7 @@ from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
+from zray.protocol.rows import Batch, Report, TaskStats
 from zray.protocol.specs import ActorSpec
 
 from ..gcs import code_gc
@@ -375,7 +376,7 @@ class LocalTables:
         self,
         job: str,
         client: bytes,
-        rows: list[list[Any]],
+        rows: list[Batch],
         payloads: list[bytes],
         *,
         is_alone: bool = False,
@@ -391,12 +392,12 @@ class LocalTables:
             is_alone: whether there are no other nodes. No result can be lost then, so only the refs
                 of large arguments are stored.
         """
-        _class, first, count, *_rest = rows[-1]
-        self.last_tasks[client] = max(self.last_tasks.get(client, 0), first + count - 1)
+        last = rows[-1].first + rows[-1].count - 1
+        self.last_tasks[client] = max(self.last_tasks.get(client, 0), last)
         records: list[bytes] = []
-        for row, payload in zip(rows, payloads, strict=True):
-            _class, _first, count, *_rest = row
-            if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * count:
+        for batch, payload in zip(rows, payloads, strict=True):
+            row = batch.stored()
+            if is_alone and len(payload) >= _LONG_ARGUMENTS_BYTES * batch.count:
                 records.append(
                     msgpack.packb(("took", client, row, references_in_row(row, payload)))
                 )
@@ -457,46 +458,28 @@ class LocalTables:
             return -1
 
     def tasks_finished(
-        self, worker: bytes, pid: int, reports: list[list[Any]], functions: list[str]
+        self, worker: bytes, pid: int, reports: list[Report], functions: list[str]
     ) -> None:
         """Record a worker's finished tasks: one event per report, and one per failed task."""
         now = time.time()
         name = worker.hex()
-        self.events.record_batch(
-            msgpack.packb(
-                [
-                    (
-                        "task_executed",
-                        now,
-                        object_id(client, first + low),
-                        function,
-                        name,
-                        now - busy_us / 1e6,
-                        busy_us / 1e6,
-                        bool(failed and failed[0]),
-                        high - low,
-                        pid,
-                    )
-                    for (client, first, low, high, busy_us, *failed), function in zip(
-                        reports, functions, strict=True
-                    )
-                ]
-            )
-        )
-        for (client, first, low, high, busy_us, *failed), function in zip(
-            reports, functions, strict=True
-        ):
-            items = failed[0] if failed else ()
-            sums = {"ran": high - low, "failed": len(items), "busy_s": busy_us / 1e6}
-            self.function_stats.add(function, False, **sums)
-            for item in items:
-                self.task_failed(client, first + item, function, "it raised")
+        events = []
+        for report, function in zip(reports, functions, strict=True):
+            task = object_id(report.client, report.first + report.low)
+            ran, failed, busy_s = report.high - report.low, len(report.failed), report.busy_us / 1e6
+            span = (now - busy_s, busy_s, failed > 0, ran)
+            events.append(("task_executed", now, task, function, name, *span, pid))
+            self.function_stats.add(function, False, ran=ran, failed=failed, busy_s=busy_s)
+        self.events.record_batch(msgpack.packb(events))
+        for report, function in zip(reports, functions, strict=True):
+            for item in report.failed:
+                self.task_failed(report.client, report.first + item, function, "it raised")
 
     def task_failed(self, client: bytes, number: int, function: str, reason: str) -> None:
         self.events.record("task_failed", time.time(), object_id(client, number), function, reason)
 
     def record_worker_events(
-        self, worker: bytes, pid: int, packed: bytes, stats: list[Any]
+        self, worker: bytes, pid: int, packed: bytes, stats: TaskStats
     ) -> None:
         """Record a worker's packed events and its task statistics.
 
@@ -511,12 +494,11 @@ class LocalTables:
             if batch_len > EVENTS_BATCH_MAX:
                 raise RemoteProtocolError(f"EVENTS with {batch_len} events")
             self.events.record_batch(packed)
-        dropped, functions, raised, left_out = stats[:4]
-        self.function_stats.add_rows(functions)
-        if raised:
-            self.failures.add_errors(worker, pid, raised, time.time())
-        self.failures.dropped += left_out
-        if dropped:
+        self.function_stats.add_rows(stats.functions)
+        if stats.errors:
+            self.failures.add_errors(worker, pid, stats.errors, time.time())
+        self.failures.dropped += stats.errors_dropped
+        if dropped := stats.events_dropped:
             self.events_unsent += dropped
             self.events.record("events_dropped", time.time(), worker.hex(), pid, dropped)
 

@@ -16,6 +16,7 @@ from typing import Any
 from zray import errors
 from zray.net.peer_router import Payload
 from zray.protocol import messages, peer_messages
+from zray.protocol.codec import kind_of
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
@@ -321,7 +322,7 @@ class RemoteObjects:
         for owner_node, object_ids in add_refs.items():
             if owner_node not in self._directory.lost_nodes:
                 self.barrier.ref_added(owner_node)
-                self._members.send(owner_node, messages.ADD_REF, object_ids, False)
+                self._members.send(owner_node, kind_of(messages.AddRef), object_ids, False)
         for notice in stored:
             owner_node = self._directory.ownership.owner_node(notice.object)
             self._members.send(
@@ -337,7 +338,7 @@ class RemoteObjects:
                 values = self.inline.value_for_reply(node, each) if is_reply else ()
                 self._members.send(node, kind, each, payloads=values)
         for node, deltas in releases.items():
-            self._members.send(node, messages.REMOVE_REF, deltas, [])
+            self._members.send(node, kind_of(messages.RemoveRef), deltas, [])
 
     def _perform_bulk(self, command: types.Command) -> None:
         match command:

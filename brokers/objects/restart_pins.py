@@ -11,8 +11,8 @@ The arguments of an actor's constructor are pinned here too, so that they outliv
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
+from zray.protocol import messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, owner_of
 from zray.protocol.specs import ActorSpec
 
@@ -62,9 +62,9 @@ class RestartPins:
         self._journal_objects.setdefault(actor, []).extend(objects)
         self._objects.add_refs(RESTART_HOLDER, objects)
 
-    def on_actors_started(self, rows: list[list[Any]]) -> None:
+    def on_actors_started(self, message: messages.ActorStarted) -> None:
         """Handle ACTOR_STARTED for actors that other nodes own."""
-        for actor, _incarnation, _error in rows:
+        for actor, _incarnation, _error in message.started:
             self.release(actor)
 
     def release_ownerless(self, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:

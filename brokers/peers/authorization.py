@@ -12,11 +12,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray.errors import RemoteProtocolError
-from zray.protocol import frames, messages, outcome
-from zray.protocol.deadlines import is_deadline
+from zray.protocol import messages, outcome
+from zray.protocol.codec import Decoder
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
-    OBJECT_ID_BYTES,
     TASK_NUMBER_MAX,
     NodeId,
     return_number,
@@ -24,6 +23,7 @@ from zray.protocol.ids import (
 from zray.protocol.packing import unpackb
 from zray.protocol.relay import check_envelope
 from zray.protocol.roles import Role
+from zray.protocol.rows import MethodCall
 
 from .validation import RoleError
 
@@ -33,6 +33,7 @@ _SAFE_METHODS = ("__call__", "__ray_ready__")
 _SAFE_OPTIONS = frozenset(("name", "backlog", "retries"))
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = 1 << 16
+_OF_GATEWAYS = Decoder[messages.ToWorker]([messages.Call, messages.Consumed])
 
 
 @dataclass(slots=True)
@@ -71,56 +72,36 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
     Raises RoleError unless the message is a call or a CONSUMED. A gateway of this release sends
     nothing else.
     """
-    inner = frames.unpack(bytes(payloads[0])) if payloads else [0, None]
-    kind = inner[frames.KIND]
-    if kind == messages.CONSUMED and len(payloads) == 1:
-        _check_consumed(inner)
+    try:
+        message = _OF_GATEWAYS.decode(bytes(payloads[0]) if len(payloads) == 1 else b"")
+    except RemoteProtocolError as error:
+        raise RoleError(f"a gateway may call actors, and has sent {error}") from None
+    if not isinstance(message, messages.Call):
         return None
-    if kind != messages.CALL or len(payloads) != 1:
-        raise RoleError(f"message {kind!r} of a process of a gateway: it may call actors")
-    rows, incarnation = inner[frames.FIELDS]
-    if type(rows) is not list or not rows:
-        raise RoleError("a gateway's calls are not a list")
-    if type(incarnation) is not int:
-        raise RoleError("a gateway's calls have a malformed incarnation")
+    if not message.calls:
+        raise RoleError("a gateway's CALL has no calls")
     refused = RefusedCalls()
-    for row in rows:
-        number, returns, reason = _inspect_call(row)
+    for call in message.calls:
+        reason = _reason_to_refuse(call)
         refused.reason = refused.reason or reason
         # Refuse all calls of the message, because they must run in order.
-        refused.numbers += [return_number(number, index) for index in range(max(1, returns))]
+        refused.numbers += [
+            return_number(call.number, index) for index in range(max(1, call.returns))
+        ]
     return refused if refused.reason else None
 
 
-def _check_consumed(inner: Sequence[Any]) -> None:
-    number, index = inner[frames.FIELDS]
-    if type(number) is not int or type(index) is not int:
-        raise RoleError("CONSUMED of a gateway with malformed fields")
-
-
-def _inspect_call(row: Any) -> tuple[int, int, str]:
-    """Return one call's number, its number of returns, and the reason to refuse it or ""."""
-    if type(row) is list and len(row) == 7 and row[-2] is None and is_deadline(row[-1]):
-        row = row[:-2]
-    if type(row) is not list or len(row) != 5:
+def _reason_to_refuse(call: MethodCall) -> str:
+    """Return the reason to refuse one call, or ""."""
+    is_in_range = 0 <= call.number <= TASK_NUMBER_MAX and -1 <= call.returns <= _RETURNS_MAX
+    if not is_in_range or call.oldest is not None:
         raise RoleError("a call of a gateway with malformed fields")
-    actor, number, method, returns, arguments = row
-    if (
-        type(actor) is not bytes
-        or len(actor) != OBJECT_ID_BYTES
-        or type(number) is not int
-        or not 0 <= number <= TASK_NUMBER_MAX
-        or type(returns) is not int
-        or not -1 <= returns <= _RETURNS_MAX
-        or type(arguments) is not bytes
-    ):
-        raise RoleError("a call of a gateway with malformed fields")
-    name = _method_name(method)
+    name = _method_name(call.method)
     if name.startswith("__") and name not in _SAFE_METHODS:
-        return number, returns, f"a gateway may not call {name}"
-    if not outcome.is_data(arguments):
-        return number, returns, "a gateway sends data, and these arguments are pickled"
-    return number, returns, ""
+        return f"a gateway may not call {name}"
+    if not outcome.is_data(call.arguments):
+        return "a gateway sends data, and these arguments are pickled"
+    return ""
 
 
 def _method_name(method: Any) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from zray.protocol import messages
+from zray.protocol import codec, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES, ProcessId
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.relay import kind_of, source_of
@@ -63,7 +63,7 @@ class Backpressure:
         backlog = self.behind.get(process) or self.behind.setdefault(process, _Backlog())
         for envelope in sealed:
             source = source_of(envelope)
-            if source not in backlog.paused and kind_of(envelope) == messages.CALL:
+            if source not in backlog.paused and kind_of(envelope) == codec.kind_of(messages.Call):
                 backlog.paused[source] = None
                 self._notify(source, process, True)
             node = source[:NODE_PREFIX_BYTES]

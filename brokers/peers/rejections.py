@@ -15,6 +15,7 @@ from typing import Any
 from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_router import Sender
 from zray.protocol import frames, messages, peer_messages
+from zray.protocol.codec import encode
 from zray.protocol.frames import parse_other_version
 from zray.protocol.ids import NodeId, ProcessId
 from zray.protocol.link_packets import is_outbound_only, outbound_only_address
@@ -197,6 +198,6 @@ class Rejections:
             " actors with numbers, strings, bytes, lists, dicts and numpy arrays"
         )
         outcomes = [error_outcome(error)] * len(refused.numbers)
-        replies = frames.pack(messages.REPLIES, refused.numbers, outcomes, True)
+        replies = encode(messages.Replies(refused.numbers, outcomes, True))
         self._send_to_process(source, [replies], destination)
         return True

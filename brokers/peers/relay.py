@@ -17,6 +17,7 @@ from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.relay_sender import RelaySender
 from zray.protocol import frames, messages, peer_messages, relay
+from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
 from zray.protocol.limits import ENVELOPE_BYTES_MAX
 from zray.protocol.relay import check_envelope, destination_node, destination_of
@@ -33,7 +34,8 @@ _PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
 _RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
 _KIND_AT = slice(1, 2)
 """The position of the message kind in a packed RPC."""
-_FORWARD = bytes((messages.FORWARD,))
+_FORWARD = bytes((kind_of(messages.Forward),))
+_FORWARDS = Decoder([messages.Forward])
 RELAY_ONE = frames.pack(peer_messages.RELAY, payloads=1)
 """The header of a RELAY with one envelope, which is the common case."""
 
@@ -146,7 +148,7 @@ class Relays:
     def _unwrap(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
         """Return the destination node and the envelope of a FORWARD, or None if it is invalid."""
         try:
-            (envelope,) = frames.unpack(packed)[frames.FIELDS]
+            envelope = _FORWARDS.decode(packed).envelope
             check_envelope(envelope, process.process_id)
             node = destination_node(envelope)
             if node == self._node:
@@ -253,7 +255,7 @@ class Relays:
         self._deliveries.call_when_flushed(process, mark_dirty)
 
     def _send_flow_control(self, sender: ProcessId, process: ProcessId, is_behind: bool) -> None:
-        self.send(sender, [frames.pack(messages.FLOW_CONTROL, process, not is_behind)])
+        self.send(sender, [encode(messages.FlowControl(process, not is_behind))])
 
 
 def _grouped(sealed: list[bytes]) -> Iterator[list[bytes]]:

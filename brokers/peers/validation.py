@@ -15,7 +15,6 @@ from zray.errors import RemoteProtocolError
 from zray.protocol import frames
 from zray.protocol.authorization import OwnedNodes
 from zray.protocol.ids import NodeId
-from zray.protocol.messages import NAMES
 from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.roles import Role
 from zray.protocol.schema import PeerMessage
@@ -63,7 +62,7 @@ def check_link_message(
     kind = message[frames.KIND]
     row = PEER_ROWS.get(kind)
     if row is None:
-        raise BreachError(f"{NAMES.get(kind, kind)} is not for a node")
+        raise BreachError(f"message {kind} is not for a node")
     least, most = row.payloads
     if not least <= payload_count <= most:
         raise BreachError(f"{row.name} with {payload_count} payloads")

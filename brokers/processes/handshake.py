@@ -8,15 +8,17 @@ bytes.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from zray import errors
 from zray.net import node_sockets, unix_stream
 from zray.net.retry import is_resource_error
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import Decoder, convert
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import (
     CHANNEL_MESSAGE_BYTES_MAX,
@@ -24,7 +26,7 @@ from zray.protocol.limits import (
     HELLO_TIMEOUT_S,
     UNNAMED_CONNECTIONS_MAX,
 )
-from zray.protocol.task_validators import is_script_modules
+from zray.protocol.specs import ScriptModulesRow
 
 from .loop import Loop
 from .registry import Processes
@@ -36,8 +38,20 @@ _REASONS_MAX = 20
 reasons."""
 
 
-_Hello = tuple[str, bytes, int, dict[str, Any]]
-"""The role, the process id, the pid and the details."""
+_HELLO = Decoder([messages.Hello])
+
+
+class _Details(Struct):
+    """The details of a HELLO that the node reads."""
+
+    cwd: str | None = None
+    entrypoint: str | None = None
+    namespace: str | None = None
+    parent_job: str | None = None
+    for_job: Annotated[str, Meta(pattern=r"\A([0-9a-f]{16})?\Z")] = ""
+    path: list[str] = []
+    script_modules: ScriptModulesRow | None = None
+    env_vars: dict[str, str] = {}
 
 
 class _DiedEarlyError(errors.RemoteProtocolError):
@@ -50,14 +64,14 @@ class Handshakes:
 
     Args:
         directory: the node's directory, which contains the sockets of its processes.
-        joined: called with (stream, role, process_id, pid, details) for each valid HELLO.
+        joined: called with the stream and each valid HELLO.
     """
 
     def __init__(
         self,
         node: NodeId,
         directory: str,
-        joined: Callable[[unix_stream.Channel, str, bytes, int, dict[str, Any]], None],
+        joined: Callable[[unix_stream.Channel, messages.Hello], None],
         *,
         loop: Loop,
         listener: unix_stream.Listener,
@@ -73,7 +87,7 @@ class Handshakes:
         self.refused = 0
         self._joined = joined
         self._waiting: dict[unix_stream.Channel, float] = {}
-        self._hellos: dict[unix_stream.Channel, _Hello] = {}
+        self._hellos: dict[unix_stream.Channel, messages.Hello] = {}
         """The valid HELLOs that wait because the node has no descriptor for them yet."""
         self._reported: dict[str, int] = {}
         loop.watch(self.listener.fileno(), self._accept)
@@ -106,7 +120,8 @@ class Handshakes:
                 if not stream.inbound_bytes:
                     raise _DiedEarlyError("it closed before HELLO")
                 raise errors.RemoteProtocolError("it closed in the midst of HELLO")
-            hello = self._check(frames.unpack(received[0]), stream.peer_pid)
+            hello = _HELLO.decode(received[0])
+            self._check(hello, stream.peer_pid)
         except _DiedEarlyError:
             self._drop(stream)
             return
@@ -119,9 +134,8 @@ class Handshakes:
 
     def _admit(self, stream: unix_stream.Channel) -> None:
         """Hand a connection to the node. If no descriptor is free, tick() tries again."""
-        role, process_id, pid, details = self._hellos[stream]
         try:
-            self._joined(stream, role, process_id, pid, details)
+            self._joined(stream, self._hellos[stream])
         except OSError as error:
             if not is_resource_error(error):
                 raise
@@ -131,29 +145,18 @@ class Handshakes:
         # Data that followed the HELLO has already left the socket, so no poll would report it.
         self._loop.callbacks[stream.fileno()]()
 
-    def _check(self, message: list[Any], peer_pid: int) -> _Hello:
-        """Validate a HELLO and return its fields, or raise RemoteProtocolError.
+    def _check(self, hello: messages.Hello, peer_pid: int) -> None:
+        """Raise RemoteProtocolError unless the peer may connect as the process that it names.
 
         ``peer_pid`` comes from the kernel. Process ids are visible in file names, so knowing an id
         does not prove that the peer is that process.
         """
-        if message[frames.KIND] != messages.HELLO:
-            raise errors.RemoteProtocolError("a connection that does not begin with HELLO")
-        process_id, role, pid, details = message[frames.FIELDS]
-        if (
-            type(process_id) is not bytes
-            or len(process_id) != 8
-            or type(pid) is not int
-            or pid <= 0
-        ):
-            raise errors.RemoteProtocolError("HELLO with a malformed process id or pid")
+        process_id, role, details = hello.process, hello.role, hello.details
         if node_of(process_id) != self._node or process_id == self._node:
             raise errors.RemoteProtocolError(
                 "HELLO with an id that is not of this node: it must begin with the first 4 bytes"
                 " of the node's, and not be the node's own"
             )
-        if type(details) is not dict or not all(type(name) is str for name in details):
-            raise errors.RemoteProtocolError("HELLO with malformed details")
         processes = self._processes
         if processes.died_recently(process_id):
             raise _DiedEarlyError("its other connection has already reported its death")
@@ -167,7 +170,7 @@ class Handshakes:
                 raise errors.RemoteProtocolError(
                     f"HELLO for the RPC stream of {known}, by another process"
                 )
-            return role, process_id, pid, details
+            return
         if known is not None:
             raise errors.RemoteProtocolError(f"HELLO of {known}, which is already connected")
         if role == "worker":
@@ -180,26 +183,10 @@ class Handshakes:
             raise errors.RemoteProtocolError("HELLO in a role that does not exist")
         # The endpoint is derived from the process id. The peer's own claim is not trusted.
         details["endpoint"] = node_sockets.ipc_endpoint(self._directory, process_id.hex())
-        self._check_details(details)
-        return role, process_id, pid, details
-
-    def _check_details(self, details: dict[str, Any]) -> None:
-        for name in ("cwd", "entrypoint", "namespace", "parent_job"):
-            if type(details.get(name, "")) not in (str, type(None)):
-                raise errors.RemoteProtocolError(f"HELLO with a malformed {name}")
-        job = details.get("for_job", "")
-        if type(job) is not str or not re.fullmatch("([0-9a-f]{16})?", job):
-            raise errors.RemoteProtocolError("HELLO with a malformed for_job")
-        path = details.get("path", [])
-        if type(path) is not list or not all(type(entry) is str for entry in path):
-            raise errors.RemoteProtocolError("HELLO with a malformed path")
-        if not is_script_modules(details.get("script_modules")):
-            raise errors.RemoteProtocolError("HELLO with malformed script_modules")
-        env_vars = details.get("env_vars", {})
-        if type(env_vars) is not dict or not all(
-            type(text) is str for pair in env_vars.items() for text in pair
-        ):
-            raise errors.RemoteProtocolError("HELLO with malformed env_vars")
+        try:
+            convert(details, _Details)
+        except ValueError as error:
+            raise errors.RemoteProtocolError(f"HELLO with malformed details: {error}") from None
 
     def _refuse(self, stream: unix_stream.Channel, reason: str) -> None:
         self._drop(stream)
@@ -213,18 +200,19 @@ class Handshakes:
 
     def _count(self, count: int, reason: str) -> None:
         self.refused += count
-        reported = self._reported.get(reason, 0)
+        summary = reason.partition(":")[0]  # The details vary with what the peer has sent.
+        reported = self._reported.get(summary, 0)
         # A flood of connections must neither fill the disk nor hide the other reasons.
         if reported < _REPORTED_MAX and len(self._reported) < _REASONS_MAX:
-            self._reported[reason] = reported + 1
+            self._reported[summary] = reported + 1
             print(f"refused {count} connections: {reason}", flush=True)
 
     def tick(self, now: float) -> None:
         """Retry waiting HELLOs and reject connections that have timed out. Called twice a
         second."""
         self._reported.clear()
-        for stream, (_role, process_id, _pid, _details) in list(self._hellos.items()):
-            if process_id in self._processes.by_id:
+        for stream, hello in list(self._hellos.items()):
+            if hello.process in self._processes.by_id:
                 self._refuse(stream, "HELLO with the id of a process that has connected meanwhile")
             else:
                 self._admit(stream)

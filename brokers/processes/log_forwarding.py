@@ -139,7 +139,7 @@ class LogForwarder:
                 self._log.write([line for line in lines if not _is_control(line)])
             driver_node = node_of(bytes.fromhex(job)) if job else self._node
             if driver_node != self._node:
-                self._sender.send(driver_node, peer_messages.OUTPUT, job, lines)
+                self._sender.send(driver_node, peer_messages.Output(job, lines))
             else:
                 self.show(job, lines)
 
@@ -173,4 +173,4 @@ class LogForwarder:
             )
             lines = [("node", True, note), *lines]
             driver.dropped_lines = 0
-        self._sender.notify(driver.process_id, messages.LOG, lines)
+        self._sender.notify(driver.process_id, messages.Log(lines))

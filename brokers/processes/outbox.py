@@ -7,9 +7,12 @@ machine controls the order of messages.
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from msgspec import Struct
+
+from zray.protocol import messages
+from zray.protocol.codec import Message
 
 Command = TypeVar("Command")
 
@@ -18,16 +21,14 @@ class Notify(Struct):
     """A message on a process's control channel."""
 
     peer: bytes
-    kind: int
-    fields: tuple[Any, ...]
+    message: messages.Control
 
 
 class Send(Struct):
     """A message to a process's transport, or to another node."""
 
     peer: bytes
-    kind: int
-    fields: tuple[Any, ...]
+    message: Message
     payloads: tuple[bytes, ...] = ()
 
 
@@ -36,13 +37,13 @@ class Outbox(list[Command | Notify | Send], Generic[Command]):
 
     __slots__ = ()
 
-    def notify(self, process: bytes, kind: int, *fields: Any) -> None:
+    def notify(self, process: bytes, message: messages.Control) -> None:
         """Queue a message for a process's control channel."""
-        self.append(Notify(process, kind, fields))
+        self.append(Notify(process, message))
 
-    def send(self, peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
+    def send(self, peer: bytes, message: Message, *, payloads: tuple[bytes, ...] = ()) -> None:
         """Queue a message for a process's transport, or for another node."""
-        self.append(Send(peer, kind, fields, payloads))
+        self.append(Send(peer, message, payloads))
 
     def take(self) -> list[Command | Notify | Send]:
         """Remove and return all commands."""

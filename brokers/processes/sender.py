@@ -13,18 +13,14 @@ from zray import errors
 from zray.net.node_sockets import ProcessDealers
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.unix_stream import Channel
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import Message, encode
 from zray.protocol.ids import NodeId, ProcessId, node_of
-from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX, CONTROL_BACKLOG_BYTES_MAX
-from zray.protocol.sizes import check_size
+from zray.protocol.limits import CONTROL_BACKLOG_BYTES_MAX
 from zray.serialization.exceptions import encode_exception
 
 from .loop import Loop
 from .registry import Process, Processes
-
-
-class Packed(bytes):
-    """A reply value that has already been packed incrementally."""
 
 
 class RemoteSender(Protocol):
@@ -73,30 +69,30 @@ class ProcessSender:
             return self.remote.remote_workers.get(process_id)
         return process
 
-    def send(self, peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
+    def send(self, peer: bytes, message: Message, *, payloads: tuple[bytes, ...] = ()) -> None:
         """Send to a process's transport, or to another node."""
-        header = frames.pack(kind, *fields, payloads=len(payloads))
+        header = encode(message)
         if self.remote is not None and node_of(peer) != self._node:
             self.remote.to_process(peer, header, payloads)
         else:
             self._peers.send(peer, header, payloads)
 
-    def notify(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
+    def notify(self, process_id: ProcessId, message: messages.Control) -> None:
         """Send on a process's control channel."""
         process = self.process_of(process_id)
         if process is not None:
-            process.control_channel.queue(frames.pack(kind, *fields))
+            process.control_channel.queue(encode(message))
             if process.control_channel.outbound_bytes:
                 self._flush_later(
                     process.control_channel, lambda: self._read_control_channel(process)
                 )
 
-    def notify_best_effort(self, process_id: ProcessId, kind: int, *fields: Any) -> None:
+    def notify_best_effort(self, process_id: ProcessId, message: messages.Control) -> None:
         """Send a notification that will be repeated. Skip it if the control channel has a
         backlog."""
         process = self._processes.by_id.get(process_id)
         if process and process.control_channel.outbound_bytes <= CONTROL_BACKLOG_BYTES_MAX:
-            self.notify(process_id, kind, *fields)
+            self.notify(process_id, message)
 
     def reply(self, process: Process, value: Any, error: Exception | None = None) -> None:
         """Reply to an RPC on the stream that it came from."""
@@ -111,18 +107,12 @@ class ProcessSender:
             )
         packed = None if error is None else encode_exception(error, where="node")
         try:
-            reply = (
-                _packed_reply(value)
-                if type(value) is Packed
-                else frames.pack(messages.RPC_REPLY, packed, value)
-            )
+            reply = encode(messages.RpcReply(packed, value))
         except errors.LocalProtocolError as too_long:
             size_error = errors.ClusterError(
                 f"there is too much to answer at once; ask for less: {too_long}"
             )
-            reply = frames.pack(
-                messages.RPC_REPLY, encode_exception(size_error, where="node"), None
-            )
+            reply = encode(messages.RpcReply(encode_exception(size_error, where="node"), None))
         process.rpc_stream.queue(reply)
         if process.rpc_stream.outbound_bytes:
             self._flush_later(process.rpc_stream, lambda: self._read_rpc_stream(process))
@@ -139,11 +129,3 @@ class ProcessSender:
             read()
 
         loop.callbacks[descriptor] = ready
-
-
-def _packed_reply(value: Packed) -> bytes:
-    """Return a reply with a packed value. The value replaces the last byte, which encodes None."""
-    reply = frames.pack(messages.RPC_REPLY, None, None)[:-1] + value
-    name = "the answer"
-    check_size(name, len(reply), CHANNEL_MESSAGE_BYTES_MAX, error_type=errors.LocalProtocolError)
-    return reply

@@ -17,18 +17,19 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 from zray.net.fds import FORK_RESERVE, WORKER_DESCRIPTORS, is_scarce
 from zray.net.poller import is_readable
 from zray.net.unix_stream import Channel
-from zray.protocol import frames, messages
+from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
+from zray.protocol.codec import Decoder, encode, kinds_of
 from zray.protocol.ids import worker_id
 from zray.protocol.log_lines import split
 from zray.store.lease_table import LeaseTable
 from zray.store.started_calls import StartedCalls, StartedCallsFile
 
+_FROM_ZYGOTE = Decoder(kinds_of(messages.FromZygote))
 _LINE_BYTES_MAX = 64 * 1024
 _LAST_LINE_MAX = 300
 _PIPE_READS_MAX = 16
@@ -195,8 +196,7 @@ class WorkerPool:
         for descriptor in worker.pipes:
             os.set_blocking(descriptor, False)
             self._watch(descriptor, partial(self._read_output, worker, descriptor))
-        arguments = {"env": dict(env), "region": worker.region}
-        message = frames.pack(messages.FORK, process, arguments)
+        message = encode(messages.Fork(process, dict(env), worker.region))
         while not self.channel.flush():
             self._wait_writable()
         self.channel.queue(message, (out_write, err_write))
@@ -206,14 +206,14 @@ class WorkerPool:
 
     def start_template(self, variables: Mapping[str, str]) -> None:
         """Have the zygote import the modules of `preload` for workers with these variables."""
-        self._notify(messages.START_TEMPLATE, dict(variables))
+        self._notify(messages.StartTemplate(dict(variables)))
 
     def stop_templates(self, job: str) -> None:
-        self._notify(messages.STOP_TEMPLATES, job)
+        self._notify(messages.StopTemplates(job))
 
-    def _notify(self, kind: int, *fields: Any) -> None:
+    def _notify(self, message: messages.ToZygote) -> None:
         if not isinstance(self.zygote, NoProcess):
-            self.channel.queue(frames.pack(kind, *fields))
+            self.channel.queue(encode(message))
             while not self.channel.flush():
                 self._wait_writable()
 
@@ -236,8 +236,7 @@ class WorkerPool:
     def _read_zygote(self) -> None:
         received, alive = self.channel.drain()
         for packed in received:
-            message = frames.unpack(packed)
-            self._handle(message)
+            self._handle(_FROM_ZYGOTE.decode(packed))
         if not alive and not self.zygote_died:
             self.zygote_died = True
             self._unwatch(self.channel.fileno())
@@ -259,14 +258,13 @@ class WorkerPool:
                         with contextlib.suppress(psutil.NoSuchProcess):
                             process.kill()
 
-    def _handle(self, message: list[Any]) -> None:
-        _version, kind, _payload_count, *fields = message
-        if kind == messages.ZYGOTE_READY:
+    def _handle(self, message: messages.FromZygote) -> None:
+        if isinstance(message, messages.ZygoteReady):
             self.ready = True
-        elif kind == messages.PRELOADED:
-            self.on_preloaded(*fields)
-        elif kind == messages.FORKED:
-            process, pid = fields
+        elif isinstance(message, messages.Preloaded):
+            self.on_preloaded(message.job, message.warning)
+        elif isinstance(message, messages.Forked):
+            process, pid = message.process, message.pid
             forgotten = (each for each in self._forgotten if each.process == process)
             worker = self.by_process.get(process) or next(forgotten, None)
             if worker is not None and pid < 0:
@@ -281,8 +279,8 @@ class WorkerPool:
                     self.exited.append(worker)
                 if worker.pending_signal:
                     _signal(worker, worker.pending_signal)
-        elif kind == messages.CHILD_EXITED:
-            pid, status = fields
+        elif isinstance(message, messages.ChildExited):
+            pid, status = message.pid, message.status
             worker = self.by_pid.pop(pid, None)
             if worker is not None:
                 worker.status = status
@@ -360,7 +358,7 @@ class WorkerPool:
         self._has_table = True
         while not self.channel.flush():
             self._wait_writable()
-        self.channel.queue(frames.pack(messages.FENCE_WORKER, process, slot), descriptors)
+        self.channel.queue(encode(messages.FenceWorker(process, slot)), descriptors)
 
     def is_stopped(self, process: bytes, pid: int = 0) -> bool:
         """Return whether /proc shows that a signal or a debugger has stopped a process.

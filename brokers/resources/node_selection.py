@@ -204,7 +204,7 @@ def read_where(fields: Sequence[Any] | None) -> NodeConstraints:
     """Decode the placement constraints in a message. None means ANYWHERE.
 
     Args:
-        fields: a value that is_placement() in zray/protocol/task_validators.py accepts.
+        fields: the `where` of a spec that zray/protocol/specs.py has checked.
     """
     if fields is None:
         return ANYWHERE

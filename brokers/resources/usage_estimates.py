@@ -7,7 +7,7 @@ recent samples, so that a single outlier does not determine it.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import Struct
@@ -76,7 +76,7 @@ class UsageEstimates:
             self._by_name.move_to_end(key)
         return usage
 
-    def record_usage(self, name: str, used: list[int], *, is_class: bool = False) -> None:
+    def record_usage(self, name: str, used: Sequence[int], *, is_class: bool = False) -> None:
         """Record the usage of a finished run, in the format of FINISHED."""
         took_us, cpu_us, peak_bytes = used
         usage = self._usage_of(name, is_class=is_class)

@@ -7,7 +7,7 @@ that the user has given explicitly never changes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.protocol.units import CPU, MEMORY
@@ -44,7 +44,7 @@ class AutoResources:
             if not self._auto_classes[name]:
                 del self._auto_classes[name]
 
-    def task_finished(self, task_class: TaskClass, used: list[int] | None) -> None:
+    def task_finished(self, task_class: TaskClass, used: Sequence[int] | None) -> None:
         """Record the usage of a finished task, and resize the queued tasks of its function.
 
         `used` is None if the task ended too soon to be sampled, so it cannot have used much memory.

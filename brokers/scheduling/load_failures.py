@@ -9,25 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
+
+from zray.protocol import messages
 
 from .feasibility import Feasibility
 from .state import SchedulerState
 from .types import Fail, Range
-
-
-class LoadFailure(NamedTuple):
-    """The fields of LOAD_FAILED."""
-
-    client: bytes
-    first: int
-    low: int
-    high: int
-    failed_high: int
-    """The items from here to `high` have not been tried."""
-    is_code: bool
-    reason: str
-    error: bytes
 
 
 def avoid_nodes(work: Range, nodes: frozenset[bytes]) -> None:
@@ -51,7 +38,7 @@ class LoadRetries:
         self._feasibility = feasibility
         self._queue = queue
 
-    def returned(self, work: Range, node: bytes, failure: LoadFailure) -> None:
+    def returned(self, work: Range, node: bytes, failure: messages.LoadFailed) -> None:
         """Requeue or fail a range that a worker on `node` has returned."""
         if failure.failed_high < work.high:
             self._queue(work.tail(max(work.low, failure.failed_high)))
@@ -71,7 +58,7 @@ class LoadRetries:
                 self._queue(queued)  # Those of this class get their new key.
         self._queue(work)
 
-    def _fail(self, work: Range, failure: LoadFailure) -> None:
+    def _fail(self, work: Range, failure: messages.LoadFailed) -> None:
         for name, items in work.by_name(range(work.low, work.high)):
             fail = Fail(failure.client, work.first, list(items), name, failure.reason)
             fail.is_reconstruction, fail.load_error = work.is_reconstruction, failure.error

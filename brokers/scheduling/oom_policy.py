@@ -251,7 +251,7 @@ class OomPolicy:
         self._state.idle[largest.env].remove(largest)
         largest.blameless = True
         self._dying_bytes[largest.process] = size
-        self._state.commands.notify(largest.process, messages.EXIT, "memory is short")
+        self._state.commands.notify(largest.process, messages.Exit("memory is short"))
         return True
 
     def _kill_one(self, sizes: Mapping[bytes, int]) -> None:

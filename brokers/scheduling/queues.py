@@ -215,7 +215,9 @@ def _index_after_nested(queue: deque[Range], client: bytes | None, default: int)
     return len(queue)
 
 
-def missing_ranges(have: list[tuple[int, int, int]], rows: list[list[int]]) -> list[list[int]]:
+def missing_ranges(
+    have: list[tuple[int, int, int]], rows: list[tuple[int, int, int]]
+) -> list[tuple[int, int, int]]:
     """Return the parts [first, low, high] of ``rows`` that ``have`` does not cover."""
     bounds: dict[int, list[tuple[int, int]]] = {}
     for number, low, high in have:
@@ -225,10 +227,10 @@ def missing_ranges(have: list[tuple[int, int, int]], rows: list[list[int]]) -> l
         at = low
         for start, end in sorted(bounds.get(first, ())):
             if start > at:
-                missing.append([first, at, min(start, high)])
+                missing.append((first, at, min(start, high)))
             at = max(at, end)
             if at >= high:
                 break
         if at < high:
-            missing.append([first, at, high])
+            missing.append((first, at, high))
     return missing

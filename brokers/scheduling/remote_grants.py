@@ -17,7 +17,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
-from zray.protocol.peer_messages import REVOKE_WORKER
+from zray.protocol import messages, peer_messages
 from zray.protocol.runtime_env import preload_of
 
 from ..processes.jobs import Environment
@@ -61,7 +61,7 @@ class RemoteLease(Struct):
     group: bytes
     """The placement group whose bundle the worker draws from, or b""."""
     is_revoked: bool = False
-    exit_messages: tuple[bytes, ...] = ()
+    exit_messages: tuple[messages.ActorExit, ...] = ()
     """The worker's ACTOR_EXIT messages. They are kept because the owner node may die before it
     receives them."""
 
@@ -208,7 +208,7 @@ class RemoteGrants:
     def _revoke(self, worker: bytes, lease: RemoteLease, *, if_idle: bool) -> None:
         """Ask the requester to return a worker. With `if_idle`, a busy worker may stay."""
         lease.is_revoked |= not if_idle
-        self._state.commands.send(lease.requester, REVOKE_WORKER, worker, if_idle)
+        self._state.commands.send(lease.requester, peer_messages.RevokeWorker(worker, if_idle))
 
     def runs_tasks(self, worker: bytes) -> bool:
         """Return whether a local worker is leased to another node for tasks."""

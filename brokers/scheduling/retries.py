@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from zray.protocol.messages import RESULTS
+from zray.protocol.messages import Results
 
 from ..processes.outbox import Outbox
 from .group_states import GroupStates
@@ -62,7 +62,7 @@ class TaskRetries:
         if task_log is not None:
             for client, first, item, outcomes in task_log.outcomes:
                 # Send the result of one task, in the general form that fits any outcome.
-                self._commands.send(client, RESULTS, first, item, 1, True, 0, payloads=(outcomes,))
+                self._commands.send(client, Results(first, item, 1, True, 0), payloads=(outcomes,))
             outstanding, culprit = _split_started(outstanding, task_log)
         outstanding = [work for work in outstanding if not isinstance(work, Withdrawn)]
         if task_log is None and worker.has_task_log:

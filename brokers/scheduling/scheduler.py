@@ -51,6 +51,7 @@ from zray.protocol.limits import (
     WORKER_BACKLOG_US,
     WORKERS_MAX,
 )
+from zray.protocol.rows import Batch, Report
 from zray.protocol.units import CPU
 
 from ..processes.jobs import ends_with, is_plain, job_of
@@ -61,7 +62,7 @@ from .exiting_workers import ExitingWorkers
 from .feasibility import Feasibility
 from .group_states import GroupStates
 from .idle_offers import IdleOffers
-from .load_failures import LoadFailure, LoadRetries, avoid_nodes
+from .load_failures import LoadRetries, avoid_nodes
 from .oom_policy import OomPolicy
 from .queues import missing_ranges
 from .remote_grants import RemoteGrants
@@ -180,7 +181,7 @@ class Scheduler:
     def submit(
         self,
         client: bytes,
-        rows: list[list[Any]],
+        rows: list[Batch],
         payloads: list[bytes],
         inputs: Mapping[int, Locality] = NO_INPUTS,
         *,
@@ -198,11 +199,12 @@ class Scheduler:
         submitter = self.workers.get(client)
         nested = submitter is not None and submitter.state == RUNNING and submitter.pooled
         for at, (row, payload) in enumerate(zip(rows, payloads, strict=True)):
-            class_number, first, count, low, high, mode, retries = row[:7]
-            task_class = self.classes[(client, class_number)]
-            work = Range(task_class, first, count, low, high, mode, payload, retries)
+            task_class = self.classes[(client, row.class_no)]
+            work = Range(
+                task_class, row.first, row.count, row.low, row.high, row.mode, payload, row.retries
+            )
             work.one_at_a_time = (
-                retries == 0 and not task_class.runs_once
+                row.retries == 0 and not task_class.runs_once
             ) or work.scheduling_key.throttle == TRIAL
             work.submitted_at = self.state.now
             work.nested = nested
@@ -389,7 +391,7 @@ class Scheduler:
     def _end_idle(self, pool: list[WorkerState], reason: str = "") -> None:
         worker = pool.pop(0)
         worker.blameless = True
-        self.commands.notify(worker.process, messages.EXIT, reason)
+        self.commands.notify(worker.process, messages.Exit(reason))
 
     def replace_fresh_workers(self) -> None:
         """End the idle workers that have served no job. The pool is refilled when they exit."""
@@ -407,7 +409,7 @@ class Scheduler:
         for worker in self.workers.values():
             if worker.state == IDLE and worker.blameless and ends_with(worker.env) == job:
                 # The worker was waiting to exit until the tasks that it submitted had finished.
-                self.commands.notify(worker.process, messages.EXIT, _JOB_ENDED)
+                self.commands.notify(worker.process, messages.Exit(_JOB_ENDED))
         for env in [env for env in self.idle if ends_with(env) == job]:
             pool = self.idle.pop(env)
             while pool:
@@ -612,8 +614,8 @@ class Scheduler:
 
     # -- reports from workers --------------------------------------------------------------------
 
-    def finished(self, process: bytes, reports: Iterable[list[Any]], now: float) -> None:
-        """Handle FINISHED. Each report is [client, first, low, high, busy_us, …]."""
+    def finished(self, process: bytes, reports: Iterable[Report], now: float) -> None:
+        """Handle FINISHED."""
         self.state.now = now
         worker = self.workers.get(process)
         if worker is None:
@@ -621,10 +623,12 @@ class Scheduler:
         worker.reported_at = now
         if len(self.queues.by_key) >= MANY_KEYS:
             self.state.drop_keys(lambda _key: True)
-        for client, first, low, high, busy_us, *more in reports:
-            task_class = self._record_progress(worker, client, first, low, high, busy_us)
-            if task_class is not None and (len(more) > 1 or self.state.checks_memory):
-                self.auto_resources.task_finished(task_class, more[1] if len(more) > 1 else None)
+        for report in reports:
+            task_class = self._record_progress(
+                worker, report.client, report.first, report.low, report.high, report.busy_us
+            )
+            if task_class is not None and (report.usage or self.state.checks_memory):
+                self.auto_resources.task_finished(task_class, report.usage)
         if not worker.outstanding:
             self._worker_drained(worker)
         self.schedule()
@@ -694,7 +698,7 @@ class Scheduler:
             worker.scheduling_key = None
             worker.pooled = False
             worker.blameless = True
-            self.commands.notify(worker.process, messages.EXIT, "max_calls")
+            self.commands.notify(worker.process, messages.Exit("max_calls"))
             self._refill_pool()
             return
         if not (worker.is_revoked and self.slow_workers.suspend_if_slow(worker)):
@@ -733,7 +737,7 @@ class Scheduler:
             self.queue(work, front=True)
         self.schedule()
 
-    def reclaimed(self, process: bytes, rows: list[list[Any]]) -> None:
+    def reclaimed(self, process: bytes, rows: list[tuple[bytes, int, int, int]]) -> None:
         """Handle STEAL_REPLY: requeue the ranges [client, first, low, high] that a worker gave
         up."""
         worker = self.workers.get(process)
@@ -744,9 +748,9 @@ class Scheduler:
             self.queue(work, front=True)
         self._after_return(worker)
 
-    def load_failed(self, process: bytes, *fields: Any) -> None:
+    def load_failed(self, process: bytes, failure: messages.LoadFailed) -> None:
         """Handle LOAD_FAILED: try the returned tasks on another node, or fail them."""
-        worker, failure = self.workers.get(process), LoadFailure(*fields)
+        worker = self.workers.get(process)
         if worker is None:
             return
         returned = self.work_stealing.take_returned(
@@ -821,7 +825,7 @@ class Scheduler:
         if worker is not None:
             worker.suppress_retry(client, first, item)
 
-    def reconcile(self, client: bytes, rows: list[list[int]]) -> None:
+    def reconcile(self, client: bytes, rows: list[tuple[int, int, int]]) -> None:
         """Handle RECONCILE: tell a client which of its ranges [first, low, high] this node lacks.
 
         A range is known if it is queued, dispatched, or finished by a live worker, whose results
@@ -830,7 +834,7 @@ class Scheduler:
         worker.
         """
         missing = missing_ranges(self.state.known_ranges(client), rows)
-        self.commands.send(client, messages.RECONCILED, missing)
+        self.commands.send(client, messages.Reconciled(missing))
 
     # -- statistics and invariants ---------------------------------------------------------------
 

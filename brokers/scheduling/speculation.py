@@ -285,7 +285,7 @@ class Speculation:
 
     def _supersede(self, worker: WorkerState, task: Task, *, is_speculative: bool) -> None:
         worker.superseded = Superseded(task, self._state.now, is_speculative)
-        self._state.commands.notify(worker.process, messages.SUPERSEDED, *task)
+        self._state.commands.notify(worker.process, messages.Superseded(*task))
 
     def _workers_running(self, task: Task) -> list[WorkerState]:
         return [worker for worker in self._state.workers.values() if worker.runs(task)]

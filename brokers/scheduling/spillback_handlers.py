@@ -11,6 +11,7 @@ from typing import Any, Protocol, cast
 
 from zray.net.unix_stream import Channel
 from zray.protocol import messages, peer_messages
+from zray.protocol.codec import Message
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
@@ -35,17 +36,19 @@ _REQUEST_INTERVAL_S = 0.001
 """The minimum interval between two searches for remote workers. A loaded node runs thousands of
 event loop iterations a second."""
 
-WORK_MESSAGES = frozenset((messages.FINISHED, messages.RECONSTRUCTED, messages.ACTOR_STARTED))
-WORK_RPCS = frozenset(
+WORK_MESSAGES = frozenset[type[Message]](
+    (messages.Finished, messages.Reconstructed, messages.ActorStarted)
+)
+WORK_RPCS = frozenset[type[Message]](
     (
-        *(messages.STEAL_REPLY, messages.ACTOR_EXIT, messages.ACTOR_KILLED),
-        *(messages.LOAD_FAILED, messages.ACTOR_LOAD_FAILED),
-        *(messages.ACTOR_CRASHED, messages.ACTOR_UPGRADED, messages.BLOCKED, messages.UNBLOCKED),
+        *(messages.StealReply, messages.ActorExit, messages.ActorKilled),
+        *(messages.LoadFailed, messages.ActorLoadFailed),
+        *(messages.ActorCrashed, messages.ActorUpgraded, messages.Blocked, messages.Unblocked),
     )
 )
 """The RPCs that a granted worker's node forwards to the requester. WORK_MESSAGES is the same for
 messages to the node's inbox."""
-_SHARED_RPCS = frozenset((messages.BLOCKED, messages.UNBLOCKED))
+_SHARED_RPCS = frozenset((messages.Blocked, messages.Unblocked))
 """The RPCs that both nodes handle: the grantor accounts for the CPU, and the requester for the
 tasks."""
 
@@ -387,20 +390,21 @@ class SpillbackHandlers:
         died = (worker, reason, self._started_calls.pop(worker, None), command.out_of_memory)
         self._members.send(command.node, peer_messages.WORKER_DIED, *died)
 
-    def forward_message(self, process: Process, kind: int, header: bytes) -> bool:
+    def forward_message(self, process: Process, message: Message, header: bytes) -> bool:
         """Forward a granted worker's message to its requester. Return False if this node handles
         it.
         """
-        return kind in WORK_MESSAGES and self._forward(process, header)
+        return type(message) in WORK_MESSAGES and self._forward(process, header)
 
-    def forward_rpc(self, process: Process, kind: int, packed: bytes) -> bool:
+    def forward_rpc(self, process: Process, message: Message, packed: bytes) -> bool:
         """Forward a granted worker's RPC to its requester. Return False if this node handles it
         too.
         """
-        if kind == messages.ACTOR_EXIT:
+        if isinstance(message, messages.ActorExit):
             lease = self._scheduler.remote_grants.leases.get(process.process_id)
             if lease is not None:
-                lease.exit_messages += (packed,)
+                lease.exit_messages += (message,)
+        kind = type(message)
         return kind in WORK_RPCS and self._forward(process, packed) and kind not in _SHARED_RPCS
 
     def _forward(self, process: Process, packed: bytes) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
+from zray.protocol.rows import Report
+
 from ..processes.jobs import Environment, is_plain
 from ..processes.outbox import Outbox
 from ..resources.node_resources import ResourceSet
@@ -215,7 +217,7 @@ class SchedulerState:
         idle = sum(len(self.idle.get(each, ())) for each in {(), env})
         return spare - idle - self.forking.get((), 0)
 
-    def function_names(self, process: bytes, reports: Iterable[list[Any]]) -> list[str | None]:
+    def function_names(self, process: bytes, reports: Iterable[Report]) -> list[str | None]:
         """Return the function name for the event of each FINISHED report.
 
         The name is "" if it is unknown, and None if the worker records the events itself.
@@ -224,12 +226,12 @@ class SchedulerState:
         outstanding = () if worker is None else worker.outstanding
         running = {(work.task_class.client, work.first): work for work in outstanding}
         names: list[str | None] = []
-        for client, first, low, *_rest in reports:
-            work = running.get((client, first))
+        for report in reports:
+            work = running.get((report.client, report.first))
             if work is None:
                 names.append("")
             elif work.is_reconstruction:
-                names.append(f"{work.name_of(low)} (made again)")
+                names.append(f"{work.name_of(report.low)} (made again)")
             else:
                 names.append(None if work.task_class.has_names else work.task_class.name)
         return names

@@ -9,7 +9,6 @@ stopped worker cannot be asked; it loses just the tasks that may run twice.
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
 
 from zray.protocol import messages
 from zray.protocol.limits import STEAL_TIMEOUT_S, WORKER_BACKLOG_US
@@ -101,7 +100,7 @@ class WorkStealing:
         """Ask a worker to give up `count` unstarted tasks, or all of them if `count` is None."""
         worker.is_being_stolen_from = True
         worker.steal_requested_at = self._state.now
-        self._state.commands.notify(worker.process, messages.STEAL_REQUEST, count)
+        self._state.commands.notify(worker.process, messages.StealRequest(count))
 
     def steal_rest(self, worker: WorkerState) -> None:
         """Ask a worker to give up all tasks behind its current one, if it has any."""
@@ -133,7 +132,9 @@ class WorkStealing:
         worker.outstanding = remaining
         return stolen
 
-    def take_stolen(self, worker: WorkerState, rows: list[list[Any]]) -> list[Range]:
+    def take_stolen(
+        self, worker: WorkerState, rows: list[tuple[bytes, int, int, int]]
+    ) -> list[Range]:
         """Remove the ranges that a worker has given up from its state. Return them in reverse
         order.
         """

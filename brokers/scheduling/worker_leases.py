@@ -210,7 +210,7 @@ class WorkerLeases:
             return False
         oldest.is_revoked = True
         assert oldest.lessee is not None
-        self._state.commands.notify(oldest.lessee, messages.REVOKE_LEASE, oldest.process)
+        self._state.commands.notify(oldest.lessee, messages.RevokeLease(oldest.process))
         return True
 
     def _refuse_waiting(self) -> None:

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.protocol.validators import is_object, is_process, is_text, list_of
+from zray.protocol.codec import matches
+from zray.protocol.fields import ActorId, ProcessId
 
 from .incremental import Steps
 from .peer_queries import Done
@@ -27,7 +28,7 @@ Row = dict[str, Any]
 def actor_activity(node: Node, arguments: dict[str, Any], done: Done) -> None:
     """Handle the query. `workers` are those of the actor's current and earlier incarnations."""
     actor, workers, class_name = (arguments.get(name) for name in ("actor", "workers", "class"))
-    if not (is_object(actor) and list_of(is_process)(workers) and is_text(class_name)):
+    if not matches((actor, workers, class_name), tuple[ActorId, list[ProcessId], str]):
         raise errors.RemoteProtocolError("the query needs an actor, its workers and its class")
     actor, workers, class_name = arguments["actor"], arguments["workers"], arguments["class"]
 

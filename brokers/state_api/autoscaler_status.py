@@ -7,14 +7,12 @@ from typing import Any
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.autoscaling import Shape, TypeStatus
-from zray.protocol.units import is_amounts
-from zray.protocol.validators import dict_of, is_count, is_text, list_of, row_of
+from zray.protocol.codec import matches
+from zray.protocol.fields import Amounts, Count
 
 _VALID_S = 10.0
 """An autoscaler that has not polled for this long counts as stopped."""
-_is_status = list_of(
-    row_of(is_text, is_amounts, dict_of(is_text, is_text), *[is_count] * 4, is_text, is_text)
-)
+_Status = list[tuple[str, Amounts, dict[str, str], Count, Count, Count, Count, str, str]]
 
 
 class AutoscalerStatus:
@@ -25,7 +23,7 @@ class AutoscalerStatus:
         self._valid_until = 0.0
 
     def update(self, rows: Any, now: float) -> None:
-        if not _is_status(rows):
+        if not matches(rows, _Status):
             raise RemoteProtocolError("the autoscaler's status is malformed")
         self._types, self._valid_until = [TypeStatus(*row) for row in rows], now + _VALID_S
 

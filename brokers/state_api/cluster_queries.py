@@ -15,6 +15,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from msgpack import Packer
+from msgspec import Raw
 
 from zray import errors
 from zray.protocol.ids import NodeId, node_of
@@ -23,7 +24,6 @@ from zray.protocol.packing import packb
 from zray.protocol.roles import Role
 
 from ..processes.registry import Process
-from ..processes.sender import Packed
 from . import gcs_rows, node_status, state_rows
 from .detached_job_rows import DetachedJobsRead
 from .filters import StateQuery, parse_query
@@ -147,7 +147,7 @@ def _state(node: Node, arguments: dict[str, Any], done: Done) -> None:
         node_query = StateQuery(query.table, [], QUERY_ROWS_MAX, detail=True)
         node_query.at_once = query.at_once
 
-    def build_reply(result: GatherResult) -> Steps[Packed]:
+    def build_reply(result: GatherResult) -> Steps[Raw]:
         rows = yield from _merged(node, query, result)
         metadata = {
             "missing": _missing(result),
@@ -171,7 +171,7 @@ def _state(node: Node, arguments: dict[str, Any], done: Done) -> None:
     _query_all(node, "rows", node_query.fields(), on_gathered, rows_max=rows_max, table=table)
 
 
-def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Packed]:
+def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Raw]:
     """Pack {"rows": rows, **metadata} in steps, so that a long reply does not stall the node."""
     packer = Packer()
     parts = [packer.pack_map_header(1 + len(metadata)), packb("rows")]
@@ -181,7 +181,7 @@ def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Packe
         yield
     for name, value in metadata.items():
         parts += (packb(name), packb(value))
-    return Packed(b"".join(parts))
+    return Raw(b"".join(parts))
 
 
 def _merged(node: Node, query: StateQuery, result: GatherResult) -> Steps[list[dict[str, Any]]]:

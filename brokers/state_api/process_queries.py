@@ -10,8 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from msgspec import Struct, field
+
 from zray.errors import RemoteProtocolError
 from zray.protocol import messages
+from zray.protocol.codec import matches
+from zray.protocol.fields import Count, ObjectId, Seconds
 from zray.protocol.ids import OBJECT_ID_BYTES
 from zray.protocol.limits import (
     CONTROL_BACKLOG_BYTES_MAX,
@@ -19,7 +23,6 @@ from zray.protocol.limits import (
     PROCESS_STATE_S,
     QUERIES_MAX,
 )
-from zray.protocol.validators import is_count, is_seconds, is_text, list_of, or_none, row_of
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
@@ -82,7 +85,7 @@ class ProcessQueries:
                     number, process_id, "it is not reading its control channel"
                 )
             else:
-                self._sender.notify(process_id, messages.STATE_REQUEST, number, about)
+                self._sender.notify(process_id, messages.StateRequest(number, about))
 
     def request_events(self, then: Callable[[], None]) -> None:
         """Ask the workers for their events, and call ``then`` on completion or timeout.
@@ -97,7 +100,7 @@ class ProcessQueries:
         )
         self._callbacks[number] = lambda _states, _missing: then()
         for process_id in workers:
-            self._sender.notify(process_id, messages.EVENTS_REQUEST, number)
+            self._sender.notify(process_id, messages.EventsRequest(number))
 
     def on_events_sent(self, worker: Process, number: int) -> None:
         """Record that a worker has sent the last EVENTS message for a request."""
@@ -138,75 +141,51 @@ class ProcessQueries:
 
 def check_state(state: dict[str, Any]) -> None:
     """Raise RemoteProtocolError if a process's state report is malformed."""
-    is_valid = (
-        _are_rows(state.get("running", []), direct=bool, name=str)
-        and _are_rows(state.get("queued", []), name=str)
-        and _are_rows(state.get("held", []), name=str)
-        and _are_rows(state.get("unsent", []), name=str)
-        and _are_ids(state.get("unread", []))
-        and _are_threads(state.get("threads", []))
-        and _are_ids(state.get("awaited", []))
-        and _are_timers(state.get("timers", []))
-        and _is_about(state.get("about", {}))
-        and type(state.get("queued_count", 0)) is int
-    )
-    if not is_valid:
+    if not matches(state, _State):
         raise RemoteProtocolError("STATE with malformed rows")
 
 
-_are_timers = list_of(row_of(is_text, or_none(is_seconds), or_none(is_seconds), is_count))
+class _Wait(Struct, kw_only=True):
+    name: str
+    waits_for: list[ObjectId] = []
+    stack: list[str] = []
+    since_s: float | None = None
 
 
-def _are_rows(rows: Any, **fields: type) -> bool:
-    return isinstance(rows, list) and all(
-        isinstance(row, dict)
-        and _is_id(row.get("task"))
-        and (row.get("actor") == b"" or _is_id(row.get("actor")))
-        and all(type(row.get(name)) is kind for name, kind in fields.items())
-        and type(row.get("count", 1)) is int
-        and _has_valid_wait(row)
-        for row in rows
-    )
+class _Work(_Wait, kw_only=True):
+    task: ObjectId
+    actor: bytes
+    count: int = 1
+
+    def __post_init__(self) -> None:
+        if len(self.actor) not in (0, OBJECT_ID_BYTES):
+            raise ValueError("a malformed actor id")
 
 
-def _are_threads(rows: Any) -> bool:
-    return isinstance(rows, list) and all(
-        isinstance(row, dict) and type(row.get("name")) is str and _has_valid_wait(row)
-        for row in rows
-    )
+class _Running(_Work, kw_only=True):
+    direct: bool
 
 
-def _has_valid_wait(row: dict[str, Any]) -> bool:
-    return (
-        _are_ids(row.get("waits_for", []))
-        and _are_texts(row.get("stack", []))
-        and _has_valid_since(row)
-    )
+class _About(_Wait, kw_only=True):
+    name: str = ""
+    state: str = ""
+    how: str = ""
+    worker: bytes = b""
+    actor: bytes = b""
+    ahead: int = 0
+    first: int = 0
 
 
-def _has_valid_since(row: dict[str, Any]) -> bool:
-    since = row.get("since_s")
-    return since is None or isinstance(since, int | float)
+class _State(Struct):
+    """The keys of a state report on which the queries rely."""
 
-
-def _is_about(about: Any) -> bool:
-    return (
-        isinstance(about, dict)
-        and _are_ids(about.get("waits_for", []))
-        and _has_valid_since(about)
-        and all(type(about.get(name, "")) is str for name in ("state", "name", "how"))
-        and all(type(about.get(name, b"")) is bytes for name in ("worker", "actor"))
-        and all(type(about.get(name, 0)) is int for name in ("ahead", "first"))
-    )
-
-
-def _are_ids(values: Any) -> bool:
-    return isinstance(values, list) and all(map(_is_id, values))
-
-
-def _are_texts(values: Any) -> bool:
-    return isinstance(values, list) and all(type(value) is str for value in values)
-
-
-def _is_id(value: Any) -> bool:
-    return type(value) is bytes and len(value) == OBJECT_ID_BYTES
+    running: list[_Running] = []
+    queued: list[_Work] = []
+    queued_count: int = 0
+    held: list[_Work] = []
+    unsent: list[_Work] = []
+    unread: list[ObjectId] = []
+    awaited: list[ObjectId] = []
+    threads: list[_Wait] = []
+    timers: list[tuple[str, Seconds | None, Seconds | None, Count]] = []
+    about: _About = field(default_factory=_About)

@@ -11,15 +11,16 @@ from collections.abc import Iterable
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from zray.protocol.limits import METRIC_SERIES_MAX
-from zray.protocol.metrics import GAUGE
+from zray.protocol.metrics import GAUGE, Metric
 
 
 class Series(Struct):
     """One series: its row in the format of METRICS, and the process and time of its last update."""
 
-    row: list[Any]
+    row: Metric
     process: bytes
     updated_at: float
 
@@ -32,20 +33,19 @@ class Metrics:
         self.dropped = 0
         """The number of updates that were dropped because there were too many series."""
 
-    def update(self, process: bytes, rows: Iterable[list[Any]], now: float) -> None:
+    def update(self, process: bytes, rows: Iterable[Metric], now: float) -> None:
         """Merge the updates that a process has reported."""
         for row in rows:
-            kind, name, _text, tags, boundaries, values = row
-            key = (kind, name, tuple(map(tuple, tags)), tuple(boundaries))
+            key = (row.kind, row.name, tuple(row.tags), tuple(row.boundaries))
             series = self._series.get(key)
             if series is None and len(self._series) >= METRIC_SERIES_MAX:
                 self.dropped += 1
             elif series is None:
                 self._series[key] = Series(row, process, now)
             else:
-                if kind != GAUGE:
-                    *_, totals = series.row
-                    values[:] = [old + new for old, new in zip(totals, values, strict=True)]
+                if row.kind != GAUGE:
+                    pairs = zip(series.row.values, row.values, strict=True)
+                    row.values = [old + new for old, new in pairs]
                 series.row, series.process, series.updated_at = row, process, now
 
     def process_died(self, process: bytes) -> None:
@@ -56,4 +56,4 @@ class Metrics:
 
     def rows(self) -> list[list[Any]]:
         """Return each row with the time of its last update, which orders gauges across nodes."""
-        return [[*series.row, series.updated_at] for series in self._series.values()]
+        return [[*astuple(series.row), series.updated_at] for series in self._series.values()]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Any
 
 from msgspec import Struct
 
@@ -17,6 +16,7 @@ from zray.protocol.limits import (
     FUNCTION_NAME_CHARACTERS_MAX,
     FUNCTIONS_COUNTED_MAX,
 )
+from zray.protocol.rows import ErrorRow, FunctionRow
 
 RAISED, WORKER_DIED, ACTOR_DIED = "RAISED", "WORKER_DIED", "ACTOR_DIED"
 
@@ -47,8 +47,8 @@ class FunctionStats:
         totals.failed += failed
         totals.busy_s += busy_s
 
-    def add_rows(self, rows: Iterable[list[Any]]) -> None:
-        """Add the totals that a worker has reported, in the format that is_task_stats() checks."""
+    def add_rows(self, rows: Iterable[FunctionRow]) -> None:
+        """Add the totals that a worker has reported."""
         for name, is_method, ran, failed, busy_s in rows:
             self.add(name, is_method, ran=ran, failed=failed, busy_s=busy_s)
 
@@ -103,8 +103,8 @@ class Failures:
             _key, oldest = self.by_kind.popitem(last=False)
             self.dropped += oldest.count
 
-    def add_errors(self, worker: bytes, pid: int, rows: Iterable[list[Any]], now: float) -> None:
-        """Add the errors that a worker has reported, in the format that is_task_stats() checks."""
+    def add_errors(self, worker: bytes, pid: int, rows: Iterable[ErrorRow], now: float) -> None:
+        """Add the errors that a worker has reported."""
         for function, kind, place, message, traceback, count, first_at in rows:
             fields = (function, kind, place, message, traceback, count)
             self.add(Failure(RAISED, *fields, min(first_at, now), now, worker, pid))

@@ -25,6 +25,7 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.resources.node_selection import PlacementRequest, choose
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.protocol import frames, peer_messages
+from zray.protocol.rows import Batch
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 TITLE = "Scaling"
@@ -84,7 +85,7 @@ def loaded(nodes: int) -> Scheduler:
         scheduler.spillback.on_load_report(busy)
     spec = [b"f", "f", {CPU: RESOURCE_UNITS}, 1, 3, None, 0, {}, 0]
     scheduler.declare(b"client", 0, spec)
-    scheduler.submit(b"client", [[0, 1, 2_000, 0, 2_000, 0, 3]], [b""])
+    scheduler.submit(b"client", [Batch(0, 1, 2_000, 0, 2_000, 0, 3)], [b""])
     return scheduler
 
 

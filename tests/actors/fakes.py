@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from tests.offline import AllParts
+from tests.wire import plain
 from zray.actors.process.worker_process import WorkerProcess
 from zray.actors.runtime_env.activation import ActiveRuntimeEnv
 from zray.actors.work_queue import LoadedTaskClass, TaskRange
@@ -21,7 +22,7 @@ from zray.client.hooks import Hooks
 from zray.client.job_state import JobState
 from zray.client.lineage_reporter import LineageReporter
 from zray.interrupts.locks import OwnedRLock
-from zray.protocol import frames
+from zray.protocol.specs import TaskSpec
 from zray.session.session import Session
 from zray.store.started_calls import StartedCallsWriter
 
@@ -56,7 +57,7 @@ class FakeRuntime(AllParts):
     ) -> None:
         """Record in ``sent`` a message that bypasses the outbox."""
         then(0)
-        _version, kind, _count, *fields = frames.unpack(header)
+        kind, *fields = plain(header)
         self.sent.append((peer, kind, fields, payloads))
 
     def arm_late(self) -> None:
@@ -85,7 +86,7 @@ class FakeRuntime(AllParts):
         queued, outbox.messages = outbox.messages, []
         found = []
         for peer, header, payloads in queued:
-            _version, kind, _count, *fields = frames.unpack(header)
+            kind, *fields = plain(header)
             found.append((peer, kind, fields, payloads))
         return found
 
@@ -99,7 +100,7 @@ def workplace_of(runtime: FakeRuntime) -> WorkerProcess:
 
 def task_class(returns: int = 1) -> LoadedTaskClass:
     """Return a task class as the node registers it."""
-    return LoadedTaskClass([b"function", "f", {"CPU": 10_000}, returns, 0, None, 0])
+    return LoadedTaskClass(TaskSpec(b"function", "f", {"CPU": 10_000}, returns, 0, None, 0))
 
 
 def task_range(

@@ -43,7 +43,7 @@ class Consumer:
         """Return the sent values, and check each one's caller and object number."""
         values = []
         for at, (peer, kind, fields, _payloads) in enumerate(self.runtime.left()):
-            assert (peer, kind, fields[:2]) == (CALLER, messages.YIELDED, [TASK, at])
+            assert (peer, kind, fields[:2]) == (CALLER, messages.Yielded, [TASK, at])
             value, client, number = pickle.loads(fields[2])
             assert (client, number) == (CALLER, return_number(TASK, at + 1))
             values.append(value)

@@ -31,7 +31,7 @@ def outbound(runtime) -> ResultBatcher:
 
 
 def test_the_flush_delay_grows_during_a_stream_of_remote_results(runtime, outbound):
-    far, lingered = task_range(client=b"far-caller", count=100), []
+    far, lingered = task_range(client=b"far-call", count=100), []
     for low in range(0, 50, 10):
         outbound.results(far, low, 10, [ONE] * 10, False, 50)
         outbound.move_to_outbox()
@@ -60,8 +60,8 @@ def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
     assert runtime.left() == [], "results are buffered first"
     outbound.move_to_outbox()
     assert runtime.left() == [
-        (CALLER, messages.RESULTS, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
-        (NODE, messages.FINISHED, [[[CALLER, 100, 3, 5, 50]]], ()),
+        (CALLER, messages.Results, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
+        (NODE, messages.Finished, [[[CALLER, 100, 3, 5, 50, [], None]]], ()),
     ]
 
 
@@ -73,7 +73,7 @@ def test_several_results_are_several_messages_and_one_report(runtime, outbound):
     assert [(peer, fields) for peer, _kind, fields, _payloads in left] == [
         (CALLER, [100, 0, 1, False, 1]),
         (OTHER, [200, 4, 1, True, 2]),
-        (NODE, [[[CALLER, 100, 0, 1, 1], [OTHER, 200, 4, 5, 2, [4]]]]),
+        (NODE, [[[CALLER, 100, 0, 1, 1, [], None], [OTHER, 200, 4, 5, 2, [4], None]]]),
     ]
 
 
@@ -88,13 +88,13 @@ def test_many_replies_to_one_caller_are_messages_of_a_bounded_size(runtime, outb
 def test_a_single_reply_is_sent_immediately(runtime, outbound):
     outbound.reply(CALLER, 7, ONE, False)
     outbound.flush()
-    assert runtime.sent == [(CALLER, messages.REPLIES, [[7], [ONE], False], ())]
+    assert runtime.sent == [(CALLER, messages.Replies, [[7], [ONE], False], ())]
     assert (outbound.unsent, runtime.flushed) == ([], 0)
 
 
 def test_a_reply_is_sent_after_the_references_that_it_may_contain(runtime, outbound):
     outbound.reply(CALLER, 7, ONE, False)
-    runtime.session.outbox.call(messages.ADD_NESTED_REFS, b"an object", [])
+    runtime.session.outbox.call(messages.AddNestedRefs(b"an object", [], CALLER))
     outbound.flush()
     assert (runtime.sent, runtime.flushed) == ([], 1)
 
@@ -104,7 +104,7 @@ def test_replies_to_remote_callers_are_cached_when_sent(runtime, outbound):
     outbound.reply_cache.running[CALLER][7] = None
     outbound.reply(CALLER, 7, ONE, False)
     outbound.flush()
-    assert runtime.sent == [(CALLER, messages.REPLIES, [[7], [ONE], False], ())]
+    assert runtime.sent == [(CALLER, messages.Replies, [[7], [ONE], False], ())]
     assert outbound.reply_cache.replies_for_duplicate(CALLER, 7, 1, lost=lambda: BOOM) == [(7, ONE)]
 
 
@@ -123,15 +123,20 @@ def test_consecutive_steps_of_one_range_share_a_message(runtime, outbound):
     outbound.results(work, 4, 1, [ONE], False, 4)
     outbound.move_to_outbox()
     assert runtime.left() == [
-        (CALLER, messages.RESULTS, [100, 0, 3, True, 3], (msgpack.packb([ONE, TWO, BOOM]),)),
-        (CALLER, messages.RESULTS, [100, 4, 1, False, 4], (msgpack.packb([ONE]),)),
-        (NODE, messages.FINISHED, [[[CALLER, 100, 0, 3, 3, [2]], [CALLER, 100, 4, 5, 4]]], ()),
+        (CALLER, messages.Results, [100, 0, 3, True, 3], (msgpack.packb([ONE, TWO, BOOM]),)),
+        (CALLER, messages.Results, [100, 4, 1, False, 4], (msgpack.packb([ONE]),)),
+        (
+            NODE,
+            messages.Finished,
+            [[[CALLER, 100, 0, 3, 3, [2], None], [CALLER, 100, 4, 5, 4, [], None]]],
+            (),
+        ),
     ]
 
 
 def test_large_results_are_separate_payloads_only_for_local_callers(runtime, outbound):
     outbound._node = node_of(NODE)
-    near, far = NODE[:4] + b"call", b"far-caller"
+    near, far = NODE[:4] + b"call", b"far-call"
     array = b"\x01" * 40_000
     for client in (near, far):
         outbound.results(task_range(client=client), 0, 2, [array, TWO], False, 1)
@@ -146,7 +151,7 @@ def test_large_results_are_separate_payloads_only_for_local_callers(runtime, out
 
 def test_large_replies_are_separate_payloads_only_for_local_callers(runtime, outbound):
     outbound._node = node_of(NODE)
-    near, far = NODE[:4] + b"call", b"far-caller"
+    near, far = NODE[:4] + b"call", b"far-call"
     array = b"\x01" * 40_000
     for client in (near, far):
         outbound.reply(client, 1, array, False)
@@ -155,9 +160,9 @@ def test_large_replies_are_separate_payloads_only_for_local_callers(runtime, out
     outbound.reply(near, 3, array, False)
     outbound.move_to_outbox()
     assert runtime.left() == [
-        (near, messages.REPLIES, [[1, 2], [], False], (array, TWO)),
-        (far, messages.REPLIES, [[1, 2], [array, TWO], False], ()),
-        (near, messages.REPLIES, [[3], [], False], (array,)),
+        (near, messages.Replies, [[1, 2], [], False], (array, TWO)),
+        (far, messages.Replies, [[1, 2], [array, TWO], False], ()),
+        (near, messages.Replies, [[3], [], False], (array,)),
     ]
 
 
@@ -169,25 +174,25 @@ def test_a_reply_between_two_steps_keeps_the_steps_separate(runtime, outbound):
     outbound.move_to_outbox()
     kinds = [(peer, kind) for peer, kind, _fields, _payloads in runtime.left()]
     assert kinds == [
-        (CALLER, messages.RESULTS),
-        (CALLER, messages.RESULTS),
-        (OTHER, messages.REPLIES),
-        (NODE, messages.FINISHED),
+        (CALLER, messages.Results),
+        (CALLER, messages.Results),
+        (OTHER, messages.Replies),
+        (NODE, messages.Finished),
     ]
 
 
 def test_results_of_a_leased_worker_are_not_reported_to_the_node(runtime, outbound):
     outbound.results(task_range(direct=True), 0, 1, [ONE], False, 1)
     outbound.move_to_outbox()
-    assert [message[:2] for message in runtime.left()] == [(CALLER, messages.RESULTS)]
+    assert [message[:2] for message in runtime.left()] == [(CALLER, messages.Results)]
 
 
 def test_map_results_are_sent_as_one_list(runtime, outbound):
     outbound.map_results(task_range(), 2, 3, b"pickled list", 9)
     outbound.move_to_outbox()
     assert runtime.left() == [
-        (CALLER, messages.MAP_RESULTS, [100, 2, 3], (b"pickled list",)),
-        (NODE, messages.FINISHED, [[[CALLER, 100, 2, 5, 9]]], ()),
+        (CALLER, messages.MapResults, [100, 2, 3], (b"pickled list",)),
+        (NODE, messages.Finished, [[[CALLER, 100, 2, 5, 9, [], None]]], ()),
     ]
 
 
@@ -197,8 +202,8 @@ def test_replies_to_one_caller_are_one_message(runtime, outbound):
     outbound.reply(CALLER, 2, TWO, False)
     outbound.move_to_outbox()
     assert runtime.left() == [
-        (CALLER, messages.REPLIES, [[1, 2], [ONE, TWO], False], ()),
-        (OTHER, messages.REPLIES, [[1], [TWO], False], ()),
+        (CALLER, messages.Replies, [[1, 2], [ONE, TWO], False], ()),
+        (OTHER, messages.Replies, [[1], [TWO], False], ()),
     ]
 
 
@@ -221,7 +226,7 @@ def test_results_are_sent_only_once(runtime, outbound):
     assert runtime.left() == []
     outbound.reply(CALLER, 2, TWO, False)
     outbound.move_to_outbox()
-    assert runtime.left() == [(CALLER, messages.REPLIES, [[2], [TWO], False], ())]
+    assert runtime.left() == [(CALLER, messages.Replies, [[2], [TWO], False], ())]
 
 
 def test_the_flush_timer_starts_with_the_first_buffered_result(runtime, outbound, monkeypatch):
@@ -243,7 +248,7 @@ def test_a_cancelled_item_is_reported_immediately_and_only_to_its_caller(
 ):
     outbound.cancelled(task_range(returns=returns), 4, BOOM)
     assert runtime.left() == [
-        (CALLER, messages.RESULTS, [100, 4, 1, True, 0], (msgpack.packb([BOOM] * copies),))
+        (CALLER, messages.Results, [100, 4, 1, True, 0], (msgpack.packb([BOOM] * copies),))
     ]
     assert runtime.flushed == 1
 
@@ -254,7 +259,7 @@ def test_a_cancelled_item_is_reported_immediately_and_only_to_its_caller(
 def test_a_yielded_item_is_sent_immediately(runtime, outbound):
     outbound.begin_stream(CALLER, 5)
     assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
-    assert runtime.left() == [(CALLER, messages.YIELDED, [5, 0, ONE], ())]
+    assert runtime.left() == [(CALLER, messages.Yielded, [5, 0, ONE], ())]
     assert runtime.flushed == 1
 
 

@@ -11,13 +11,15 @@ import pytest
 
 from tests.actors.fakes import FakeRuntime
 from tests.argument_records import record, stored_call
+from tests.wire import decode
 from zray.actors import values as values_module
 from zray.actors.values import ValueIO
 from zray.actors.work_queue import LoadedTaskClass, TaskRange
 from zray.client.core_worker import CoreWorker
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.protocol.packing import packb
+from zray.protocol.specs import TaskSpec
 from zray.serialization import blob
 
 OWNER = b"a-driver"
@@ -46,8 +48,8 @@ class NodeThatGrants(FakeRuntime):
             ),
         )
 
-    def request(self, kind: int, identities: list[bytes], _now: bool) -> list[tuple[bytes, bytes]]:
-        assert kind == messages.ADD_REF
+    def request(self, rpc: messages.AddRef) -> list[tuple[bytes, bytes]]:
+        identities = rpc.objects
         self.asked.append(identities)
         return [(each, PLACE) for each in identities]
 
@@ -196,11 +198,11 @@ def test_the_lineage_of_a_large_result_names_its_own_task_in_a_batch(
     """Regression: the node retried the batch's first task for any lost result."""
     runtime.welcome = {"in_cluster": True}
     runtime.objects.write_result = lambda *_result: PLACE
-    task_class = LoadedTaskClass([b"f", "f", {}, 1, 3, None, 0], 4)
+    task_class = LoadedTaskClass(TaskSpec(b"f", "f", {}, 1, 3, None, 0), 4)
     values.work = TaskRange(OWNER, task_class, 10, 3, 0, 3, 0, packb(CALLS[:3]), [], direct=True)
     values.make_outcome(bytes(100_000), OWNER, 12)
-    (told,) = map(frames.unpack, runtime.session.outbox.calls)
-    assert told[3:] == [object_id(OWNER, 12), 4, packb([CALLS[2]])]
+    (told,) = map(decode, runtime.session.outbox.calls)
+    assert told == messages.LeasedTask(object_id(OWNER, 12), 4, packb([CALLS[2]]))
 
 
 def parts(identity: bytes) -> list[bytes]:
@@ -248,8 +250,8 @@ def test_a_nested_reference_stays_pinned_while_calls_use_it(
         runtime.garbage.append(identity)
         held.append(runtime.held())
     assert held == [set(), {identity}, {identity}, {identity}], "the first use may also be the last"
-    said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
-    assert said == [messages.ADD_REF, messages.REMOVE_REF, messages.ADD_REF]
+    said = [type(decode(each)) for each in runtime.session.outbox.calls]
+    assert said == [messages.AddRef, messages.RemoveRef, messages.AddRef]
     values.evict_pins(idle=True)
     assert runtime.held() == set()
 

@@ -12,7 +12,8 @@ from tests.actors.fakes import CALLER, OTHER, task_class, task_range
 from zray.actors.actor_call import ActorCall
 from zray.actors.work_queue import ActorEnd, TaskRange, WorkQueue
 from zray.actors.worker_loop import WorkerLoop
-from zray.protocol.messages import CALL
+from zray.protocol import messages
+from zray.protocol.rows import MethodCall
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def queue() -> WorkQueue:
 
 
 def call(number: int, client: bytes = CALLER) -> ActorCall:
-    return ActorCall(client, [b"actor", number, "m", 1, b"arguments"], 0)
+    return ActorCall(client, MethodCall(b"actor", number, "m", 1, b"arguments"), 0)
 
 
 def claimed(queue: WorkQueue, work: TaskRange) -> list[int]:
@@ -80,7 +81,9 @@ def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
     host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(connection=SimpleNamespace()))
     host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
     host._enqueue = partial(WorkerLoop._enqueue, host)
-    WorkerLoop._on_message(host, CALLER, [0, CALL, 0, [[b"actor", 1, "m", 1, b""]], 0], [])
+    WorkerLoop._on_message(
+        host, CALLER, messages.Call([MethodCall(b"actor", 1, "m", 1, b"")], 0), []
+    )
     assert [each.number for each in queue.calls()] == [1]
     assert list(arrived) == [b"the next"]
 
@@ -91,8 +94,8 @@ def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
 def test_work_stealing_starts_at_the_end_of_the_last_range(queue):
     first, second = task_range(0, 4), task_range(4, 10)
     queue.items.extend((first, second))
-    assert queue.steal(4) == [[CALLER, 100, 6, 10]]
-    assert queue.steal(3) == [[CALLER, 100, 3, 4], [CALLER, 100, 4, 6]], (
+    assert queue.steal(4) == [(CALLER, 100, 6, 10)]
+    assert queue.steal(3) == [(CALLER, 100, 3, 4), (CALLER, 100, 4, 6)], (
         "stolen tasks keep their order"
     )
     assert (claimed(queue, first), claimed(queue, second)) == ([0, 1, 2], [])
@@ -103,7 +106,7 @@ def test_only_unclaimed_items_of_the_running_range_are_stolen(queue):
     queue.items.append(waiting)
     queue.running = running
     queue.claim(running, 7)
-    assert queue.steal(None) == [[CALLER, 100, 7, 10], [CALLER, 200, 0, 2]]
+    assert queue.steal(None) == [(CALLER, 100, 7, 10), (CALLER, 200, 0, 2)]
     assert claimed(queue, running) == []
     assert queue.steal(None) == [], "no task is stolen twice"
 
@@ -111,13 +114,13 @@ def test_only_unclaimed_items_of_the_running_range_are_stolen(queue):
 def test_the_running_range_is_stolen_from_last(queue):
     queue.running = task_range(0, 5)
     queue.items.append(task_range(0, 5, first=200))
-    assert queue.steal(6) == [[CALLER, 100, 4, 5], [CALLER, 200, 0, 5]]
+    assert queue.steal(6) == [(CALLER, 100, 4, 5), (CALLER, 200, 0, 5)]
 
 
 def test_the_node_cannot_steal_tasks_sent_by_a_lessee(queue):
     leased, queued = task_range(direct=True), task_range(0, 3, first=200)
     queue.items.extend((queued, leased))
-    assert queue.steal(1) == [[CALLER, 200, 2, 3]]
+    assert queue.steal(1) == [(CALLER, 200, 2, 3)]
     assert claimed(queue, leased) == list(range(10))
 
 

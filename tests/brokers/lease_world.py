@@ -13,9 +13,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 
+from msgspec.structs import astuple
+
 from zray.brokers.actor_manager.fencing import ActorFences, FreeName, Stopped
 from zray.brokers.actor_manager.leases import ActorLeases
 from zray.brokers.peers.membership import Membership
+from zray.protocol.codec import kind_of
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.peer_messages import RENEW_ACTOR_LEASE
 
@@ -194,10 +197,10 @@ class World:
         node.leases.check()
         node.fences.check()
         for line in node.leases.outbox.take():
-            if line.kind == RENEW_ACTOR_LEASE:
-                self.send("executing", "owner", partial(self.renew, *line.fields))
+            if kind_of(type(line.message)) == RENEW_ACTOR_LEASE:
+                self.send("executing", "owner", partial(self.renew, *astuple(line.message)))
             else:
-                self.send("owner", "executing", partial(self.granted, *line.fields))
+                self.send("owner", "executing", partial(self.granted, *astuple(line.message)))
         over, node.fences.commands = node.fences.commands, []
         for each in over:
             # An owner node with an expired lease starts no actor.

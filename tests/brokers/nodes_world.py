@@ -27,7 +27,7 @@ from zray.brokers.peers.relay import Relays
 from zray.brokers.transfer import commands
 from zray.net.peer_router import Sender
 from zray.protocol import messages, outcome
-from zray.protocol.frames import pack
+from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id, node_of, object_id, process_id
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
@@ -266,16 +266,17 @@ class Node:
     def process_of(self, _identity: bytes) -> None:
         """Return None: these processes need no tickets, as their messages are never delayed."""
 
-    def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
+    def send(self, process: bytes, message: Any) -> None:
         """Deliver object locations or orphaned results to a process."""
         receiver = self.processes[process]
-        if kind == messages.ORPHANED_RESULTS:
+        kind, rows = type(message), message.objects
+        if kind == messages.OrphanedResults:
             unknown = [
                 each for each in rows if each not in {*receiver.results, *self.world.unread_results}
             ]
             self.objects.release(process, [], unknown)
             return
-        assert kind == messages.LOCATED
+        assert kind == messages.Located
         for identity, result, _ticket in rows:
             receiver.awaited.discard(identity)
             receiver.locations[identity] = result
@@ -364,7 +365,7 @@ class NodesWorld:
         cluster = self.nodes[node_of(source)].cluster
         sealed = seal(to, source, [packb(body)])
         process: Any = self.process(source)
-        cluster.relays.forward(process, [pack(messages.FORWARD, each) for each in sealed])
+        cluster.relays.forward(process, [encode(messages.Forward(each)) for each in sealed])
 
     def pull(self, node: Node, identity: bytes) -> None:
         """Complete a pull from the first source that has the object, or fail it."""

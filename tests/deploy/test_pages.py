@@ -7,8 +7,8 @@ import re
 import pytest
 
 from tests.house.sources import ROOT, python_files
-from zray.protocol import peer_messages
-from zray.protocol.messages import MESSAGES
+from zray.protocol import messages, peer_messages
+from zray.protocol.codec import kinds_of, name_of
 
 EXPLANATION = ROOT / "docs" / "explanation"
 CLUSTER = (
@@ -57,8 +57,8 @@ def test_the_docs_name_only_existing_messages_and_every_peer_message():
     text = "\n".join(map(text_of, CLUSTER))
     own = {name for name in vars(peer_messages) if name.isupper() and name[0] != "_"}
     own = {name for name in own if type(getattr(peer_messages, name)) is int}
-    links = own - {row.name for row in MESSAGES}
-    known = own | {row.name for row in MESSAGES}
+    links = own - set(map(name_of, kinds_of(messages.LocalMessage)))
+    known = own | set(map(name_of, kinds_of(messages.LocalMessage)))
     # The docs put constants in backticks, but not messages.
     named = set(re.findall(r"\b[A-Z]{2,}(?:_[A-Z]+)+\b", re.sub("`[^`\n]*`", "", text)))
     assert sorted(named - known) == []

@@ -81,7 +81,7 @@ HOMES = (
     Fault(
         "a successor does not learn that an actor has ended",
         "brokers/actor_manager/spec_replication.py",
-        "            self.outbox.send(self.successor, FORGET_ACTOR, actor_id)\n",
+        "            self.outbox.send(self.successor, peer_messages.ForgetActor(actor_id))\n",
         "",
         _HEIRS + "test_a_dead_actor_is_not_adopted",
     ),

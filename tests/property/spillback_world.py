@@ -15,6 +15,7 @@ from zray.brokers.scheduling import types as scheduling
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
+from zray.protocol.rows import Report
 
 ONE = 10_000
 KINDS: list[tuple[dict[str, int], int, int]] = [
@@ -82,9 +83,9 @@ class SimulatedNode:
                 work = command.work
                 row = [work.task_class.client, work.first, command.low, command.high]
                 self._to_worker(command.worker, "run", row)
-            case Notify(worker, messages.STEAL_REQUEST, (count,)):
+            case Notify(worker, messages.StealRequest(count)):
                 self._to_worker(worker, "reclaim", count)
-            case Notify(worker, messages.EXIT) | scheduling.Kill(worker):
+            case Notify(worker, messages.Exit()) | scheduling.Kill(worker):
                 self._to_worker(worker, "end")
             case scheduling.Cancelled(work, items):
                 for item in items:
@@ -117,7 +118,7 @@ class SimulatedNode:
                 self.send(command.grantor, "give back", command.worker, command.spent)
             case scheduling.GrantWorker():
                 self.send(command.node, "lent", command.request, command.worker)
-            case Send(node, peer_messages.REVOKE_WORKER, (worker, if_idle)):
+            case Send(node, peer_messages.RevokeWorker(worker, if_idle)):
                 self.send(node, "wanted back", worker, if_idle)
             case scheduling.Offer():
                 now = self.world.now
@@ -218,7 +219,7 @@ class SimulatedNode:
                     done = range(low, min(high, work.high))
                     self.open.difference_update((client, first, item) for item in done)
                     break
-            self.scheduler.finished(worker, [row], self.world.now)
+            self.scheduler.finished(worker, [Report(*row)], self.world.now)
         elif what == "gives back":
             self.scheduler.reclaimed(worker, *details)
         elif what == "blocked":

@@ -12,14 +12,15 @@ from typing import Any
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec.structs import astuple
 
 from zray.brokers.actor_manager import manager
 from zray.brokers.actor_manager.manager import ALIVE, STARTING, ActorManager
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
+from zray.protocol import messages
 from zray.protocol.ids import node_of, object_id
-from zray.protocol.messages import END_ACTOR, RELEASE_ACTOR
 
 OWNER, FRIEND = b"an-owner", b"a-friend"
 _PROGRAM = b"prog"
@@ -62,7 +63,7 @@ class ActorManagerMachine(RuleBasedStateMachine):
         self.workers: dict[bytes, set[tuple[bytes, int]]] = {}
         self.doomed: set[bytes] = set()
         self.ending: list[tuple[bytes, bytes, int, bool]] = []
-        """Pending END_ACTOR messages: (worker, actor, incarnation, killed)."""
+        """Pending messages.EndActor messages: (worker, actor, incarnation, killed)."""
         self.shares: dict[int, Grant] = {}
         """Grants of shared actors, which the actor manager must release."""
         self.restarts: dict[bytes, int] = {}
@@ -93,12 +94,12 @@ class ActorManagerMachine(RuleBasedStateMachine):
             if actor is not None and actor.worker is not None:
                 assert (command.actor, actor.incarnation) not in self.workers[actor.worker]
                 self.workers[actor.worker].add((command.actor, actor.incarnation))
-        elif isinstance(command, Notify) and command.kind == RELEASE_ACTOR:
-            (released,) = command.fields
+        elif isinstance(command, Notify) and isinstance(command.message, messages.ReleaseActor):
+            (released,) = astuple(command.message)
             assert released not in self.manager.finishing_journals
         elif isinstance(command, Notify):
-            assert command.kind == END_ACTOR
-            actor, incarnation, killed = command.fields
+            assert isinstance(command.message, messages.EndActor)
+            actor, incarnation, killed = astuple(command.message)
             assert killed or actor not in self.held, "the actor exits while it is still referenced"
             self.ending.append((command.peer, actor, incarnation, killed))
         elif isinstance(command, Kill):

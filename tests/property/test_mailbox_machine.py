@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from zray.actors.actor_call import ActorCall
 from zray.actors.methods.batches import members_of
 from zray.actors.methods.mailbox import Callers, Mailbox, Reason, Skip
+from zray.protocol.rows import MethodCall
 
 NODE, LOCAL, REMOTE = b"node", b"local", b"remote"
 BATCH_SIZE = 3
@@ -34,7 +35,7 @@ class MailboxMachine(RuleBasedStateMachine):
         self.duplicates, self.cancelled = set(), set()
 
     def _put(self, client, number, method, deadline):
-        row = [b"actor", number, method, 1, pickle.dumps((), 5), None, deadline]
+        row = MethodCall(b"actor", number, method, 1, pickle.dumps((), 5), None, deadline)
         self.mailbox.put([call := ActorCall(client, row, 0, self.now)])
         return call
 

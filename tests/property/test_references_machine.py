@@ -13,11 +13,13 @@ from typing import Any
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec.structs import astuple
 
+from tests.wire import decode
 from zray.brokers.objects import types
 from zray.brokers.objects.directory import ObjectDirectory
 from zray.interrupts.atomic import atomically
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.session.outbox import Outbox
 from zray.session.reference_counter import Key, ReferenceCounter
@@ -53,7 +55,7 @@ class Client:
     def register(self, number: int, held: list[bytes]) -> None:
         offset = self.private.pop(number)
         self.outbox.call(
-            messages.REGISTER, self.references.id_of(number), offset, 1, held, self.process
+            messages.Register(self.references.id_of(number), offset, 1, held, self.process)
         )
 
     def take(self, key: Key) -> None:
@@ -91,31 +93,33 @@ class ReferencesMachine(RuleBasedStateMachine):
             client.references.collect()
         calls, client.outbox.calls = client.outbox.calls, []
         for packed in calls:
-            self.call(client, frames.unpack(packed))
+            self.call(client, decode(packed))
         assert not client.outbox.messages
         self.settle()
 
-    def call(self, client: Client, message: list[Any]) -> None:
-        kind = message[1]
-        if kind == messages.SHARE:
+    def call(self, client: Client, message: Any) -> None:
+        kind = type(message)
+        if kind == messages.Share:
             self.directory.share(
-                client.process, message[3], message[4], message[5], first=message[6]
+                client.process,
+                message.object,
+                message.outcome,
+                message.contained,
+                first=message.first,
             )
-        elif kind == messages.REGISTER:
-            client.extents.remove(message[4])
-            self.extents.add(message[4])
-            self.directory.register(
-                client.process, message[3], message[4], message[5], message[6], message[7]
-            )
-        elif kind == messages.ADD_REF:
-            self.directory.add_refs(client.process, message[3])
-        elif kind == messages.TRANSFER_REFS:
-            self.directory.transfer_refs(client.process, message[3], message[4])
-        elif kind == messages.REMOVE_REF:
+        elif kind == messages.Register:
+            client.extents.remove(message.offset)
+            self.extents.add(message.offset)
+            self.directory.register(client.process, *astuple(message))
+        elif kind == messages.AddRef:
+            self.directory.add_refs(client.process, message.objects)
+        elif kind == messages.TransferRefs:
+            self.directory.transfer_refs(client.process, *astuple(message))
+        elif kind == messages.RemoveRef:
             client.releases.append(message)
         else:
-            assert kind == messages.LOCATE
-            self.directory.locate(client.process, message[3])
+            assert kind == messages.Locate
+            self.directory.locate(client.process, message.objects)
 
     def settle(self) -> None:
         commands, self.directory.commands = self.directory.commands, []
@@ -278,7 +282,7 @@ class ReferencesMachine(RuleBasedStateMachine):
         client = self.client(which)
         if client.releases:
             message = client.releases.popleft()
-            self.directory.release(client.process, message[3], message[4])
+            self.directory.release(client.process, *astuple(message))
             self.settle()
 
     # -- invariants ------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from typing import Any
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec.structs import astuple
 
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
@@ -18,6 +19,7 @@ from zray.brokers.scheduling import types as scheduling
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Withdrawn, WorkerRequest
 from zray.protocol import messages
+from zray.protocol.rows import Batch, Report
 
 ONE = 10_000
 CLIENTS = (b"client-1", b"client-2")
@@ -112,12 +114,12 @@ class SchedulerMachine(RuleBasedStateMachine):
             self.workers[command.worker].actor = True
 
     def _tell(self, line: Notify) -> None:
-        if line.kind == messages.STEAL_REQUEST:
-            self.reclaims.append((line.peer, *line.fields))
-        elif line.kind == messages.REVOKE_LEASE:
-            self.recalls.append((line.peer, *line.fields))
+        if isinstance(line.message, messages.StealRequest):
+            self.reclaims.append((line.peer, *astuple(line.message)))
+        elif isinstance(line.message, messages.RevokeLease):
+            self.recalls.append((line.peer, *astuple(line.message)))
         else:
-            assert line.kind == messages.EXIT
+            assert isinstance(line.message, messages.Exit)
             self.doomed.append(line.peer)
 
     def some_worker(self, data: st.DataObject, condition: Any) -> bytes | None:
@@ -132,7 +134,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         client = data.draw(st.sampled_from(self.clients))
         first, self.next_number = self.next_number, self.next_number + count
         self.open.update((client, first, item) for item in range(count))
-        self.scheduler.submit(client, [[kind, first, count, 0, count, 0, KINDS[kind][1]]], [b""])
+        self.scheduler.submit(
+            client, [Batch(kind, first, count, 0, count, 0, KINDS[kind][1])], [b""]
+        )
         self.perform()
 
     @precondition(lambda self: self.open)
@@ -186,7 +190,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             del self.workers[process].ranges[0]
         self.open.difference_update((client, first, item) for item in range(low, done))
         self.now += busy_us / 1e6
-        self.scheduler.finished(process, [[client, first, low, done, busy_us]], self.now)
+        self.scheduler.finished(process, [Report(client, first, low, done, busy_us)], self.now)
         self.perform()
 
     @rule(data=st.data())

@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tests.property.spillback_world import KINDS, ONE, SimulatedNode, SpillbackWorld
 from zray.brokers.scheduling.types import Withdrawn, WorkerRequest
+from zray.protocol.rows import Batch
 
 
 class SpillbackMachine(RuleBasedStateMachine):
@@ -38,7 +39,7 @@ class SpillbackMachine(RuleBasedStateMachine):
         first, self.next_number = self.next_number, self.next_number + count
         node.open.update((node.client, first, item) for item in range(count))
         row = [kind, first, count, 0, count, 0, KINDS[kind][1]]
-        node.scheduler.submit(node.client, [row], [b""])
+        node.scheduler.submit(node.client, [Batch(*row)], [b""])
         node.perform()
 
     @rule(data=st.data())

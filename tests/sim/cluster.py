@@ -34,6 +34,7 @@ from zray.brokers.scheduling.types import (
 )
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
+from zray.protocol.rows import Batch, Report
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 BOTTOM_UP, RANDOM, CENTRAL = "bottom-up", "random", "central"
@@ -157,7 +158,9 @@ class SimWorker:
         report = [work.task_class.client, work.first, low, high, int((high - low) * task_s * 1e6)]
         if self.queue:
             self._begin()
-        self._report(lambda node: node.scheduler.finished(self.process, [report], node.cluster.now))
+        self._report(
+            lambda node: node.scheduler.finished(self.process, [Report(*report)], node.cluster.now)
+        )
 
     def reclaim(self, count: int | None) -> None:
         """Return unstarted tasks from the tail of the queue, for work stealing."""
@@ -230,7 +233,7 @@ class ClusterNode:
             declared = scheduler.classes[(self.id, number)]
             declared.estimate_us, declared.is_measured = self.cluster.load.task_us[number], True
         scheduler.state.now = self.cluster.now
-        scheduler.submit(self.id, [[number, first, count, 0, count, 0, 3]], [b""])
+        scheduler.submit(self.id, [Batch(number, first, count, 0, count, 0, 3)], [b""])
         self.settle()
 
     # -- other nodes -----------------------------------------------------------------------------
@@ -318,7 +321,7 @@ class ClusterNode:
         match command:
             case Run(worker=process, work=work, low=low, high=high):
                 self._send_to_worker(process, lambda worker: worker.run(work, low, high))
-            case Notify(process, messages.STEAL_REQUEST, (count,)):
+            case Notify(process, messages.StealRequest(count)):
                 self._send_to_worker(process, lambda worker: worker.reclaim(count))
             case RequestRemoteWorker() | GrantWorker() | ReturnWorker() | Send() | Offer():
                 self._execute_spillback(command)
@@ -369,7 +372,7 @@ class ClusterNode:
                         own, process, spent=spent
                     ),
                 )
-            case Send(node, peer_messages.REVOKE_WORKER, (process, if_idle)):
+            case Send(node, peer_messages.RevokeWorker(process, if_idle)):
                 self.send(
                     node,
                     lambda other: other.scheduler.spillback.on_revoke(process, if_idle=if_idle),

@@ -28,12 +28,12 @@ from zray.actors.methods import dispatcher
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.replay import call_log, checkpointer, components, journaled_executor, recovery
 from zray.actors.replay.idempotent_calls import IdempotentCalls
-from zray.actors.work_queue import ActorStart
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
 from zray.client.job_state import JobState
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.protocol import outcome
+from zray.protocol.rows import ActorStart
 from zray.serialization import blob
 from zray.session.routes import ActorCall, ActorRoute
 from zray.store import journal, journal_reader

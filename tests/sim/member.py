@@ -17,6 +17,7 @@ from tests.sim.losses import LossOracle
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
+from tests.wire import decode
 from zray.brokers.cluster import Cluster
 from zray.brokers.io_ports import ClusterIO
 from zray.protocol import frames, messages, peer_messages
@@ -160,14 +161,13 @@ class SimMember(SimNode):
     # -- recording objects for the oracle --------------------------------------------------------
 
     def handle_rpc(self, process: Any, packed: bytes) -> None:
-        message = frames.unpack(packed)
-        loss_oracle = self.world.loss_oracle
-        if message[1] == messages.REGISTER:
-            loss_oracle.created(self.node_id, message[3], message[6])
-        elif message[1] == messages.ADD_NESTED_REFS:
-            loss_oracle.created(self.node_id, message[3], message[4])
-        elif message[1] == messages.SHARE:
-            loss_oracle.created(self.node_id, message[3], message[5])
+        match decode(packed):
+            case (
+                messages.Register(created, contained=nested)
+                | messages.Share(created, contained=nested)
+                | messages.AddNestedRefs(created, nested)
+            ):
+                self.world.loss_oracle.created(self.node_id, created, nested)
         super().handle_rpc(process, packed)
 
     # -- crashes and exits -----------------------------------------------------------------------

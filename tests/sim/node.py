@@ -26,6 +26,7 @@ from zray.host.resources import NodeResources
 from zray.net.tokens import SECRET_BYTES
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import node_id, node_of, process_id
+from zray.protocol.rows import Batch
 from zray.store.at_most_once import read_record
 from zray.store.started_calls import StartedCalls
 
@@ -277,11 +278,13 @@ class SimLocalTables:
         self.last_tasks: dict[bytes, int] = {}
 
     def tasks_submitted(
-        self, job: str, client: bytes, rows: list[list[Any]], payloads: list[bytes], **_how: bool
+        self, job: str, client: bytes, rows: list[Batch], payloads: list[bytes], **_how: bool
     ) -> int:
-        self.last_tasks[client] = rows[-1][1] + rows[-1][2] - 1
+        self.last_tasks[client] = rows[-1].first + rows[-1].count - 1
         pairs = zip(rows, payloads, strict=True)
-        records = [msgpack.packb(("tasks", client, row, payload)) for row, payload in pairs]
+        records = [
+            msgpack.packb(("tasks", client, row.stored(), payload)) for row, payload in pairs
+        ]
         return self.lineage.append(job, records)
 
     def class_declared(self, job: str, client: bytes, number: int, spec: list[Any]) -> None:

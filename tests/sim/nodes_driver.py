@@ -15,6 +15,7 @@ from tests.sim.process import Program, SimError
 from tests.sim.runtime import SimHandle
 from tests.sim.scripts import ANY, STRATEGIES, expected_result, in_group
 from zray.protocol import messages
+from zray.protocol.codec import Message
 
 if TYPE_CHECKING:
     from tests.sim.member import NodesWorld
@@ -73,9 +74,11 @@ class NodesDriver(SimDriver):
             yield from self._end_group()
         self.long_lived.clear()
 
-    def on_control_message(self, message: list[Any]) -> None:
+    def on_control_message(self, message: Message) -> None:
         """Accept only log messages."""
-        assert message[1] == messages.LOG, f"{self.name} got the unexpected message {message}"
+        assert isinstance(message, messages.Log), (
+            f"{self.name} got the unexpected message {message}"
+        )
 
     def finished(self) -> None:
         if self.leaves:
@@ -150,7 +153,7 @@ class NodesDriver(SimDriver):
         count = rng.choice((1, 2, 2, 3))
         bundles = [[{"berth": rng.choice((10000, 20000))}, {}] for _ in range(count)]
         fields = ["", "", strategy, bundles, False]
-        group = yield from self.request(messages.GROUP, "create", fields)
+        group = yield from self.request(messages.Group("create", fields))
         held = self.groups[group] = []
         for _ in range(rng.choice((1, 3))):
             bundle = rng.choice((-1, rng.randrange(count)))
@@ -180,7 +183,7 @@ class NodesDriver(SimDriver):
         )
         while True:
             try:
-                yield from self.request(messages.GROUP, "remove", [group])
+                yield from self.request(messages.Group("remove", [group]))
                 break
             except SimError as error:
                 if not self.tolerates(error):

@@ -12,10 +12,14 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import astuple
+
 from tests.sim.losses import LOST_KINDS
 from tests.sim.node import SimPeers
 from tests.sim.values import PLAIN, error_kind, error_outcome, pack, unpack
-from zray.protocol import frames, messages, outcome, relay
+from tests.wire import decode
+from zray.protocol import messages, outcome, relay
+from zray.protocol.codec import Message, encode
 from zray.protocol.ids import ObjectId, object_id
 from zray.protocol.limits import (
     BLOCKED_AFTER_S,
@@ -123,7 +127,7 @@ class SimProcess:
         self._cache: list[int] = []
         self._waiting: Wait | None = None
         self._wait_id = 0
-        self._replies: deque[list[Any]] = deque()
+        self._replies: deque[Message] = deque()
         self._reconcile_at: float | None = None
         self._reading = False
         self._drain_scheduled = False
@@ -135,7 +139,7 @@ class SimProcess:
         world.processes[identity] = self
         self.control_channel = node.connect(self._on_control_frame)
         self.calls = self.control_channel
-        hello = frames.pack(messages.HELLO, identity, self.role, 1, {"endpoint": self.name})
+        hello = encode(messages.Hello(identity, self.role, 1, {"endpoint": self.name}))
         self.control_channel.write(hello)
 
     def program(self) -> Program:
@@ -179,7 +183,7 @@ class SimProcess:
     def _forward(self, peer: bytes, parts: list[bytes]) -> None:
         self.world.log_message(f"{self.name} -> {self.world.name(peer)}", parts[0])
         for envelope in relay.seal(peer, self.identity, parts):
-            self.forwarded.append(frames.pack(messages.FORWARD, envelope))
+            self.forwarded.append(encode(messages.Forward(envelope)))
 
     def submitted(self) -> None:
         """Flush now or after the flush delay, at random."""
@@ -193,18 +197,18 @@ class SimProcess:
         self._armed = False
         self.flush()
 
-    def call(self, kind: int, *fields: Any) -> None:
+    def call(self, rpc: messages.Rpc) -> None:
         """Send a one-way RPC to the node."""
         if not self.dead:
-            self.session.outbox.call(kind, *fields)
+            self.session.outbox.call(rpc)
             self.flush()
 
-    def request(self, kind: int, *fields: Any) -> Program:
+    def request(self, rpc: messages.Rpc) -> Program:
         """Send an RPC and wait for its reply. Raises SimError if the reply is an error."""
         self.flush()
-        self.calls.write(frames.pack(kind, *fields))
+        self.calls.write(encode(rpc))
         yield Wait(lambda: bool(self._replies), None, reads=False)
-        error, value = self._replies.popleft()[3:5]
+        error, value = astuple(self._replies.popleft())
         if error is not None:
             raise SimError(type(decode_exception(error)).__name__)
         return value
@@ -262,7 +266,7 @@ class SimProcess:
 
     def apply(self, envelope: Envelope) -> None:
         """Handle one message."""
-        message = frames.unpack(envelope.header)
+        message = decode(envelope.header)
         if self.worker_message(envelope.sender, message, list(envelope.payloads)):
             return
         session = self.session
@@ -275,19 +279,19 @@ class SimProcess:
             self.flush()
         self.check()
 
-    def _count(self, message: list[Any]) -> None:
+    def _count(self, message: Message) -> None:
         """Count the lease events that a message is about to cause."""
         seen, tasks = self.world.coverage, self.session.tasks
-        if message[frames.KIND] == messages.TASKS_RETURNED:
-            _first, low, _high = message[frames.FIELDS]
+        if isinstance(message, messages.TasksReturned):
+            _first, low, _high = astuple(message)
             seen["tail requeued" if low else "whole batch requeued"] += 1
-        elif message[frames.KIND] == messages.LEASED:
-            _class_number, worker, _endpoint, _revoked = message[frames.FIELDS]
+        elif isinstance(message, messages.Leased):
+            _class_number, worker, _endpoint, _revoked = astuple(message)
             seen["lease refused" if worker is None else "lease granted"] += 1
             seen["second lease granted"] += worker is not None and bool(tasks.leases.held)
             seen["batch waited for a grant"] += len(tasks.leases.waiting)
 
-    def worker_message(self, _sender: bytes, _message: list[Any], _payloads: list[bytes]) -> bool:
+    def worker_message(self, _sender: bytes, _message: Message, _payloads: list[bytes]) -> bool:
         """Handle a message for a worker. Return False to pass it to the session."""
         return False
 
@@ -313,43 +317,42 @@ class SimProcess:
         self._act(lambda: self._handle_control_message(packed))
 
     def _handle_control_message(self, packed: bytes) -> None:
-        message = frames.unpack(packed)
+        message = decode(packed)
         self.world.log_message(f"{self.own_node.name} => {self.name}", packed)
-        kind = message[1]
-        if kind == messages.WELCOME:
+        if isinstance(message, messages.Welcome):
             self._welcome()
-        elif kind == messages.UNPIN:
+        elif isinstance(message, messages.Unpin):
             self.references.collect()
-            self.session.outbox.call(messages.UNPINNED, self.references.unpin(message[3]))
+            self.session.outbox.call(messages.Unpinned(self.references.unpin(message.objects)))
             self.flush()
-        elif kind == messages.REVOKE_LEASE:
+        elif isinstance(message, messages.RevokeLease):
             leases = self.session.tasks.leases
             self.world.coverage[
-                "lease revoked" if message[3] in leases.held else "early revoke"
+                "lease revoked" if message.worker in leases.held else "early revoke"
             ] += 1
-            leases.on_revoked(message[3], busy=self.world.rng.random() < 0.5)
+            leases.on_revoked(message.worker, busy=self.world.rng.random() < 0.5)
             self.flush()
-        elif kind == messages.INCARNATIONS_ENDED:
-            for actor, incarnation in message[3]:
+        elif isinstance(message, messages.IncarnationsEnded):
+            for actor, incarnation in message.incarnations:
                 self.session.actors.incarnation_ended(actor, incarnation)
-        elif kind == messages.RECLAIM_STORE:
+        elif isinstance(message, messages.ReclaimStore):
             self.release_memory()
         else:
             self.on_control_message(message)
         self._reschedule()
 
-    def on_control_message(self, message: list[Any]) -> None:
+    def on_control_message(self, message: Message) -> None:
         """Handle a control message that only subclasses expect."""
         raise AssertionError(f"{self.name} got the unexpected message {message}")
 
     def _welcome(self) -> None:
         self.calls = self.own_node.connect(self._on_reply)
-        self.calls.write(frames.pack(messages.HELLO, self.identity, "calls", 1, {}))
+        self.calls.write(encode(messages.Hello(self.identity, "calls", 1, {})))
         self.peers.connect(self.node, "node")
         self._resume_soon()
 
     def _on_reply(self, packed: bytes) -> None:
-        self._replies.append(frames.unpack(packed))
+        self._replies.append(decode(packed))
         if not self.stopped:
             self._reschedule()
 
@@ -358,10 +361,10 @@ class SimProcess:
         self.references.collect()
         cached, self._cache = self._cache, []
         if cached:
-            self.session.outbox.call(messages.FREE, cached)
+            self.session.outbox.call(messages.Free(cached))
         for number in list(self._private):
             self.references.share(number)
-        self.session.outbox.call(messages.FREE, [])
+        self.session.outbox.call(messages.Free([]))
         self.flush()
 
     # -- the program -----------------------------------------------------------------------------
@@ -445,7 +448,7 @@ class SimProcess:
             return
         self.world.log(f"{self.name} exits")
         self.flush()
-        self.call(messages.GOODBYE, False, not self.session.is_needed, False)
+        self.call(messages.Goodbye(False, not self.session.is_needed, False))
         self.world.had_faults = True
         self.dead = True
         if self.world.loss_oracle is not None:
@@ -465,17 +468,14 @@ class SimProcess:
         if offset is not None and len(self._cache) < 3:
             self._cache.append(offset)
         elif offset is not None:
-            self.session.outbox.call(messages.FREE, [offset])
+            self.session.outbox.call(messages.Free([offset]))
 
     def _register_private(self, number: int, held: list[ObjectId]) -> None:
         offset = self._private.pop(number)
         self.session.outbox.call(
-            messages.REGISTER,
-            self.references.id_of(number),
-            offset,
-            STORED_BYTES,
-            held,
-            self.identity,
+            messages.Register(
+                self.references.id_of(number), offset, STORED_BYTES, held, self.identity
+            )
         )
 
     def write(self, data: bytes) -> Program:
@@ -484,11 +484,11 @@ class SimProcess:
         if self._cache:
             offset = self._cache.pop()
             if not self._cache:
-                warm, fresh = yield from self.request(messages.SPARES, STORED_BYTES)
+                warm, fresh = yield from self.request(messages.Spares(STORED_BYTES))
                 self._cache.extend((*fresh, *warm))
         else:
             offset, _nbytes, _fresh, spares = yield from self.request(
-                messages.ALLOCATE, STORED_BYTES
+                messages.Allocate(STORED_BYTES)
             )
             self._cache.extend(spares)
         self.own_node.memory[offset] = data
@@ -534,12 +534,12 @@ class SimProcess:
         yield Wait(ready, BLOCKED_AFTER_S)
         if ready():
             return True
-        self.call(messages.BLOCKED)
+        self.call(messages.Blocked())
         self.blocked()
         try:
             yield Wait(ready, timeout_s)
         finally:
-            self.call(messages.UNBLOCKED)
+            self.call(messages.Unblocked())
         return ready()
 
     def blocked(self) -> None:

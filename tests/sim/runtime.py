@@ -145,7 +145,7 @@ class SimRuntime(SimProcess):
         function = code_hash(name.encode())
         if function not in self._exported:
             self._exported.add(function)
-            self.session.outbox.call(messages.PUT_FUNCTION, function, name.encode())
+            self.session.outbox.call(messages.PutFunction(function, name.encode()))
         return function
 
     def submit(
@@ -263,7 +263,7 @@ class SimRuntime(SimProcess):
         batch = tasks.batch_of(number)
         if batch is not None:
             item = number - batch.first
-            self.call(messages.CANCEL, batch.target, batch.first, item, force, False, "task")
+            self.call(messages.Cancel(batch.target, batch.first, item, force, False, "task"))
 
     # -- actors --------------------------------------------------------------------------------
 
@@ -301,9 +301,9 @@ class SimRuntime(SimProcess):
             for each in keep:
                 session.references.share(each.key)
             details["pins"] = [each.id for each in keep]
-        creation = (messages.CREATE_ACTOR, actor, self.code("A"), details, filled)
+        creation = messages.CreateActor(actor, self.code("A"), details, filled)
         if details["name"] is None:
-            session.outbox.call(*creation)
+            session.outbox.call(creation)
         else:
             yield from self._create_named(route, number, creation)
         ref = SimRef(self, number)
@@ -315,7 +315,7 @@ class SimRuntime(SimProcess):
     def _create_named(self, route: ActorRoute, number: int, creation: tuple[Any, ...]) -> Program:
         """Mirror ActorClient._create_named()."""
         try:
-            yield from self.request(*creation)
+            yield from self.request(creation)
         except SimError:
             self.session.actors.routes.pop(route.actor, None)
             self.references.garbage.append(number)
@@ -326,13 +326,13 @@ class SimRuntime(SimProcess):
         number = self.session.tasks.take_numbers()
         self.references.actor_created(number)
         answer = SimRef(self, number)  # As in ActorClient.reply_holder().
-        result = yield from self.request(messages.NAMED_ACTOR, name, "", answer.id)
+        result = yield from self.request(messages.NamedActor(name, "", answer.id))
         return None if result is None else self.handle(result[0])
 
     def kill_actor(self, actor: bytes, *, no_restart: bool) -> Program:
         """Mirror ActorClient.kill()."""
         calls = self.session.actors
-        incarnations = yield from self.request(messages.KILL_ACTOR, actor, no_restart)
+        incarnations = yield from self.request(messages.KillActor(actor, no_restart))
         if no_restart:
             died = error_outcome("actor", "killed")
             calls.state_changed(actor, "DEAD", None, None, 1 << 30, died)
@@ -346,7 +346,7 @@ class SimRuntime(SimProcess):
         route = self.session.actors.route(actor, -1)
         if not route.watched:
             route.watched = True
-            self.session.outbox.call(messages.WATCH_ACTOR, actor)
+            self.session.outbox.call(messages.WatchActor(actor))
         key = self.references.key_of(actor)
         self.references.restore(key)
         return SimHandle(SimRef(self, key), route)

@@ -17,6 +17,7 @@ from tests.sim.scripts import make_script
 from tests.sim.values import error_outcome
 from tests.sim.worker import SimWorker
 from zray.protocol import messages
+from zray.protocol.codec import Message
 
 _PARTITION_ERRORS = ("GcsUnavailableError", "ClusterError", "ActorUnavailableError")
 """The errors with which registering a name may fail during a partition."""
@@ -60,10 +61,10 @@ class SimService(SimWorker):
         """Load nothing, because the object is already in this process."""
         yield from ()
 
-    def on_control_message(self, message: list[Any]) -> None:
-        if message[1] == messages.END_ACTOR and self.in_user_code:
+    def on_control_message(self, message: Message) -> None:
+        if isinstance(message, messages.EndActor) and self.in_user_code:
             self._unread.append(message)
-        elif message[1] != messages.LOG:
+        elif not isinstance(message, messages.Log):
             super().on_control_message(message)
 
     def _maybe_flush(self) -> None:
@@ -82,6 +83,6 @@ class SimService(SimWorker):
         """Mirror Service.close(), and end the session."""
         for actor in list(self.incarnations.current):
             self.world.placement_oracle.actor_ended(self, actor)
-            self.call(messages.ACTOR_EXIT, actor, error_outcome("actor", "closed"), "exited")
+            self.call(messages.ActorExit(actor, error_outcome("actor", "closed"), "exited"))
         self.served.clear()
         self.leave()

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import msgpack
+from msgspec.structs import astuple
 
 from tests.sim.journaled import IDLE_S, SimExecutionContext
 from tests.sim.process import STORED_BYTES, ProcessExitError, Program, SimError, SimRef, Wait
@@ -25,20 +26,16 @@ from tests.sim.values import pack, unpack, user_error
 from zray.actors.actor_call import ActorCall, deliveries_of
 from zray.actors.methods.instance import Instance
 from zray.actors.result_batcher import ResultBatcher
-from zray.actors.work_queue import (
-    ActorEnd,
-    ActorStart,
-    LoadedTaskClass,
-    TaskRange,
-    WorkQueue,
-)
+from zray.actors.work_queue import ActorEnd, LoadedTaskClass, TaskRange, WorkQueue
 from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
+from zray.protocol.codec import Message
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
 from zray.protocol.limits import LEASED_TASK_US
 from zray.protocol.purposes import Purpose
+from zray.protocol.rows import ActorStart
 from zray.session.batches import MODE_MAP
 from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter
 
@@ -177,24 +174,25 @@ class SimWorker(SimRuntime):
 
     # -- incoming messages -----------------------------------------------------------------------
 
-    def worker_message(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> bool:
-        kind = message[1]
-        if kind == messages.CALL:
+    def worker_message(self, sender: bytes, message: Message, payloads: list[bytes]) -> bool:
+        if isinstance(message, messages.Call):
             if payloads:
                 self._ahead += self.references.accept_transfer(msgpack.unpackb(payloads[0]))
-            self.queue.items.extend(deliveries_of(sender, message[3], message[4], self.world.now))
-        elif kind == messages.RUN:
+            self.queue.items.extend(
+                deliveries_of(sender, message.calls, message.incarnation, self.world.now)
+            )
+        elif isinstance(message, messages.Run):
             self._on_run(sender, message, payloads)
-        elif kind == messages.START_ACTOR:
-            self.queue.items.extend(ActorStart(row) for row in message[3])
-        elif kind == messages.CONSUMED:
-            self.outbound.consumed(sender, message[3], message[4])
+        elif isinstance(message, messages.StartActor):
+            self.queue.items.extend(message.actors)
+        elif isinstance(message, messages.Consumed):
+            self.outbound.consumed(sender, message.number, message.index)
         else:
             return False
         return True
 
-    def _on_run(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        client, number, spec, first, count, low, high, mode, gpus, held = message[3:13]
+    def _on_run(self, sender: bytes, message: Message, payloads: list[bytes]) -> None:
+        client, number, spec, first, count, low, high, mode, gpus, held = astuple(message)
         key = (client, number)
         task_class = self.classes.get(key)
         if task_class is None:
@@ -212,43 +210,42 @@ class SimWorker(SimRuntime):
         work.transferred = self.session.references.accept_transfer(held)
         self.queue.items.append(work)
 
-    def on_control_message(self, message: list[Any]) -> None:
-        kind = message[1]
-        if kind == messages.STEAL_REQUEST:
+    def on_control_message(self, message: Message) -> None:
+        if isinstance(message, messages.StealRequest):
             self.read_all()
             self._release()
-            self.call(messages.STEAL_REPLY, self.queue.steal(message[3]))
-        elif kind == messages.INTERRUPT:
+            self.call(messages.StealReply(self.queue.steal(message.count)))
+        elif isinstance(message, messages.Interrupt):
             self.read_all()
-            client, first, item, _recursive = message[3:7]
+            client, first, item, _recursive = astuple(message)
             if self.current == (client, first + item):
                 self.interrupt("TaskCancelledError")
             else:
                 self._cancel_waiting(client, first, item)
                 self.dispatcher.cancel(client, first + item, recursive=False)
-        elif kind == messages.SUPERSEDED:
+        elif isinstance(message, messages.Superseded):
             self.read_all()
-            client, first, item = message[3:6]
+            client, first, item = astuple(message)
             self.queue.supersede(client, first, item)
             self.world.placement_oracle.task_superseded(self, client, first + item)
             if self.current == (client, first + item):
                 self.interrupt("TaskCancelledError")
             else:
                 self._cancel_waiting(client, first, item)
-        elif kind == messages.EXIT:
+        elif isinstance(message, messages.Exit):
             if self.in_user_code:
                 self.crash("exit requested during user code")
             self.exiting = True
-        elif kind == messages.END_ACTOR:
+        elif isinstance(message, messages.EndActor):
             self.read_all()
-            end = ActorEnd(message[3], message[4], killed=message[5])
+            end = ActorEnd(message.actor, message.incarnation, killed=message.killed)
             if end.killed:
                 self._end(end)  # Immediately, so that queued calls do not run.
-                self.call(messages.ACTOR_KILLED, end.actor, end.incarnation)
+                self.call(messages.ActorKilled(end.actor, end.incarnation))
             else:
                 self.queue.items.append(end)
-        elif kind in self.context.control_handlers:
-            self.context.control_handlers[kind](*message[frames.FIELDS])
+        elif type(message) in self.context.control_handlers:
+            self.context.control_handlers[type(message)](message)
         else:
             super().on_control_message(message)
 
@@ -269,10 +266,10 @@ class SimWorker(SimRuntime):
         self._release()
         low, high = self.queue.requeue_unstarted(work)
         if low < high:
-            self.session.outbox.message(work.client, messages.TASKS_RETURNED, work.first, low, high)
+            self.session.outbox.message(work.client, messages.TasksReturned(work.first, low, high))
         for queued in self.queue.requeue_queued():
             fields = (queued.first, 0, queued.count)
-            self.session.outbox.message(queued.client, messages.TASKS_RETURNED, *fields)
+            self.session.outbox.message(queued.client, messages.TasksReturned(*fields))
         self.flush()
 
     def _watch(self, work: TaskRange, after_s: float) -> None:
@@ -321,7 +318,7 @@ class SimWorker(SimRuntime):
     def _load_code(self, function: bytes) -> Program:
         """Mirror ExecutionContext.load_code()."""
         if function not in self.functions:
-            yield from self.request(messages.GET_FUNCTION, function)
+            yield from self.request(messages.GetFunction(function))
             self.functions.add(function)
 
     def _step(self, step: Step, calls: list[Any], failed: bytes) -> Program:
@@ -459,7 +456,7 @@ class SimWorker(SimRuntime):
 
     def _yield_item(self, client: bytes, number: int, index: int, result: bytes) -> Program:
         """Mirror ResultBatcher.yield_item(), and yield where it would block."""
-        self.session.outbox.message(client, messages.YIELDED, number, index, result)
+        self.session.outbox.message(client, messages.Yielded(number, index, result))
         self.flush()
         outbound = self.outbound
         if not outbound.has_credit(client, number, index + 1, BACKLOG):
@@ -496,7 +493,7 @@ class SimWorker(SimRuntime):
         if known is not None:
             references.add(key)
         else:
-            ((_identity, place),) = yield from self.request(messages.ADD_REF, [identity], True)
+            ((_identity, place),) = yield from self.request(messages.AddRef([identity], True))
             if place is None:
                 raise self.error(identity, self.own_node.objects.lost_outcome)
             references.ref_granted(key, place)
@@ -521,16 +518,16 @@ class SimWorker(SimRuntime):
         plain = {"v": value["v"], "refs": [[ref.id, expected] for ref, expected in refs]}
         if value.get("stored"):
             offset = yield from self.write(pack({**plain, "me": identity}))
-            self.call(messages.REGISTER, identity, offset, STORED_BYTES, held, holder)
+            self.call(messages.Register(identity, offset, STORED_BYTES, held, holder))
             if work is not None and work.direct:
                 call = msgpack.unpackb(work.payload)[task_number_of(number) - work.first]
                 submitted = (work.task_class.number, msgpack.packb([call]))
-                self.call(messages.LEASED_TASK, identity, *submitted)
+                self.call(messages.LeasedTask(identity, *submitted))
             if node_of(client) != self.node:
                 return outcome.REMOTE_OUTCOME
             return outcome.stored(offset, STORED_BYTES)
         if held:
-            self.session.outbox.call(messages.ADD_NESTED_REFS, identity, held, holder)
+            self.session.outbox.call(messages.AddNestedRefs(identity, held, holder))
             return outcome.with_refs(held, pack(plain))
         return pack(plain)
 
@@ -566,7 +563,7 @@ class SimWorker(SimRuntime):
             return
         self.queue.items.extendleft([call] for call in reversed(early))
         self.session.outbox.message(
-            self.node, messages.ACTOR_STARTED, [[start.actor, start.incarnation, instance.error]]
+            self.node, messages.ActorStarted([[start.actor, start.incarnation, instance.error]])
         )
         self.outbound.actor_started()
 
@@ -621,7 +618,7 @@ class SimWorker(SimRuntime):
         self.incarnations.record_death(instance, b"")
         self.world.placement_oracle.actor_ended(self, end.actor)
         if not end.killed:
-            self.call(messages.ACTOR_EXIT, end.actor, b"", "exited")
+            self.call(messages.ActorExit(end.actor, b"", "exited"))
 
     def add_rows(self, handle: SimHandle, script: dict[str, Any]) -> Program:
         yield from self.execution_context().rows_of_task(handle, script)

@@ -17,8 +17,10 @@ from typing import TYPE_CHECKING, Any
 from tests.sim.crash_points import CrashPoints
 from tests.sim.placement_oracle import PlacementOracle
 from tests.sim.reply_oracle import ReplyOracle
-from zray.protocol import frames, messages, peer_messages
+from zray.protocol import messages, peer_messages
+from zray.protocol.codec import kind_of, kinds_of, name_of
 from zray.protocol.ids import node_of
+from zray.protocol.packing import unpack_plain
 
 if TYPE_CHECKING:
     from tests.sim.journaled import SimJournal
@@ -29,7 +31,9 @@ if TYPE_CHECKING:
 TRACE_LINES = 6000
 DELIVERIES = b"deliveries"
 """The channel on which a node relays messages from remote processes to local ones."""
-_NAMES = {row.kind: row.name for row in peer_messages.PEER_MESSAGES} | messages.NAMES
+_NAMES = {row.kind: row.name for row in peer_messages.PEER_MESSAGES} | {
+    kind_of(each): name_of(each) for each in kinds_of(messages.LocalMessage)
+}
 
 
 Line = tuple[float, str, bytes | None]
@@ -206,9 +210,9 @@ class World:
 
     def _format_line(self, when: float, text: str, header: bytes | None) -> str:
         if header is not None:
-            message = frames.unpack(header)
-            kind = _NAMES.get(message[1], str(message[1]))
-            fields = ", ".join(self._format_field(field) for field in message[3:])
+            number, *values = unpack_plain(header)
+            kind = _NAMES.get(number, str(number))
+            fields = ", ".join(self._format_field(field) for field in values)
             text = f"{text} {kind} {fields}"[:240]
         return f"{when * 1000:10.3f}  {text}"
 

@@ -109,7 +109,7 @@ def _nodes_by_preference() -> dict[str, dict[str, Any]]:
         is_head = "node:__internal_head__" in row["Resources"]
         return EPHEMERAL_LABEL in row["Labels"], not is_head, row["NodeID"]
 
-    rows = global_state.runtime().rpc.request(messages.INSPECT, "nodes", {})
+    rows = global_state.runtime().rpc.request(messages.Inspect("nodes", {}))
     return {row["NodeID"]: row for row in sorted(rows, key=rank) if row["State"] == "ALIVE"}
 
 
@@ -140,14 +140,14 @@ def _create_for(options: ActorOptions, name: str, suitable: list[str]) -> tuple[
 
 
 def _registered(name: str) -> Site | None:
-    data = global_state.runtime().rpc.request(messages.KV, "get", [_NAMESPACE, os.fsencode(name)])
+    data = global_state.runtime().rpc.request(messages.Kv("get", [_NAMESPACE, os.fsencode(name)]))
     return None if data is None else durable_site.unpack_site(data, "the GCS")
 
 
 def _register(name: str, site: Site, before: Site | None) -> bool:
     """Record a site in the GCS. Return False if another driver has recorded one first."""
     entry = [_NAMESPACE, os.fsencode(name), durable_site.pack_site(site), before is not None]
-    return bool(global_state.runtime().rpc.request(messages.KV, "put", entry)) or bool(before)
+    return bool(global_state.runtime().rpc.request(messages.Kv("put", entry))) or bool(before)
 
 
 # -- Tasks ---------------------------------------------------------------------------------------

@@ -71,9 +71,7 @@ class ActorClient:
         self.names = NameResolver(
             client, self.reply_holder, self.route_to, lambda route: self.durable.serve(route)
         )
-        client.connection.control_handlers[messages.INCARNATIONS_ENDED] = (
-            self._on_incarnations_ended
-        )
+        client.connection.control_handlers[messages.IncarnationsEnded] = self._on_incarnations_ended
 
     @cached_property
     def durable(self) -> DurableRoutes:
@@ -143,9 +141,9 @@ class ActorClient:
                 details = {**details, "pins": [pin.id for pin in pinned]}
             if creator := self.current_actor:
                 details = {**details, "creator": creator}
-            creation = (messages.CREATE_ACTOR, actor, class_id, details, data)
+            creation = messages.CreateActor(actor, class_id, details, data)
             if details["name"] is None:
-                session.outbox.call(*creation)
+                session.outbox.call(creation)
         if details["name"] is not None:
             self._create_named(route, number, creation)
         ref: ObjectRef[Any] = ObjectRef(self._client, number)
@@ -157,9 +155,9 @@ class ActorClient:
         self._sender.submitted()
         return ref, route
 
-    def _create_named(self, route: ActorRoute, number: int, creation: tuple[Any, ...]) -> None:
+    def _create_named(self, route: ActorRoute, number: int, creation: messages.CreateActor) -> None:
         try:
-            self._client.rpc.request(*creation)
+            self._client.rpc.request(creation)
         except BaseException:
             with self._lock:
                 self._session.actors.routes.pop(route.actor, None)
@@ -190,7 +188,7 @@ class ActorClient:
             route = self._session.actors.route(actor, pending_calls_max)
             if not route.watched:
                 route.watched = True
-                self._session.outbox.call(messages.WATCH_ACTOR, actor)
+                self._session.outbox.call(messages.WatchActor(actor))
         return route
 
     def route_to(
@@ -230,7 +228,7 @@ class ActorClient:
         cause = _killed_outcome(actor, class_name)
         if self._hooks.before_kill is not None:
             self._hooks.before_kill(actor, cause)
-        incarnations = self._client.rpc.request(messages.KILL_ACTOR, actor, no_restart)
+        incarnations = self._client.rpc.request(messages.KillActor(actor, no_restart))
         # The notification may still be unread, and no new call may go to that incarnation.
         with self._lock:
             if no_restart:
@@ -241,9 +239,9 @@ class ActorClient:
             self._session.after_arrival()
         self._connection.followers.wake_all()
 
-    def _on_incarnations_ended(self, ended: list[list[Any]]) -> None:
+    def _on_incarnations_ended(self, message: messages.IncarnationsEnded) -> None:
         with self._lock:
-            for actor, incarnation in ended:
+            for actor, incarnation in message.incarnations:
                 self._session.actors.incarnation_ended(actor, incarnation)
 
     def call(

@@ -83,7 +83,7 @@ class BufferPool:
                 return extent
         request = Request()
         record_request = partial(self._taken.__setitem__, request, thread)
-        reply = self._rpc.send(request, messages.ALLOCATE, size, then=record_request)
+        reply = self._rpc.send(request, messages.Allocate(size), then=record_request)
         offset, extent_bytes, fresh, spares = reply
         with connection.lock:
             cached = self._cache.setdefault(extent_bytes, [])
@@ -117,7 +117,7 @@ class BufferPool:
             request = Request()
             record_request = partial(self._prefetches.__setitem__, extent_bytes, request)
             rpc = self._rpc
-            rpc.queue.prefetch(request, messages.SPARES, extent_bytes, then=record_request)
+            rpc.queue.prefetch(request, messages.Spares(extent_bytes), then=record_request)
 
     def _finish_prefetch(self, extent_bytes: int) -> None:
         """Wait for the prefetch of this size, and add its extents to the pool."""
@@ -164,7 +164,7 @@ class BufferPool:
             atomically(*forget)
             return
         with self._connection.lock:
-            self._connection.session.outbox.call(messages.FREE, offsets, then=forget)
+            self._connection.session.outbox.call(messages.Free(offsets), then=forget)
         self._sender.flush()
 
     def recycle(self, offset: int, extent_bytes: int, forget: Callable[[], object]) -> None:
@@ -177,7 +177,7 @@ class BufferPool:
             offset >= ON_DISK
             or self._cached_bytes + extent_bytes > self._capacity_bytes // _CACHE_SHARE
         ):
-            self._connection.session.outbox.call(messages.FREE, [offset], then=(forget,))
+            self._connection.session.outbox.call(messages.Free([offset]), then=(forget,))
             return
         atomically(partial(self._cache.setdefault(extent_bytes, []).append, offset), forget)
         self._cached_bytes += extent_bytes
@@ -196,7 +196,7 @@ class BufferPool:
         self._fresh.clear()
         self._cached_bytes = 0
         if offsets:
-            self._connection.session.outbox.call(messages.FREE, offsets)
+            self._connection.session.outbox.call(messages.Free(offsets))
 
 
 def _round_up_to_page(nbytes: int) -> int:

@@ -28,12 +28,14 @@ from zray.net.endpoints import ipc_endpoint
 from zray.net.retry import retry_on_resource_error
 from zray.net.rpc_stream import RpcStream
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
+from zray.protocol.codec import Decoder, encode, kinds_of, name_of
 from zray.protocol.ids import JOB_VARIABLE
 from zray.protocol.limits import WORKER_START_TIMEOUT_S
 from zray.serialization.exceptions import encode_exception
 from zray.session.session import Session
 
+_CONTROL = Decoder(kinds_of(messages.Control))
 _NODE_EXIT_S = 0.5
 """An exiting node closes its connections first and releases its directory last."""
 
@@ -61,8 +63,7 @@ class Connection:
         self.rpc_lock = OwnedRLock()
         """Held by a thread from its request until the reply."""
         self.followers = Followers()
-        self.control_handlers: dict[int, Callable[..., None]] = {}
-        """By message kind; a handler takes the fields of the message."""
+        self.control_handlers: dict[type[messages.Control], Callable[[Any], None]] = {}
         self.closed = False
         self.node_died: str | None = None
         """Why the node is unreachable, once it is."""
@@ -98,25 +99,23 @@ class Connection:
         self.transport.set_spinning(is_allowed)
         self.rpc_stream = RpcStream(retry_on_resource_error(connect, self.retry_s).socket)
         opened.callback(self.rpc_stream.close)
-        self.rpc_stream.send([frames.pack(messages.HELLO, self.process, "calls", self.pid, {})])
+        self.rpc_stream.send([encode(messages.Hello(self.process, "calls", self.pid, {}))])
         retry_on_resource_error(
             partial(self.transport.connect_node, self.welcome["endpoint"]), self.retry_s
         )
 
     def _handshake(self, details: dict[str, Any]) -> dict[str, Any]:
-        self.control.send(frames.pack(messages.HELLO, self.process, self.role, self.pid, details))
+        self.control.send(encode(messages.Hello(self.process, self.role, self.pid, details)))
         reply = self.control.receive()
         if reply is None:
             raise errors.NodeStartError(
                 "the node closed the connection at HELLO: it belongs to another user, or it is"
                 " shutting down"
             )
-        message = frames.unpack(reply)
-        if (kind := message[frames.KIND]) != messages.WELCOME:
-            raise errors.RemoteProtocolError(f"the reply to HELLO was message {kind}")
-        welcome: dict[str, Any]
-        welcome, *_ = message[frames.FIELDS]
-        return welcome
+        message = _CONTROL.decode(reply)
+        if not isinstance(message, messages.Welcome):
+            raise errors.RemoteProtocolError(f"the reply to HELLO was {name_of(type(message))}")
+        return message.details
 
     @property
     def job(self) -> bytes:
@@ -129,10 +128,10 @@ class Connection:
         """Handle the messages on the control channel, and the node's death if it has ended."""
         received, is_open = self.control.drain()
         for packed in received:
-            message = frames.unpack(packed)
-            handler = self.control_handlers.get(message[frames.KIND])
+            message = _CONTROL.decode(packed)
+            handler = self.control_handlers.get(type(message))
             if handler is not None:
-                handler(*message[frames.FIELDS])
+                handler(message)
         if not is_open and not self.closed:
             self.node_lost(_why_disconnected(self.directory, may_wait=may_wait))
             self.closed = True
@@ -221,9 +220,9 @@ class Connection:
                 for callback in callbacks:
                     callback()
             self.session.callbacks.clear()
-        handler = self.control_handlers.get(messages.EXIT)
+        handler = self.control_handlers.get(messages.Exit)
         if handler is not None:
-            handler(reason)
+            handler(messages.Exit(reason))
 
     def dismiss_waiters(self) -> None:
         """Wake every waiter after `closed` was set."""
@@ -241,7 +240,7 @@ class Connection:
     def wake_reader(self) -> None:
         """Wake the thread that is blocked on the transport, with a message to this process."""
         self.transport.connect(self.process, self.transport.endpoint)
-        self.transport.send(self.process, frames.pack(messages.PING))
+        self.transport.send(self.process, encode(messages.Ping()))
 
     def wake_waiters(self) -> None:
         """Wake all waiting threads, after this process has itself produced an outcome."""

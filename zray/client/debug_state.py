@@ -17,7 +17,8 @@ from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import debug_state
 from zray.session.debug_state import Row
@@ -38,15 +39,15 @@ Details = Callable[[dict[int, FrameType], bool], dict[str, Any]]
 def install(runtime: CoreWorker, details: Details | None = None) -> None:
     """Register the handler of STATE_REQUEST."""
 
-    def on_request(request_id: int, about: Any) -> None:
+    def on_request(message: messages.StateRequest) -> None:
         runtime.lineage.send()  # The query may need the latest lineage.
         try:
-            state = fit_to_message(state_of(runtime, about, details))
+            state = fit_to_message(state_of(runtime, message.about, details))
         except Exception as error:  # The I/O thread must survive.
             state = {"pid": os.getpid(), "error": f"{type(error).__name__}: {error}"}
-        runtime.sender.notify(messages.STATE, request_id, state)
+        runtime.sender.notify(messages.State(message.request, state))
 
-    runtime.connection.control_handlers[messages.STATE_REQUEST] = on_request
+    runtime.connection.control_handlers[messages.StateRequest] = on_request
 
 
 def state_of(runtime: CoreWorker, about: bytes | None, details: Details | None) -> dict[str, Any]:
@@ -167,7 +168,7 @@ def fit_to_message(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def _fits(state: dict[str, Any]) -> bool:
-    return len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
+    return len(encode(messages.State(0, state))) <= PROCESS_STATE_BYTES_MAX
 
 
 def fold_rows(rows: list[Row], listed: int, columns: tuple[str, ...]) -> list[Row]:

@@ -13,9 +13,9 @@ from zray.protocol import messages
 from zray.protocol.log_lines import PROGRESS_PREFIX, SLOW_IMPORT_PREFIX
 
 
-def control_handlers() -> dict[int, Callable[..., None]]:
+def control_handlers() -> dict[type[messages.Control], Callable[[Any], None]]:
     """Return a driver's handlers for the control channel."""
-    return {messages.LOG: partial(_print_lines, _PreloadAdvice())}
+    return {messages.Log: partial(_print_lines, _PreloadAdvice())}
 
 
 class _PreloadAdvice:
@@ -38,9 +38,9 @@ class _PreloadAdvice:
         return [("zray", True, text)]
 
 
-def _print_lines(advice: _PreloadAdvice, printed: list[list[Any]]) -> None:
+def _print_lines(advice: _PreloadAdvice, message: messages.Log) -> None:
     rows: list[tuple[str, bool, str]] = []
-    for label, is_err, text in printed:
+    for label, is_err, text in message.lines:
         if text.startswith(PROGRESS_PREFIX):
             bars.on_line(text)
         elif SLOW_IMPORT_PREFIX in text:  # It may follow an unfinished line of the worker.

@@ -74,7 +74,7 @@ class DurableRoutes:
         namespaces = {spec.namespace: None, spec.stable_namespace or self._job.namespace: None}
         for namespace in namespaces:
             with self._reply_holder() as holder:
-                reply = self._client.rpc.request(messages.NAMED_ACTOR, spec.name, namespace, holder)
+                reply = self._client.rpc.request(messages.NamedActor(spec.name, namespace, holder))
                 if reply is None:
                     continue
                 actor, details = reply
@@ -93,14 +93,14 @@ class DurableRoutes:
         if spec.directory:
             return not durable_directory.is_deleted(spec)
         request = self._client.rpc.request
-        return bool(request(messages.HAS_DURABLE_STATE, spec.namespace, spec.name))
+        return bool(request(messages.HasDurableState(spec.namespace, spec.name)))
 
     def delete_state(self, spec: DurableSpec) -> None:
         """Delete the state of an actor that has been killed."""
         if spec.directory:
             durable_directory.delete_state(spec)
         else:
-            self._client.rpc.request(messages.DELETE_DURABLE_STATE, spec.namespace, spec.name)
+            self._client.rpc.request(messages.DeleteDurableState(spec.namespace, spec.name))
 
     def serve(self, route: ActorRoute) -> None:
         """Bind a route on which calls wait, or else fail those that need not wait."""

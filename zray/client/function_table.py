@@ -57,7 +57,7 @@ class FunctionTable:
             with self._connection.lock:
                 mark_exported = (partial(self._exported.__setitem__, digest, True),)
                 outbox = self._connection.session.outbox
-                outbox.call(messages.PUT_FUNCTION, digest, data, then=mark_exported)
+                outbox.call(messages.PutFunction(digest, data), then=mark_exported)
 
     def put_with_next(self, digest: bytes, data: bytes) -> None:
         """Store data before the next export. A program that only calls actors never sends it."""
@@ -65,7 +65,7 @@ class FunctionTable:
 
     def fetch(self, digest: bytes) -> bytes:
         """Return the data that any process has stored under this hash."""
-        data, job = self._rpc.request(messages.GET_FUNCTION, digest)
+        data, job = self._rpc.request(messages.GetFunction(digest))
         if job is not None and self._hooks.on_job is not None:
             self._hooks.on_job(job)
         return bytes(data)

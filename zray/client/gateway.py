@@ -25,12 +25,12 @@ _KV_READS = frozenset(("get", "exists", "keys"))
 
 
 class _ReadOnlyRpc(RpcClient):
-    def request(self, kind: int, *fields: Any) -> Any:
-        if kind == messages.KV and (operation := fields[0]) not in _KV_READS:
-            _refuse(f"kv.{operation}() would change the cluster's table")
-        if kind == messages.KILL_ACTOR:
+    def request(self, rpc: messages.Rpc) -> Any:
+        if isinstance(rpc, messages.Kv) and rpc.op not in _KV_READS:
+            _refuse(f"kv.{rpc.op}() would change the cluster's table")
+        if isinstance(rpc, messages.KillActor):
             _refuse("zray.kill() would end an actor")
-        return super().request(kind, *fields)
+        return super().request(rpc)
 
 
 class _NoFunctions(FunctionTable):

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
+from zray.protocol import messages
+
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
     from zray.errors import ZrayError
@@ -139,7 +141,7 @@ class Hooks(Struct):
     """The callbacks of one process. None means that the process does not need the call."""
 
     # These stay the same while the process executes work.
-    on_work: Callable[[bytes, list[Any], list[bytes]], None] | None = None
+    on_work: Callable[[bytes, messages.ToWorker, list[bytes]], None] | None = None
     """Handles RUN, CALL, START_ACTOR and CONSUMED; takes the sender, the message and payloads."""
     before_flush: Callable[[], None] | None = None
     """Turns finished work into messages. The session is locked."""

@@ -136,7 +136,7 @@ class LineageReporter:
             dropped, self._dropped = self._dropped, 0
             for start in range(0, len(records), LINEAGE_BATCH_MAX):
                 batch = records[start : start + LINEAGE_BATCH_MAX]
-                self._sender.notify(messages.LINEAGE_RECORDS, packb(batch), dropped)
+                self._sender.notify(messages.LineageRecords(packb(batch), dropped))
                 dropped = 0
             if dropped:
-                self._sender.notify(messages.LINEAGE_RECORDS, packb([]), dropped)
+                self._sender.notify(messages.LineageRecords(packb([]), dropped))

@@ -15,7 +15,7 @@ from zray.client.sender import Sender
 from zray.client.timers import Timers
 from zray.protocol import messages
 from zray.protocol.limits import EVENTS_DELAY_S, METRIC_ROWS_MAX, METRIC_TEXT_MAX
-from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM
+from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM, Metric
 
 Key = tuple[int, str, str, tuple[tuple[str, str], ...], tuple[float, ...]]
 """(kind, name, description, tags, boundaries)."""
@@ -66,14 +66,18 @@ class Metrics:
         with self._lock:
             changed, self._changed = self._changed, {}
         rows = [
-            [
-                *(kind, name, _sanitize(text), [[key, _sanitize(value)] for key, value in tags]),
-                *(list(boundaries), values),
-            ]
+            Metric(
+                kind,
+                name,
+                _sanitize(text),
+                [(key, _sanitize(value)) for key, value in tags],
+                boundaries,
+                values,
+            )
             for (kind, name, text, tags, boundaries), values in changed.items()
         ]
         for start in range(0, len(rows), METRIC_ROWS_MAX):
-            self._sender.notify(messages.METRICS, rows[start : start + METRIC_ROWS_MAX])
+            self._sender.notify(messages.Metrics(rows[start : start + METRIC_ROWS_MAX]))
 
 
 def _sanitize(text: str) -> str:

@@ -33,16 +33,16 @@ _POLL_MIN_S, _POLL_MAX_S = 0.02, 0.5
 
 def find_actor(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> list[Any] | None:
     """Return the reply to NAMED_ACTOR for a live actor, or None. `holder` then references it."""
-    reply: list[Any] | None = rpc.request(messages.NAMED_ACTOR, name, namespace, holder)
+    reply: list[Any] | None = rpc.request(messages.NamedActor(name, namespace, holder))
     if reply is not None:
         return reply
-    replicas = rpc.request(messages.LIST_NAMED, replica_namespace(namespace, name))
+    replicas = rpc.request(messages.ListNamed(replica_namespace(namespace, name)))
     # A random order spreads the callers. The random module's state belongs to the program.
     replicas.sort(key=lambda _replica: os.urandom(4))
     unreachable = None
     for space, replica in replicas:
         try:
-            reply = rpc.request(messages.NAMED_ACTOR, replica, space, holder)
+            reply = rpc.request(messages.NamedActor(replica, space, holder))
         except errors.ClusterError as error:
             unreachable = error
         if reply is not None:
@@ -147,7 +147,7 @@ class NameResolver:
     def _resolve(self, route: ActorRoute) -> None:
         client, submitter = self._client, self._submitter
         with client.lock:  # A later call gets a lookup of its own.
-            numbers = [number for _actor, number, *_rest in route.outgoing]
+            numbers = [call.number for call in route.outgoing]
         try:
             successor, cause = self._look_up(route), route.cause
         except errors.ZrayError as error:

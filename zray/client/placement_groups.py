@@ -30,7 +30,7 @@ def bundles_of(runtime: CoreWorker, group: bytes) -> list[dict[str, int]]:
     """Return the bundles of a group in resource units, or [] if the group was removed."""
     bundles = _bundle_cache.get(group)
     if bundles is None:
-        rows = runtime.rpc.request(messages.GROUP, "rows", [group])
+        rows = runtime.rpc.request(messages.Group("rows", [group]))
         if not rows:
             return []
         bundles = _bundle_cache[group] = [bundle["resources"] for bundle in rows[0]["bundles"]]

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.interrupts.reentrancy import REENTRANT
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import Decoder, kinds_of, name_of
 from zray.protocol.ids import task_number_of
 from zray.protocol.limits import BLOCKED_AFTER_S
 
@@ -34,7 +35,9 @@ _WAIT_SLICE_MS = 500
 _POLL_S = 0.001
 """A wait with a shorter timeout is a poll."""
 _MALFORMED_LOGGED_MAX = 3
-_WORK_KINDS = frozenset((messages.RUN, messages.CALL, messages.START_ACTOR, messages.CONSUMED))
+_DECODER = Decoder[messages.ToClient | messages.ToWorker](
+    [*kinds_of(messages.ToClient), *kinds_of(messages.ToWorker)]
+)
 
 
 class Receiver:
@@ -273,12 +276,8 @@ class Receiver:
 
     def _dispatch(self, sender: bytes, header: bytes, payloads: list[bytes]) -> None:
         session, lock = self._session, self._connection.lock
-        try:
-            message = frames.unpack(header)
-        except errors.RemoteProtocolError:
-            session.unhandled += 1
-            return
-        if message[frames.KIND] in _WORK_KINDS:
+        message = _DECODER.decode(header)
+        if isinstance(message, messages.ToWorker):
             if self._hooks.on_work is not None:
                 self._hooks.on_work(sender, message, payloads)
                 if session.references.arrivals:
@@ -302,7 +301,8 @@ class Receiver:
         self._session.unhandled += 1
         if self._session.unhandled <= _MALFORMED_LOGGED_MAX:
             sender, header, _payloads = received
-            name = messages.NAMES[frames.unpack(header)[frames.KIND]]
+            kind = _DECODER.type_of(header)
+            name = "message" if kind is None else name_of(kind)
             _log.warning(
                 "zray: refused a malformed %s of process %s: %r", name, sender.hex(), error
             )

@@ -6,7 +6,7 @@ import gc
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
 
@@ -29,15 +29,15 @@ class Reclaimer:
         self._collecting = threading.Lock()
         self._next_collection_at = 0.0
 
-    def handlers(self) -> dict[int, Callable[..., None]]:
+    def handlers(self) -> dict[type[messages.Control], Callable[[Any], None]]:
         """Return the handlers for the control channel, by message kind."""
         return {
-            messages.UNPIN: self._unpin,
-            messages.RECLAIM_STORE: self._free_memory,
-            messages.REVOKE_LEASE: self._revoke_lease,
+            messages.Unpin: self._unpin,
+            messages.ReclaimStore: self._free_memory,
+            messages.RevokeLease: self._revoke_lease,
         }
 
-    def _unpin(self, object_ids: list[bytes]) -> None:
+    def _unpin(self, message: messages.Unpin) -> None:
         client = self._client
         client.objects.cached_views.clear()
         # The loser of two speculative attempts may have sent its result while no thread was
@@ -45,19 +45,19 @@ class Reclaimer:
         client.receiver.read_pending(_UNPIN_READS_MAX)
         with client.lock:
             client.session.references.collect()
-            unpinned = client.session.references.unpin(object_ids)
-            client.session.outbox.call(messages.UNPINNED, unpinned)
+            unpinned = client.session.references.unpin(message.objects)
+            client.session.outbox.call(messages.Unpinned(unpinned))
         client.sender.flush()
 
-    def _revoke_lease(self, worker: bytes) -> None:
+    def _revoke_lease(self, message: messages.RevokeLease) -> None:
         client = self._client
         with client.lock:
             busy = time.monotonic() - client.timers.flush_began < _BUSY_S
-            client.session.tasks.leases.on_revoked(worker, busy=busy)
+            client.session.tasks.leases.on_revoked(message.worker, busy=busy)
         client.timers.session_changed()
         client.sender.flush()
 
-    def _free_memory(self) -> None:
+    def _free_memory(self, _message: messages.ReclaimStore) -> None:
         """Free idle extents, and collect the reference cycles that may keep objects alive.
 
         Python collects cycles by the number of new objects, and a gigabyte array counts as one. The

@@ -6,10 +6,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from zray import errors
 from zray.interrupts.atomic import atomically
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import Decoder, encode
 from zray.serialization.exceptions import decode_exception
+
+_REPLIES = Decoder([messages.RpcReply])
 
 
 class Request:
@@ -25,13 +27,10 @@ class Request:
     def value(self) -> Any:
         """Return the value of the reply, or raise its error."""
         assert self.reply is not None
-        message = frames.unpack(self.reply)
-        if (kind := message[frames.KIND]) != messages.RPC_REPLY:
-            raise errors.RemoteProtocolError(f"a request was answered by message {kind}")
-        error, value, *_ = message[frames.FIELDS]
-        if error is not None:
-            raise decode_exception(error)
-        return value
+        reply = _REPLIES.decode(self.reply)
+        if reply.error is not None:
+            raise decode_exception(reply.error)
+        return reply.value
 
 
 class RequestQueue:
@@ -46,11 +45,11 @@ class RequestQueue:
         """A signal handler's request was refused during the current one, and may be deferred."""
 
     def prefetch(
-        self, request: Request, kind: int, *fields: Any, then: Callable[[], object]
+        self, request: Request, rpc: messages.Request, *, then: Callable[[], object]
     ) -> None:
         """Queue a request for the next flush, atomically with `then`, a function written in C."""
         request.is_prefetch = True
-        atomically(partial(self.prefetches.append, (frames.pack(kind, *fields), request)), then)
+        atomically(partial(self.prefetches.append, (encode(rpc), request)), then)
 
     def is_unsent(self, request: Request) -> bool:
         """Return whether a prefetch is still waiting for a flush."""

@@ -15,7 +15,8 @@ from zray import errors
 from zray.client.requests import Request, RequestQueue
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -31,13 +32,13 @@ class RpcClient:
         self._sender = sender
         self.queue = queue
 
-    def request(self, kind: int, *fields: Any) -> Any:
+    def request(self, rpc: messages.Rpc) -> Any:
         """Send a request and return the node's reply, or raise the error in it."""
         self._connection.refuse_reentry()
-        return self.send(Request(), kind, *fields)
+        return self.send(Request(), rpc)
 
     def send(
-        self, request: Request, kind: int, *fields: Any, then: Callable[[], object] = bool
+        self, request: Request, rpc: messages.Rpc, *, then: Callable[[], object] = bool
     ) -> Any:
         """Do as request() does, for a caller that needs the reply even after an interrupt.
 
@@ -55,7 +56,7 @@ class RpcClient:
                     pass
                 with connection.send_lock:
                     try:
-                        packed = frames.pack(kind, *fields)
+                        packed = encode(rpc)
                         steps = (partial(in_flight.append, request), then)
                         connection.rpc_stream.send([packed], partial(run_all, map(called, steps)))
                     except OSError as error:
@@ -96,7 +97,7 @@ class RpcClient:
         connection, request = self._connection, Request()
         with connection.send_lock:
             is_done = not connection.session.is_needed
-            packed = frames.pack(messages.GOODBYE, program_failed, is_done, is_exiting)
+            packed = encode(messages.Goodbye(program_failed, is_done, is_exiting))
             connection.rpc_stream.send([packed], partial(self.queue.in_flight.append, request))
         if connection.role == "driver" and connection.rpc_lock.acquire(timeout=GOODBYE_TIMEOUT_S):
             try:

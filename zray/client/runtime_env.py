@@ -68,7 +68,7 @@ def set_job_env(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> None:
     """Set a driver's runtime_env. Its node starts to import the modules of `preload` at once."""
     runtime.job.env_vars = env_vars_for(runtime, runtime_env)
     if PRELOAD in runtime_env:
-        runtime.rpc.request(messages.PRELOAD, runtime.job.env_vars)
+        runtime.rpc.request(messages.Preload(runtime.job.env_vars))
 
 
 def portable_options(runtime: CoreWorker | None, options: Options) -> Options:

@@ -11,10 +11,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Sized
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zray.interrupts.atomic import called, run_all
-from zray.protocol import frames, messages, relay
+from zray.protocol import messages, relay
+from zray.protocol.codec import encode
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -64,10 +65,10 @@ class Sender:
         """If all of these are empty, flush() has nothing to do in a driver."""
         connection.transport.forward = self._forward
 
-    def notify(self, kind: int, *fields: Any) -> None:
+    def notify(self, rpc: messages.Rpc) -> None:
         """Send a one-way message to the node, after everything that is already queued."""
         with self._connection.lock:
-            self._session.outbox.call(kind, *fields)
+            self._session.outbox.call(rpc)
         self.flush()
 
     def flush(self) -> None:
@@ -249,7 +250,7 @@ class Sender:
     def _forward(self, peer: bytes, parts: list[bytes], then: Callable[[int], object]) -> bool:
         """Queue a message for a remote process until the flush ends, so the node wakes once."""
         envelopes = relay.seal(peer, self._connection.process, parts)
-        packed = [frames.pack(messages.FORWARD, envelope) for envelope in envelopes]
+        packed = [encode(messages.Forward(envelope)) for envelope in envelopes]
         run_all(map(called, (self.forwarded.extend, then), (packed, 0)))
         return True
 

@@ -168,7 +168,7 @@ class StoreClient:
             except errors.ObjectStoreFullError:
                 with self._connection.lock:
                     assign = (self.extents.assign_step(offset),)
-                    self._connection.session.outbox.call(messages.FREE, [offset], then=assign)
+                    self._connection.session.outbox.call(messages.Free([offset]), then=assign)
                 return None
         return offset, extent_bytes
 
@@ -218,7 +218,7 @@ class StoreClient:
             self.before_result(result_id)
         with connection.lock:
             connection.session.outbox.call(
-                messages.REGISTER, result_id, offset, encoded.nbytes, contained, holder, then=assign
+                messages.Register(result_id, offset, encoded.nbytes, contained, holder), then=assign
             )
         if node_of(holder) != connection.node:
             return outcome.REMOTE_OUTCOME  # The holder's node will locate it.
@@ -338,12 +338,13 @@ class StoreClient:
         _offset, nbytes = outcome.stored_location(session.results[number])
         registered = partial(session.references.registered.add, number)
         session.outbox.call(
-            messages.REGISTER,
-            session.references.id_of(number),
-            offset,
-            nbytes,
-            contained,
-            self._connection.process,
+            messages.Register(
+                session.references.id_of(number),
+                offset,
+                nbytes,
+                contained,
+                self._connection.process,
+            ),
             then=(partial(self.private_extents.pop, number), registered),
         )
 
@@ -358,7 +359,7 @@ class StoreClient:
             for number in list(self.private_extents):
                 references.share(number)
             # An empty FREE tells the node that this process has nothing more to release.
-            connection.session.outbox.call(messages.FREE, [])
+            connection.session.outbox.call(messages.Free([]))
         self._sender.flush()
 
     def after_fork(self) -> None:

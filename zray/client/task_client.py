@@ -161,7 +161,7 @@ class TaskClient:
             with self._lock:
                 outbox = self._session.outbox
                 outbox.connect(owner, ipc_endpoint(self._connection.directory, owner.hex()))
-                outbox.message(owner, messages.CANCEL_REQUEST, number, force, recursive)
+                outbox.message(owner, messages.CancelRequest(number, bool(force), bool(recursive)))
             self._sender.flush()
         elif not self._client.waiter.is_ready(ref.key):
             self.cancel_number(task_number_of(ref.key), force=force, recursive=recursive)

@@ -166,7 +166,7 @@ class Table:
         self._rpc, self._namespace = runtime.rpc, namespace
 
     def _request(self, op: str, *fields: Any) -> Any:
-        return self._rpc.request(messages.KV, op, [self._namespace, *fields])
+        return self._rpc.request(messages.Kv(op, [self._namespace, *fields]))
 
     def get(self, key: bytes) -> bytes | None:
         value: bytes | None = self._request("get", key)

@@ -29,11 +29,11 @@ _CHUNKS_KEPT = JOB_LOG_BYTES_MAX // CHUNK_BYTES + 1
 class JobTable:
     """The detached jobs of a cluster. `request` sends an RPC to a node and returns the reply."""
 
-    def __init__(self, request: Callable[..., Any]) -> None:
+    def __init__(self, request: Callable[[messages.Request], Any]) -> None:
         self._request = request
 
     def _kv(self, op: str, *arguments: Any) -> Any:
-        return self._request(messages.KV, op, [NAMESPACE, *arguments])
+        return self._request(messages.Kv(op, [NAMESPACE, *arguments]))
 
     def _ids(self, prefix: bytes = RECORD_PREFIX) -> list[str]:
         return [key.removeprefix(prefix).decode() for key in self._kv("keys", prefix)]
@@ -42,7 +42,7 @@ class JobTable:
         return {*self._ids(RETRY_PREFIX), *self.supervised()}
 
     def supervised(self) -> set[str]:
-        return {name for _namespace, name in self._request(messages.LIST_NAMED, NAMESPACE)}
+        return {name for _namespace, name in self._request(messages.ListNamed(NAMESPACE))}
 
     # -- records ---------------------------------------------------------------------------------
 

@@ -15,11 +15,13 @@ from zray import errors
 from zray.host.node_directory import new_process_id, running_pid
 from zray.host.node_release import refuse_other_release
 from zray.net import unix_stream
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import Decoder, encode
 
 _TIMEOUT_S = 10.0
 _RESTART_WAIT_S = 5.0
 _POLL_S = 0.01
+_REPLIES = Decoder([messages.RpcReply])
 
 
 class AdminClient:
@@ -48,7 +50,7 @@ class AdminClient:
 
     def query(self, what: str, **arguments: Any) -> Any:
         """Run an INSPECT query (brokers/state_api/node_status.py), and return its result."""
-        return self.request(messages.INSPECT, what, arguments)
+        return self.request(messages.Inspect(what, arguments))
 
     def voters(self, op: str = "list", node: bytes | None = None) -> list[dict[str, Any]]:
         """Optionally change the GCS voters, and return them.
@@ -58,7 +60,7 @@ class AdminClient:
             node: the node whose voter is added, removed or made the leader. The voter of a dead
                 node is named by its own id.
         """
-        rows: list[dict[str, Any]] = self.request(messages.VOTERS, op, node)
+        rows: list[dict[str, Any]] = self.request(messages.Voters(op, node))
         return rows
 
     def backup(self, cursor: bytes) -> tuple[bytes, bytes]:
@@ -66,25 +68,25 @@ class AdminClient:
 
         Pass b"" to get the first part. The returned cursor is b"" after the last part.
         """
-        next_cursor, part = self.request(messages.BACKUP, cursor)
+        next_cursor, part = self.request(messages.Backup(cursor))
         return next_cursor, part
 
     def delete_state(self, namespace: str, name: str) -> None:
         """Delete the journal of a named actor that is not running."""
-        self.request(messages.DELETE_DURABLE_STATE, namespace, name)
+        self.request(messages.DeleteDurableState(namespace, name))
 
     def kill_actor(self, actor: bytes, *, no_restart: bool) -> bool:
         """Kill an actor's incarnation, wait for its end, and return whether the actor restarts."""
-        return bool(self.request(messages.KILL_ACTOR, actor, no_restart))
+        return bool(self.request(messages.KillActor(actor, no_restart)))
 
     def kv(self, op: str, namespace: str, *arguments: Any) -> Any:
         """Run an operation on the key-value table."""
-        return self.request(messages.KV, op, [namespace, *arguments])
+        return self.request(messages.Kv(op, [namespace, *arguments]))
 
-    def request(self, kind: int, *fields: Any) -> Any:
+    def request(self, rpc: messages.Request) -> Any:
         """Send an RPC, and return its reply or raise its error."""
         try:
-            self._rpc.send(frames.pack(kind, *fields))
+            self._rpc.send(encode(rpc))
             reply = self._rpc.receive()
         except OSError as error:
             reply, reason = None, str(error)
@@ -95,16 +97,16 @@ class AdminClient:
                 f"the node at {self.directory} does not answer: {reason};"
                 " see its node.log, and `zray-node stop --force`"
             )
-        packed, value = frames.unpack(reply)[3:5]
-        if packed is not None:
+        message = _REPLIES.decode(reply)
+        if message.error is not None:
             from zray.serialization.exceptions import decode_exception
 
-            raise decode_exception(packed)
-        return value
+            raise decode_exception(message.error)
+        return message.value
 
     def stop(self, reason: str) -> None:
         """Ask the node to stop, and wait up to 10 s until it begins to."""
-        self._rpc.send(frames.pack(messages.STOP, reason))
+        self._rpc.send(encode(messages.Stop(reason)))
         # If the control channel closed at once, the node could drop the request unread.
         with contextlib.suppress(OSError):
             self._rpc.receive()
@@ -112,7 +114,7 @@ class AdminClient:
     def drain(self, node: bytes, timeout_s: float, *, force: bool) -> None:
         """Ask a node to leave its cluster. The "nodes" query shows the progress."""
         try:
-            self._rpc.send(frames.pack(messages.DRAIN_NODE, node, timeout_s, force))
+            self._rpc.send(encode(messages.DrainNode(node, timeout_s, force)))
         except OSError as error:
             raise errors.NodeDiedError(f"the node at {self.directory} is gone: {error}") from None
         # As in stop(), a reply confirms the request. A node with nothing to drain exits first.
@@ -139,7 +141,7 @@ def _connect(directory: str, process_id: bytes) -> list[unix_stream.Channel]:
             stream = unix_stream.connect(path)
             streams.append(stream)
             stream.socket.settimeout(_TIMEOUT_S)
-            stream.send(frames.pack(messages.HELLO, process_id, role, os.getpid(), {}))
+            stream.send(encode(messages.Hello(process_id, role, os.getpid(), {})))
             if role == "observer" and stream.receive() is None:
                 raise ConnectionResetError("it closed the connection")
     except OSError as error:

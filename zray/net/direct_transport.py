@@ -29,7 +29,8 @@ from functools import partial
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically, called, move, run_all
 from zray.interrupts.locks import OwnedRLock
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES
 from zray.protocol.limits import HELLO_TIMEOUT_S, UNNAMED_CONNECTIONS_MAX
 from zray.protocol.relay import Reassembly
@@ -51,7 +52,7 @@ kB. Any excess waits for the next poll, and threads that run user code poll rare
 _DRAIN_ROUNDS = 2 + 2 * _SEND_BYTES // READ_BYTES
 """Enough poll rounds to drain a channel, including one to accept it and one for its greeting."""
 _IN, _OUT = READABLE, WRITABLE
-_FORWARDED = frames.pack(messages.FORWARDED, payloads=1)
+_FORWARDED = encode(messages.Forwarded())
 _FORWARDED_FIRST = frame(MORE, _FORWARDED)
 
 

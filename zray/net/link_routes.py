@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from zray.errors import RemoteProtocolError, SecurityError
 from zray.protocol import link_packets as packets
+from zray.protocol.codec import matches
 from zray.protocol.packing import packb, unpack_plain
 from zray.protocol.roles import Role
-from zray.protocol.validators import is_bytes, is_text, row_of
 
 from .peer_dealers import PeerDealers
 from .peer_router import Payload, PeerRouter, Sender
@@ -33,7 +33,6 @@ CONTROL = b" control"
 
 _FORWARD = bytes((packets.MARKER, packets.FORWARD))
 _FORWARDED = bytes((packets.MARKER, packets.FORWARDED))
-_is_origin = row_of(is_bytes, is_bytes, is_text)
 
 
 class Route(NamedTuple):
@@ -160,7 +159,7 @@ class Routes:
             return None
         header = bytes(frames[0]) if frames else b""
         if forwarder.role is not Role.NODE or not (
-            _is_origin(origin) and packets.is_packet(header)
+            matches(origin, tuple[bytes, bytes, str]) and packets.is_packet(header)
         ):
             return None
         hop, key, address = origin

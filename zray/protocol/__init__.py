@@ -37,7 +37,6 @@ No module of this package opens a socket, reads a clock or draws a random number
     sizes.py              The size check for values that users supply.
     specs.py              The specs of remote functions, actors and methods.
     state_schema.py       The tables and columns of the state API.
-    task_validators.py    Validators for fields about tasks and actors.
     transfer_messages.py  The messages of the chunked object transfer.
     units.py              Resource amounts as fixed-point integers.
     validators.py         Basic validators and their combinators.

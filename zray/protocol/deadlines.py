@@ -19,8 +19,3 @@ def local_time(deadline: Sequence[Any], node: NodeId, arrived_at: float) -> floa
     origin, at, timeout_s = deadline
     local_at: float = at if origin == node else arrived_at + timeout_s
     return local_at
-
-
-def is_deadline(value: Any) -> bool:
-    """Return whether an untrusted value has the form of a Deadline."""
-    return type(value) is list and [*map(type, value)] == [bytes, float, float]

@@ -1,6 +1,6 @@
 """The reasons for which an actor or one of its incarnations ends, as zray.watch() reports them."""
 
-from typing import Any, Final, Literal, get_args
+from typing import Final, Literal
 
 EndReason = Literal["exited", "killed", "crashed", "unreferenced", "node lost"]
 
@@ -12,10 +12,6 @@ NODE_LOST: Final = "node lost"
 
 NODE_STOPPED = "its node was stopped"
 """The reason in WORKER_DIED for a worker that ends with its node, which counts as NODE_LOST."""
-
-
-def is_end_reason(value: Any) -> bool:
-    return type(value) is str and value in get_args(EndReason)
 
 
 def shell_exit_code(returncode: int) -> int:

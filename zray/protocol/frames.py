@@ -10,16 +10,14 @@ from zray.errors import LocalProtocolError, RemoteProtocolError
 from zray.interrupts.atomic import succeeds_on_retry
 
 from .limits import CHANNEL_MESSAGE_BYTES_MAX, PROTOCOL_VERSION
-from .messages import MESSAGES
 from .packing import packb, unpackb
-from .peer_messages import LINK_HELLO, PEER_MESSAGES
-from .schema import Message, PeerMessage
+from .peer_messages import LINK_HELLO, PEER_ROWS
 from .sizes import check_size
 
 KIND, PAYLOAD_COUNT, FIELDS = 1, 2, slice(3, None)
 """The indexes into an unpacked header. Handlers take the fields as named parameters."""
 
-_ROWS: tuple[Message | PeerMessage, ...] = (*MESSAGES, *PEER_MESSAGES)
+_ROWS = PEER_ROWS.values()
 _FIELD_COUNT = {row.kind: len(row.fields) for row in _ROWS}
 _NAMES = {row.kind: row.name for row in _ROWS}
 _unpack = unpackb
@@ -55,11 +53,6 @@ def parse_other_version(header: bytes) -> tuple[int, int, dict[str, Any]] | None
     if type(version) is not int or type(kind) is not int or count != 0 or type(details) is not dict:
         return None
     return version, kind, details
-
-
-def packed_kind(header: bytes) -> int | None:
-    """Return the kind, if it is below 128, even for a header that unpack() rejects."""
-    return header[1] if len(header) > 1 else None
 
 
 def unpack(header: bytes) -> list[Any]:

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.protocol import messages
+from zray.protocol.codec import Message, kind_of, name_of
 
 from .authorization import (
     Authorizer,
@@ -34,11 +35,13 @@ from .authorization import (
 )
 from .ids import node_of
 from .peer_validators import (
+    is_actor_spec,
     is_actor_state,
     is_address,
     is_function,
     is_group,
     is_handshake,
+    is_integer,
     is_job,
     is_job_details,
     is_leader,
@@ -52,7 +55,6 @@ from .peer_validators import (
 from .purposes import is_purpose
 from .roles import Role
 from .schema import PeerMessage
-from .task_validators import is_actor_spec, is_integer
 from .units import is_amounts
 from .validators import (
     Check,
@@ -834,29 +836,29 @@ PEER_MESSAGES = tuple(_rows)
 
 
 def _shared_row(
-    kind: int, senders: frozenset[Role], fields: Mapping[str, Check], **options: Any
+    kind: type[Message], senders: frozenset[Role], fields: Mapping[str, Check], **options: Any
 ) -> int:
     """Add a row for a message that messages.py defines."""
-    return _row(kind, messages.NAMES[kind], senders, fields, "", **options)
+    return _row(kind_of(kind), name_of(kind), senders, fields, "", **options)
 
 
 AS_CLIENT = (
     _shared_row(
-        messages.ADD_REF,
+        messages.AddRef,
         _ALL,
         {"objects": is_objects, "certain": is_flag},
         authorize=receiver_owns_all,
         uses_barrier=False,
     ),
     _shared_row(
-        messages.REMOVE_REF,
+        messages.RemoveRef,
         _ALL,
         {"deltas": list_of(row_of(is_object, is_count)), "results": is_objects},
         authorize=either_owns_rows,
     ),
-    _shared_row(messages.WATCH_ACTOR, _ALL, {"actor": is_object}, authorize=receiver_owns),
+    _shared_row(messages.WatchActor, _ALL, {"actor": is_object}, authorize=receiver_owns),
     _shared_row(
-        messages.KILL_ACTOR,
+        messages.KillActor,
         _NODES_AND_CLIENTS,
         {"actor": is_object, "no_restart": is_flag},
         authorize=receiver_owns,
@@ -865,13 +867,13 @@ AS_CLIENT = (
 """The RPCs that a node may send to another node on behalf of its processes."""
 AS_OWNER_NODE = (
     _shared_row(
-        messages.ACTOR_STATE,
+        messages.ActorState,
         _NODES_AND_CLIENTS,
         {"states": list_of(is_actor_state)},
         authorize=sender_owns_rows,
     ),
     _shared_row(
-        messages.PROCESS_DIED,
+        messages.ProcessDied,
         _NODES_AND_CLIENTS,
         {"process": is_process, "reason": is_text},
         authorize_client=sender_owns,
@@ -882,3 +884,51 @@ AS_OWNER_NODE = (
 PEER_ROWS = {row.kind: row for row in _rows}
 """Every message that a node accepts from another node, by number."""
 BARRIER_EXEMPT = frozenset(row.kind for row in _rows if not row.uses_barrier)
+
+
+class RevokeWorker(Message, tag=REVOKE_WORKER):
+    """The fields of REVOKE_WORKER."""
+
+    worker: bytes
+    if_idle: bool
+
+
+class RenewActorLease(Message, tag=RENEW_ACTOR_LEASE):
+    """The fields of RENEW_ACTOR_LEASE."""
+
+    stamp: float
+
+
+class ReplicateActor(Message, tag=REPLICATE_ACTOR):
+    """The fields of REPLICATE_ACTOR."""
+
+    actor: bytes
+    owner: bytes
+    class_id: bytes
+    options: Any
+    arguments: Any
+    incarnation: int
+    restarts_left: int
+    worker: Any
+    journal_at: Any
+    job: Any
+
+
+class ForgetActor(Message, tag=FORGET_ACTOR):
+    """The fields of FORGET_ACTOR."""
+
+    actor: bytes
+
+
+class Output(Message, tag=OUTPUT):
+    """The fields of OUTPUT."""
+
+    job: str
+    lines: list[tuple[str, bool, str]]
+
+
+class ActorLeaseRenewed(Message, tag=ACTOR_LEASE_RENEWED):
+    """The fields of ACTOR_LEASE_RENEWED."""
+
+    stamp: float
+    lease_s: float

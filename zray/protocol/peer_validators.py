@@ -8,9 +8,13 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from zray.protocol.codec import convert, matches
+from zray.protocol.fields import Integer
+from zray.protocol.rows import ActorStatus
+
 from . import outcome
-from .end_reasons import is_end_reason
 from .ids import GROUP_ID_BYTES, node_of
+from .specs import check_actor_spec
 from .units import is_amounts
 from .validators import (
     COUNT_MAX,
@@ -75,28 +79,14 @@ def is_peer_outcome(value: Any) -> bool:
     return is_objects(contained) and is_bytes(inner) and inner[:1] not in _INVALID_INNER_TAGS
 
 
-_is_count_by_caller = or_none(dict_of(is_process, is_count))
-
-
-def _is_started_calls(value: Any) -> bool:
-    """Check the last started call of each caller; None if unknown, -1 if no call was lost."""
-    return (type(value) is int and value == -1) or _is_count_by_caller(value)
-
-
-_STATE_FIELDS = (
-    *(is_object, is_text, or_none(is_process), or_none(is_text), is_count),
-    or_none(is_peer_outcome),
-    lambda value: _is_started_calls(value) or is_end_reason(value),
-)
-_is_state = row_of(*_STATE_FIELDS)
-_is_state_after_crash = row_of(
-    *_STATE_FIELDS, row_of(is_peer_outcome, list_of(row_of(is_process, is_count)))
-)
-
-
 def is_actor_state(row: Any) -> bool:
     """Check a row of ACTOR_STATE."""
-    return _is_state(row) or _is_state_after_crash(row)
+    if not matches(row, ActorStatus):
+        return False
+    status = convert(row, ActorStatus)
+    return is_peer_outcome(status.cause) and (
+        not status.crash or is_peer_outcome(status.crash.error)
+    )
 
 
 def is_address(value: Any) -> bool:
@@ -174,3 +164,15 @@ _is_welcome = _dict_with(
 def is_handshake(value: Any) -> bool:
     """Check the details of LINK_HELLO: a description of the peer, or its reason for a rejection."""
     return _is_rejection(value) or (_is_welcome(value) and _is_holder(value.get("journals")))
+
+
+def is_integer(value: Any) -> bool:
+    return matches(value, Integer)
+
+
+def is_actor_spec(value: Any) -> bool:
+    try:
+        check_actor_spec(value)
+    except ValueError:
+        return False
+    return True

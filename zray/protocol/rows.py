@@ -80,8 +80,8 @@ class Report(Row):
 
 
 _Name = Annotated[str, Meta(max_length=FUNCTION_NAME_CHARACTERS_MAX)]
-FunctionStats = tuple[_Name, bool, Count, Count, Seconds]
-ErrorStats = tuple[
+FunctionRow = tuple[_Name, bool, Count, Count, Seconds]
+ErrorRow = tuple[
     _Name,
     _Name,
     Annotated[str, Meta(max_length=FUNCTION_NAME_CHARACTERS_MAX + 20)],
@@ -101,8 +101,8 @@ class TaskStats(Row):
     """
 
     events_dropped: Count = 0
-    functions: Annotated[Sequence[FunctionStats], Meta(max_length=FUNCTIONS_COUNTED_MAX + 2)] = ()
-    errors: Annotated[Sequence[ErrorStats], Meta(max_length=ERROR_KINDS_MAX)] = ()
+    functions: Annotated[Sequence[FunctionRow], Meta(max_length=FUNCTIONS_COUNTED_MAX + 2)] = ()
+    errors: Annotated[Sequence[ErrorRow], Meta(max_length=ERROR_KINDS_MAX)] = ()
     errors_dropped: Count = 0
     usage: Annotated[Sequence[tuple[_Name, bool, Usage]], Meta(max_length=USAGE_ROWS_MAX)] = ()
 
@@ -119,9 +119,9 @@ class MethodCall(Row, gc=False):
     """
 
     actor: ActorId
-    number: TaskNumber
+    number: int
     method: Any  # msgspec has no union of str and bytes.
-    returns: CountOrMinusOne
+    returns: int
     arguments: bytes
     oldest: int | None = None
     deadline: Deadline | None = None

@@ -23,15 +23,17 @@ there to the route of the name's next holder (zray/client/name_lookup.py).
 
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
-from typing import Any
 from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
 
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import stored_inputs
+from zray.protocol.codec import encode_unbounded
 from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
@@ -48,6 +50,7 @@ from zray.protocol.limits import (
 )
 from zray.protocol.method_names import group_of
 from zray.protocol.packing import packb
+from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
 
 from .outbox import Outbox
@@ -65,11 +68,9 @@ from .routes import (
 )
 
 _ALL = slice(None)
-_ARGUMENTS = 4  # A row of CALL is [actor, number, method, returns, arguments].
 _WITH_OBJECTS = bytes([outcome.RECORD])
 NOTHING_LOST = -1
 """Replaces the last started call for a journaled actor, which recovers every call's outcome."""
-_CALL_NUMBER = 1
 
 
 class ActorSubmitter:
@@ -121,7 +122,9 @@ class ActorSubmitter:
         elif route.process is None or call.deadline is not None:
             self._ready(route, call)
         else:  # _ready() inlined, which saves 5 % of a pipelined call.
-            route.outgoing.append((route.actor, number, call.method, call.returns, arguments))
+            route.outgoing.append(
+                MethodCall(route.actor, number, call.method, call.returns, arguments)
+            )
             self.dirty[route.actor] = route
 
     def _enqueue(self, route: ActorRoute, call: ActorCall) -> None:
@@ -199,7 +202,7 @@ class ActorSubmitter:
     @staticmethod
     def _is_outgoing(route: ActorRoute, number: int) -> bool:
         """Return whether this is the last outgoing call, as it is after an interrupted attempt."""
-        return bool(route.outgoing) and route.outgoing[-1][_CALL_NUMBER] == number
+        return bool(route.outgoing) and route.outgoing[-1].number == number
 
     def abort_submission(self, route: ActorRoute, number: int) -> None:
         """Undo a submission that was interrupted before the caller got its reference."""
@@ -232,7 +235,7 @@ class ActorSubmitter:
         if self.blocking_call(route, call) is not None:
             self.argument_failed(route, number, error)
             return True
-        remaining = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
+        remaining = [row for row in route.outgoing if row.number != number]
         if len(remaining) == len(route.outgoing):
             return False
         route.outgoing = remaining
@@ -280,16 +283,16 @@ class ActorSubmitter:
             elif (
                 route.pending_bytes <= CALLS_BYTES_MAX
                 and len(calls) <= CALLS_MAX
-                and not (calls[0][_ARGUMENTS][:1] == _WITH_OBJECTS and self._may_transfer(calls))
+                and not (calls[0].arguments[:1] == _WITH_OBJECTS and self._may_transfer(calls))
             ):
                 # Inlines _send(), Outbox.message() and atomically(): every call passes here.
-                row = (worker, packb((messages.CALL, calls, incarnation)), ())
+                row = (worker, encode_unbounded(messages.Call(calls, incarnation)), ())
                 run_all(map(called, (self.outbox.messages.append, calls.__delitem__), (row, _ALL)))
                 continue
             self._send(worker, incarnation, routes, calls)
         dirty.clear()
 
-    def _may_transfer(self, calls: list[Sequence[Any]]) -> bool:
+    def _may_transfer(self, calls: list[MethodCall]) -> bool:
         return len(calls) == 1 and self.references.has_refs_at_node
 
     def _send(
@@ -297,32 +300,32 @@ class ActorSubmitter:
         worker: ProcessId,
         incarnation: int,
         routes: list[ActorRoute],
-        calls: list[Sequence[Any]],
+        calls: list[MethodCall],
     ) -> None:
         """Move the calls of these routes into the outbox, in messages of bounded size."""
         sent = [route.outgoing.clear for route in routes]
-        keys = self._to_transfer(worker, routes[0], calls[0][_ARGUMENTS]) if len(calls) == 1 else []
+        keys = self._to_transfer(worker, routes[0], calls[0].arguments) if len(calls) == 1 else []
         if keys:
             transferred, notify_node = self.references.transfer(worker, keys)
-            fields, payloads = (calls, incarnation), (packb(transferred),)
+            single, payloads = messages.Call(calls, incarnation), (packb(transferred),)
             then = [*notify_node, *sent]
-            self.outbox.message(worker, messages.CALL, *fields, payloads=payloads, then=then)
+            self.outbox.message(worker, single, payloads=payloads, then=then)
             return
         nbytes = sum(route.pending_bytes for route in routes)
         if nbytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX:
-            self.outbox.message(worker, messages.CALL, calls, incarnation, then=sent)
+            self.outbox.message(worker, messages.Call(calls, incarnation), then=sent)
             return
         # An interrupt here sends some calls twice. The worker drops duplicates by number.
-        message: list[Sequence[Any]] = []
+        message: list[MethodCall] = []
         nbytes = 0
         for call in calls:
             message.append(call)
-            nbytes += len(call[_ARGUMENTS])
+            nbytes += len(call.arguments)
             if nbytes > CALLS_BYTES_MAX or len(message) == CALLS_MAX:
-                self.outbox.message(worker, messages.CALL, message, incarnation)
+                self.outbox.message(worker, messages.Call(message, incarnation))
                 message, nbytes = [], 0
         if message:
-            self.outbox.message(worker, messages.CALL, message, incarnation)
+            self.outbox.message(worker, messages.Call(message, incarnation))
         atomically(*sent)
 
     def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[Key]:
@@ -380,7 +383,7 @@ class ActorSubmitter:
 
     def _cancel_resend(self, route: ActorRoute, number: int) -> None:
         """Withdraw a call that was to be resent, because its reply has arrived after all."""
-        route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] != number]
+        route.outgoing = [row for row in route.outgoing if row.number != number]
         self._update_unlocated(route)
 
     def state_changed(
@@ -490,7 +493,7 @@ class ActorSubmitter:
 
     def pass_on_outgoing(self, route: ActorRoute) -> None:
         """Move a route's unsent calls to its successor."""
-        if self._pass_on(route, [route.pending[row[_CALL_NUMBER]] for row in route.outgoing]):
+        if self._pass_on(route, [route.pending[row.number] for row in route.outgoing]):
             route.outgoing = []
             self._update_unlocated(route)
 
@@ -508,12 +511,12 @@ class ActorSubmitter:
         for call in calls:
             # The target may have received later calls of this process through another handle.
             call.is_late, number = True, call.number
-            row = (target.actor, number, call.method, call.returns, call.arguments)
+            row = replace(_row(route, call), actor=target.actor, oldest=oldest)
             nbytes = len(call.arguments or b"")
             atomically(
                 partial(target.pending.__setitem__, number, call),
                 partial(self.by_number.__setitem__, number, target),
-                partial(target.outgoing.append, (*row, oldest, call.deadline)),
+                partial(target.outgoing.append, row),
                 partial(route.pending.pop, number),
             )
             route.pending_bytes -= nbytes
@@ -546,11 +549,11 @@ class ActorSubmitter:
             self._unbind(route, route.cause)  # The notice of the old id's death is still unread.
         if self.unlocated.get(route.actor) is route:
             del self.unlocated[route.actor]
-        route.outgoing = [[actor, *row[1:]] for row in route.outgoing]
+        route.outgoing = [replace(row, actor=actor) for row in route.outgoing]
         route.end_reason = None
         route.actor, route.state, self.routes[actor] = actor, PENDING, route
         self._update_unlocated(route)
-        self.outbox.call(messages.WATCH_ACTOR, actor)
+        self.outbox.call(messages.WatchActor(actor))
 
     def _unbind(self, route: ActorRoute, cause: bytes) -> None:
         self._detach(route)
@@ -574,7 +577,7 @@ class ActorSubmitter:
                 self.fail(route, number, route.cause)
             elif call is not None and number in self.cancelled:
                 self.fail(route, number, self.cancelled[number])
-        route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] in route.pending]
+        route.outgoing = [row for row in route.outgoing if row.number in route.pending]
         self._drain_queues(route)
         self._update_unlocated(route)
 
@@ -633,7 +636,7 @@ class ActorSubmitter:
     @staticmethod
     def _in_flight(route: ActorRoute) -> list[ActorCall]:
         """Return the calls that were sent and have no outcome."""
-        unsent = {row[_CALL_NUMBER] for row in route.outgoing}
+        unsent = {row.number for row in route.outgoing}
         unsent.update(call.number for queue in route.wait_queues.values() for call in queue)
         return [
             call
@@ -674,7 +677,7 @@ class ActorSubmitter:
         self.unlocated.clear()
         for route in routes.values():
             self.by_number.update(dict.fromkeys(route.pending, route))
-            route.outgoing = [row for row in route.outgoing if row[_CALL_NUMBER] in route.pending]
+            route.outgoing = [row for row in route.outgoing if row.number in route.pending]
             route.pending_bytes = sum(len(call.arguments or b"") for call in route.pending.values())
             self._drain_queues(route)
             if route.state == DEAD:
@@ -706,7 +709,7 @@ class ActorSubmitter:
         routes = {id(route): route for route in (*self.routes.values(), *self.by_number.values())}
         for route in routes.values():
             actor = route.actor
-            numbers = [row[_CALL_NUMBER] for row in route.outgoing]
+            numbers = [row.number for row in route.outgoing]
             in_order = [n for n in numbers if n in route.pending and not route.pending[n].is_late]
             assert in_order == sorted(in_order), "outgoing calls are out of order"
             assert set(numbers) <= route.pending.keys(), "a finished call is still outgoing"
@@ -749,9 +752,10 @@ def _queue_key(route: ActorRoute, call: ActorCall) -> str | int:
     return "" if type(method) is str and "@" not in method else group_of(method)
 
 
-def _row(route: ActorRoute, call: ActorCall) -> Sequence[Any]:
+def _row(route: ActorRoute, call: ActorCall) -> MethodCall:
     """Return a call's row of CALL."""
-    row = (route.actor, call.number, call.method, call.returns, call.arguments)
-    if call.is_late or call.deadline is not None:
-        return (*row, next(iter(route.pending)) if call.is_late else None, call.deadline)
-    return row
+    assert call.arguments is not None
+    oldest = next(iter(route.pending)) if call.is_late else None
+    return MethodCall(
+        route.actor, call.number, call.method, call.returns, call.arguments, oldest, call.deadline
+    )

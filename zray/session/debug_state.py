@@ -183,10 +183,10 @@ def unsent_call_rows(session: Session, listed: int) -> list[Row]:
     """Return folded rows for the calls whose actor has no worker or applies backpressure."""
     actors = session.actors
     calls = (
-        (route, route.pending[number])
+        (route, route.pending[row.number])
         for route in actors.routes.values()
         if route.process is None or route.process in actors.congested
-        for _actor, number, *_rest in route.outgoing
+        for row in route.outgoing
     )
     return _fold_calls(session, calls, listed)
 

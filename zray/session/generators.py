@@ -42,12 +42,12 @@ class Streams:
         stream = self.open.get(number)
         if stream is None:
             self.references.duplicate_arrived(return_number(number, index + 1), result)
-            self.outbox.message(worker, messages.CONSUMED, number, -1)
+            self.outbox.message(worker, messages.Consumed(number, -1))
             return
         stream.worker = worker
         if index < stream.arrived:
             self.references.duplicate_arrived(return_number(number, index + 1), result)
-            self.outbox.message(worker, messages.CONSUMED, number, max(stream.consumed, index + 1))
+            self.outbox.message(worker, messages.Consumed(number, max(stream.consumed, index + 1)))
             return
         self.references.arrived(return_number(number, index + 1), result)
         stream.arrived = index + 1
@@ -64,7 +64,7 @@ class Streams:
     def acknowledge(self, stream: Stream) -> None:
         """Report the consumer's position to the worker."""
         if stream.worker is not None and stream.unacknowledged:
-            self.outbox.message(stream.worker, messages.CONSUMED, stream.number, stream.consumed)
+            self.outbox.message(stream.worker, messages.Consumed(stream.number, stream.consumed))
             stream.unacknowledged = 0
 
     def close(self, stream: Stream) -> None:
@@ -78,4 +78,4 @@ class Streams:
             [n for n in orphaned if task_number_of(n) == stream.number != n]
         )
         if stream.worker is not None:
-            self.outbox.message(stream.worker, messages.CONSUMED, stream.number, -1)
+            self.outbox.message(stream.worker, messages.Consumed(stream.number, -1))

@@ -6,21 +6,12 @@ node already knows every object and function that a message refers to.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 from zray.interrupts.atomic import atomically
-from zray.protocol import frames
-from zray.protocol.packing import packb
+from zray.protocol.codec import encode, encode_unbounded
+from zray.protocol.messages import OnTransport, Rpc
 
 QueuedMessage = tuple[bytes, bytes, tuple[bytes, ...]]
-
-
-def pack_message(
-    peer: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()
-) -> QueuedMessage:
-    """Return a message in the form in which the outbox stores it."""
-    # frames.pack() is inlined because every call passes through here.
-    return peer, packb((kind, *fields)), payloads
 
 
 class Outbox:
@@ -33,13 +24,13 @@ class Outbox:
         self.messages: list[QueuedMessage] = []
         self.connections: list[tuple[bytes, str | None]] = []
 
-    def call(self, kind: int, *fields: Any, then: Sequence[Callable[[], object]] = ()) -> None:
+    def call(self, rpc: Rpc, *, then: Sequence[Callable[[], object]] = ()) -> None:
         """Queue a one-way RPC to the node.
 
         Args:
             then: C functions that update the caller's state, atomically with the queueing.
         """
-        packed = frames.pack(kind, *fields)
+        packed = encode(rpc)
         if then:
             atomically(partial(self.calls.append, packed), *then)
         else:
@@ -48,13 +39,13 @@ class Outbox:
     def message(
         self,
         peer: bytes,
-        kind: int,
-        *fields: Any,
+        message: OnTransport,
+        *,
         payloads: tuple[bytes, ...] = (),
         then: Sequence[Callable[[], object]] = (),
     ) -> None:
         """Queue a message to a process; `then` works as in call()."""
-        row = pack_message(peer, kind, *fields, payloads=payloads)
+        row = (peer, encode_unbounded(message), payloads)
         if then:
             atomically(partial(self.messages.append, row), *then)
         else:

@@ -32,14 +32,15 @@ the duplicates that retries produce, are released through `unwanted`.
 """
 
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Sized
+from collections.abc import Callable, Container, Iterable, Sequence, Sized
 from functools import partial
 from itertools import repeat
 from operator import itemgetter
 from typing import Any
 
 from zray.interrupts.atomic import atomically, called, run_all
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
+from zray.protocol.codec import encode
 from zray.protocol.ids import (
     ObjectId,
     ProcessId,
@@ -214,7 +215,7 @@ class ReferenceCounter:
             counted.append(partial(self.dropped_pending.discard, key))
         elif isinstance(key, int):
             counted.append(partial(self.adopted.add, key))
-        self.outbox.call(messages.ADD_REF, [self.id_of(key)], False, then=counted)
+        self.outbox.call(messages.AddRef([self.id_of(key)], False), then=counted)
 
     def collect(self) -> None:
         """Subtract the references that were dropped since the last call.
@@ -316,11 +317,11 @@ class ReferenceCounter:
     def _release(self) -> None:
         releases, voided = list(self.released.items()), [*self.unwanted]
         clear = (self.released.clear, self.unwanted.clear)
-        self.outbox.call(messages.REMOVE_REF, releases, voided, then=clear)
+        self.outbox.call(messages.RemoveRef(releases, voided), then=clear)
 
     def transfer(
         self, process: ProcessId, keys: Iterable[Key]
-    ) -> tuple[list[list[bytes]], list[Callable[[], object]]]:
+    ) -> tuple[list[tuple[ObjectId, bytes]], list[Callable[[], object]]]:
         """Take references to stored objects on behalf of a process that is about to receive them.
 
         Returns:
@@ -336,10 +337,10 @@ class ReferenceCounter:
                 stored[self.id_of(key)] = result
         if not stored:
             return [], []
-        rpc = frames.pack(messages.TRANSFER_REFS, process, list(stored))
-        return [list(pair) for pair in stored.items()], [partial(self.outbox.calls.append, rpc)]
+        rpc = encode(messages.TransferRefs(process, list(stored)))
+        return list(stored.items()), [partial(self.outbox.calls.append, rpc)]
 
-    def accept_transfer(self, transferred: list[list[bytes]]) -> list[Key]:
+    def accept_transfer(self, transferred: Sequence[Sequence[bytes]]) -> list[Key]:
         """Count the references that transfer() took for this process. The caller drops each key."""
         keys = [self.key_of(object_id) for object_id, _result in transferred]
         for key, (_object_id, result) in zip(keys, transferred, strict=True):
@@ -398,7 +399,7 @@ class ReferenceCounter:
         counted = partial(self.units.__setitem__, key, 1)
         if result is None:
             awaited = (counted, partial(self.unpublished.add, key))
-            self.outbox.call(messages.SHARE, self.id_of(key), None, [], True, then=awaited)
+            self.outbox.call(messages.Share(self.id_of(key), None, [], True), then=awaited)
             return
         self._publish(key, result, first=True, then=counted)
 
@@ -490,8 +491,8 @@ class ReferenceCounter:
         return [getattr(ref, "id", b"") for ref in self.contained.get(key, ())]
 
     def _publish(self, key: int, result: bytes, *, first: bool, then: Callable[[], object]) -> None:
-        fields = (self.id_of(key), result, self._ids_in(key), first)
-        self.outbox.call(messages.SHARE, *fields, then=(then,))
+        share = messages.Share(self.id_of(key), result, self._ids_in(key), first)
+        self.outbox.call(share, then=(then,))
 
     def locate(self, key: Key, purpose: int = Purpose.GET) -> bool:
         """Ask the node for a value; return False if the value will arrive without a request."""
@@ -505,7 +506,9 @@ class ReferenceCounter:
             if pending_purpose is None:
                 self._tickets[key] = ticket
             record = (partial(self.locating.__setitem__, key, purpose),)
-            self.outbox.call(messages.LOCATE, [self.id_of(key)], int(purpose), ticket, then=record)
+            self.outbox.call(
+                messages.Locate([self.id_of(key)], Purpose(purpose), ticket), then=record
+            )
         return True
 
     def on_located(self, object_id: ObjectId, outcome_bytes: bytes, ticket: int) -> None:

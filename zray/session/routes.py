@@ -1,7 +1,7 @@
 """A caller's record of one actor and of its pending calls."""
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from zray.errors import PendingCallsLimitError
@@ -9,6 +9,7 @@ from zray.protocol.deadlines import Deadline
 from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
+from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
 
 CALL_BATCH_SIZE, REMOTE_CALL_BATCH_SIZE = 64, 256
@@ -138,7 +139,7 @@ class ActorRoute:
         self.pending: dict[int, ActorCall] = {}
         self.pending_bytes = 0
         """The total size of the pending calls' arguments."""
-        self.outgoing: list[Sequence[Any]] = []
+        self.outgoing: list[MethodCall] = []
         self.wait_queues: dict[str | int, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""
         self.awaited_timers: dict[int, int] = {}

@@ -23,6 +23,7 @@ from zray.protocol.ids import (
 )
 from zray.protocol.method_names import name_of
 from zray.protocol.purposes import Purpose
+from zray.protocol.rows import ActorStatus, CrashedCalls
 
 from .actor_submitter import ActorSubmitter
 from .batches import TaskBatch
@@ -36,8 +37,6 @@ from .wait_set import WaitSet
 from .watches import Watches
 
 ErrorOutcome = Callable[[str, str], bytes]
-_STATE_FIELDS = 7
-"""The length of a row of ACTOR_STATE without its optional field about a crash."""
 
 
 class Session:
@@ -219,10 +218,10 @@ class Session:
 
         # The default argument keeps the dependencies alive, even if the actor is killed meanwhile.
         def complete(arguments: bytes, _keepalive: object = keepalive) -> None:
-            self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, arguments, b"")
+            self.outbox.call(messages.ActorArguments(route.actor, arguments, b""))
 
         def fail(result: bytes) -> None:
-            self.outbox.call(messages.ACTOR_ARGUMENTS, route.actor, None, result)
+            self.outbox.call(messages.ActorArguments(route.actor, None, result))
             self.actors.actor_ended(route.actor, CRASHED, result)
 
         origin = Origin(number_of(route.actor), 1, "__init__", route.actor)
@@ -256,10 +255,10 @@ class Session:
         """Have the node cancel a task or call that has been sent."""
         options = (force, recursive, self.name_of(number))
         if (route := self.actors.by_number.get(number)) is not None:
-            self.outbox.call(messages.CANCEL, route.process, number, 0, *options)
+            self.outbox.call(messages.Cancel(route.process, number, 0, *options))
         elif (batch := self.tasks.batch_of(number)) is not None:
             item = number - batch.first
-            self.outbox.call(messages.CANCEL, batch.target, batch.first, item, *options)
+            self.outbox.call(messages.Cancel(batch.target, batch.first, item, *options))
 
     def expire(self, number: int, error: bytes) -> None:
         """Fail a task or call at its deadline, and cancel it. A later outcome is discarded."""
@@ -349,99 +348,85 @@ class Session:
 
     # -- messages ----------------------------------------------------------------------------------
 
-    def handle(self, sender: bytes, message: list[Any], payloads: list[bytes]) -> None:
-        """Handle one message. Kinds that are not meant for a client are only counted."""
-        _version, kind, _payload_count, *fields = message
+    def handle(self, sender: bytes, message: messages.ToClient, payloads: list[bytes]) -> None:
+        """Handle one message."""
+        kind = type(message)
         if kind in self._HANDLERS:
-            self._HANDLERS[kind](self, sender, payloads, *fields)
-        elif kind not in self._NODE_HANDLERS:
-            self.unhandled += 1
+            self._HANDLERS[kind](self, sender, payloads, message)
         elif sender == self.node:
-            self._NODE_HANDLERS[kind](self, *fields)
+            self._NODE_HANDLERS[kind](self, message)
 
-    def _on_results(
-        self,
-        _sender: bytes,
-        payloads: list[bytes],
-        first: int,
-        low: int,
-        count: int,
-        special: bool,
-        busy_us: int,
-    ) -> None:
+    def _on_results(self, _sender: bytes, payloads: list[bytes], message: messages.Results) -> None:
         outcomes = payloads if len(payloads) > 1 else msgpack.unpackb(payloads[0])
-        if busy_us:
-            self.tasks.record_duration(first, count, busy_us)
-        self.tasks.results_arrived(first, low, count, outcomes, special)
+        if message.busy_us:
+            self.tasks.record_duration(message.first, message.count, message.busy_us)
+        self.tasks.results_arrived(
+            message.first, message.low, message.count, outcomes, message.special
+        )
 
     def _on_tasks_returned(
-        self, sender: bytes, _: list[bytes], first: int, low: int, high: int
+        self, sender: bytes, _: list[bytes], message: messages.TasksReturned
     ) -> None:
-        self.tasks.on_tasks_returned(sender, first, low, high)
+        self.tasks.on_tasks_returned(sender, message.first, message.low, message.high)
 
-    def _on_map_results(
-        self, _: bytes, values: list[bytes], first: int, low: int, count: int
-    ) -> None:
-        self.tasks.map_arrived(first, low, count, values[0])
+    def _on_map_results(self, _: bytes, values: list[bytes], message: messages.MapResults) -> None:
+        self.tasks.map_arrived(message.first, message.low, message.count, values[0])
 
-    def _on_replies(
-        self,
-        _: bytes,
-        payloads: list[bytes],
-        numbers: list[int],
-        inline: list[bytes],
-        special: bool,
-    ) -> None:
-        batches, outcomes = self.tasks.batches, payloads or inline
+    def _on_replies(self, _: bytes, payloads: list[bytes], message: messages.Replies) -> None:
+        numbers = message.numbers
+        batches, outcomes = self.tasks.batches, payloads or message.outcomes
         if batches and not batches.keys().isdisjoint(numbers):
             # A worker runs tasks or actors, not both.
-            self.tasks.on_replies(numbers, outcomes, special)
+            self.tasks.on_replies(numbers, outcomes, message.special)
         else:
-            self.actors.on_replies(numbers, outcomes, special)
+            self.actors.on_replies(numbers, outcomes, message.special)
 
-    def _on_actor_state(self, states: list[list[Any]]) -> None:
-        for fields in states:
-            row = fields[:_STATE_FIELDS]
-            for error, calls in fields[_STATE_FIELDS:]:
-                own = [number for caller, number in calls if caller == self.process]
-                self._on_calls_crashed(row, own, error)
-            actor, state, *rest = row
-            if state == DEAD:
-                *_location, cause, reason = rest
-                self.watches.actor_ended(actor, reason or NODE_LOST, cause)
-                self.actors.actor_ended(actor, reason or NODE_LOST, cause)
+    def _on_actor_state(self, message: messages.ActorState) -> None:
+        for status in message.states:
+            actor, cause = status.actor, status.cause
+            if status.crash is not None:
+                self._on_calls_crashed(status, status.crash)
+            if status.state == DEAD:
+                self.watches.actor_ended(actor, status.reason or NODE_LOST, cause)
+                self.actors.actor_ended(actor, status.reason or NODE_LOST, cause)
             else:
-                self.actors.state_changed(*row)
+                assert not isinstance(status.started, dict), "only a node gets the calls by client"
+                place = (status.state, status.process, status.endpoint, status.incarnation)
+                self.actors.state_changed(actor, *place, cause, status.started)
 
-    def _on_calls_crashed(self, row: list[Any], numbers: list[int], error: bytes) -> None:
-        actor, state, _process, _endpoint, incarnation, *_rest = row
-        route = self.actors.routes.get(actor)
-        if route is not None and route.incarnation < incarnation:  # Later rows repeat the crash.
-            self.actors.calls_crashed(route, numbers, error, may_retry=state != DEAD)
+    def _on_calls_crashed(self, status: ActorStatus, crash: CrashedCalls) -> None:
+        route = self.actors.routes.get(status.actor)
+        # Later rows repeat the crash.
+        if route is not None and route.incarnation < status.incarnation:
+            own = [number for caller, number in crash.calls if caller == self.process]
+            self.actors.calls_crashed(route, own, crash.error, may_retry=status.state != DEAD)
 
     def _on_flow_control(
-        self, sender: bytes, _: list[bytes], process: bytes, keeps_up: bool
+        self, sender: bytes, _: list[bytes], message: messages.FlowControl
     ) -> None:
-        if node_of(process) == sender:
-            self.actors.set_congested(process, not keeps_up)
+        if node_of(message.process) == sender:
+            self.actors.set_congested(message.process, not message.keeps_up)
 
-    def _on_process_died(self, process: bytes, reason: str) -> None:
+    def _on_process_died(self, message: messages.ProcessDied) -> None:
+        process = message.process
         self.outbox.disconnect(process)
-        for batch in self.tasks.worker_died(process, reason):
-            self._fail_crashed(batch, 0, batch.count, reason)
+        for batch in self.tasks.worker_died(process, message.reason):
+            self._fail_crashed(batch, 0, batch.count, message.reason)
         self.actors.process_died(process)
         if self.tasks.batches:
             self.dead_workers.add(process)
 
     def _on_cancel_request(
-        self, _sender: bytes, _: list[bytes], number: int, force: bool, recursive: bool
+        self, _sender: bytes, _: list[bytes], message: messages.CancelRequest
     ) -> None:
-        self.on_cancel_request(number, bool(force), bool(recursive))
+        self.on_cancel_request(message.number, message.force, message.recursive)
 
-    def _on_orphaned_results(self, _sender: bytes, _: list[bytes], objects: list[bytes]) -> None:
+    def _on_orphaned_results(
+        self, _sender: bytes, _: list[bytes], message: messages.OrphanedResults
+    ) -> None:
         # Any sender is accepted, because only results that were never reported are released.
         references = self.references
-        for object_id in objects:
+        for object_id in message.objects:
             key = references.key_of(object_id)
             if isinstance(key, int) and key not in references.registered:
                 references.result_orphaned(key, is_awaited=self._is_awaited(key))
@@ -472,12 +457,12 @@ class Session:
         if rows:
             # A message, not an RPC, so that it arrives after the submissions that it lists.
             mark_sent = (self.dead_workers.clear, partial(setattr, self, "is_reconciling", True))
-            self.outbox.message(self.node, messages.RECONCILE, rows, then=mark_sent)
+            self.outbox.message(self.node, messages.Reconcile(rows), then=mark_sent)
         else:
             self.dead_workers.clear()
 
-    def _on_reconciled(self, unknown: list[list[int]]) -> None:
-        for first, low, high in unknown:
+    def _on_reconciled(self, message: messages.Reconciled) -> None:
+        for first, low, high in message.unknown:
             batch = self.tasks.batches.get(first)
             if batch is None:
                 continue
@@ -493,46 +478,45 @@ class Session:
         for item in range(low, high):
             self.tasks.fail_item(batch, item, result)
 
-    def _on_task_failed(self, first: int, items: list[int], error: bytes) -> None:
-        batch = self.tasks.batches.get(first)
+    def _on_task_failed(self, message: messages.TaskFailed) -> None:
+        batch = self.tasks.batches.get(message.first)
         if batch is not None:
-            for item in items:
-                self.tasks.fail_item(batch, item, error)
+            for item in message.items:
+                self.tasks.fail_item(batch, item, message.outcome)
 
-    def _on_leased(self, class_no: int, worker: bytes | None, endpoint: str, revoked: bool) -> None:
+    def _on_leased(self, message: messages.Leased) -> None:
+        worker = message.worker
         if worker is not None:
-            self.outbox.connect(worker, endpoint)
+            self.outbox.connect(worker, message.endpoint)
         self.tasks.leases.on_leased(
-            self.tasks.classes[class_no].scheduling_key, worker, is_revoked=revoked
+            self.tasks.classes[message.class_no].scheduling_key, worker, is_revoked=message.revoked
         )
 
-    def _on_located(self, objects: list[list[Any]]) -> None:
-        for object_id, result, ticket in objects:
+    def _on_located(self, message: messages.Located) -> None:
+        for object_id, result, ticket in message.objects:
             self.references.on_located(object_id, result, ticket)
 
-    def _on_yielded(
-        self, sender: bytes, _: list[bytes], number: int, index: int, result: bytes
-    ) -> None:
-        self.streams.on_yielded(sender, number, index, result)
+    def _on_yielded(self, sender: bytes, _: list[bytes], message: messages.Yielded) -> None:
+        self.streams.on_yielded(sender, message.number, message.index, message.outcome)
 
-    _HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
-        messages.RESULTS: _on_results,
-        messages.TASKS_RETURNED: _on_tasks_returned,
-        messages.MAP_RESULTS: _on_map_results,
-        messages.REPLIES: _on_replies,
-        messages.FLOW_CONTROL: _on_flow_control,
-        messages.ORPHANED_RESULTS: _on_orphaned_results,
-        messages.CANCEL_REQUEST: _on_cancel_request,
-        messages.YIELDED: _on_yielded,
-        messages.PING: lambda *_: None,
+    _HANDLERS: ClassVar[dict[type[messages.ToClient], Callable[..., None]]] = {
+        messages.Results: _on_results,
+        messages.TasksReturned: _on_tasks_returned,
+        messages.MapResults: _on_map_results,
+        messages.Replies: _on_replies,
+        messages.FlowControl: _on_flow_control,
+        messages.OrphanedResults: _on_orphaned_results,
+        messages.CancelRequest: _on_cancel_request,
+        messages.Yielded: _on_yielded,
+        messages.Ping: lambda *_: None,
     }
-    """Each takes the sender, the payloads and the fields of its message."""
-    _NODE_HANDLERS: ClassVar[dict[int, Callable[..., None]]] = {
-        messages.ACTOR_STATE: _on_actor_state,
-        messages.PROCESS_DIED: _on_process_died,
-        messages.RECONCILED: _on_reconciled,
-        messages.TASK_FAILED: _on_task_failed,
-        messages.LEASED: _on_leased,
-        messages.LOCATED: _on_located,
+    """Each takes the sender, the payloads and its message."""
+    _NODE_HANDLERS: ClassVar[dict[type[messages.ToClient], Callable[..., None]]] = {
+        messages.ActorState: _on_actor_state,
+        messages.ProcessDied: _on_process_died,
+        messages.Reconciled: _on_reconciled,
+        messages.TaskFailed: _on_task_failed,
+        messages.Leased: _on_leased,
+        messages.Located: _on_located,
     }
-    """Each takes the fields of a message that only this process's node may send."""
+    """Each takes a message that only this process's node may send."""

@@ -9,7 +9,6 @@ tasks it no longer has, and submits those again. The I/O layer decides when to f
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Any
 
 import msgpack
 
@@ -19,6 +18,7 @@ from zray.protocol import messages
 from zray.protocol.ids import ObjectId, ProcessId, return_number
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORKER_WAKEUP_US
 from zray.protocol.packing import pack_bytes, packb
+from zray.protocol.rows import Batch
 from zray.protocol.specs import TaskSpec
 
 from .batches import MODE_CALLS, TaskBatch, TaskClass
@@ -60,7 +60,7 @@ class TaskSubmitter:
         """Register a task class with the node under a new number."""
         task_class = TaskClass(len(self.classes), spec)
         register = (partial(self.classes.append, task_class),)
-        self.outbox.call(messages.REGISTER_TASK_SPEC, task_class.number, spec, then=register)
+        self.outbox.call(messages.RegisterTaskSpec(task_class.number, spec), then=register)
         return task_class
 
     def take_numbers(self, count: int = 1) -> int:
@@ -233,18 +233,21 @@ class TaskSubmitter:
         """Send the unfinished items of a range to the node; `times` counts earlier attempts."""
         retries = batch.task_class.max_retries
         retries_left = retries if retries < 0 else max(0, retries - times)
-        row: list[Any] = [batch.task_class.number, batch.first, batch.count, low, high, batch.mode]
-        row += [retries_left, list(batch.inputs)] if batch.inputs else [retries_left]
+        number, inputs = batch.task_class.number, list(batch.inputs)
         steps: list[Callable[[], object]] = [*then, partial(setattr, batch, "sent", True)]
         steps.append(partial(setattr, batch, "target", None))
         if times:
             steps.append(partial(batch.resent.update, dict.fromkeys(range(low, high), times)))
-        rows = [row]
+        spans = [(low, high)]
         if batch.done.find(1, low, high) >= 0:  # One message, so that no exception splits them.
-            spans = ((max(start, low), min(end, high)) for start, end in batch.missing())
-            rows = [[*row[:3], start, end, *row[5:]] for start, end in spans if start < end]
+            spans = [(max(start, low), min(end, high)) for start, end in batch.missing()]
+        rows = [
+            Batch(number, batch.first, batch.count, start, end, batch.mode, retries_left, inputs)
+            for start, end in spans
+            if start < end
+        ]
         payloads = (batch.payload,) * len(rows)
-        self.outbox.message(self.node, messages.SUBMIT, rows, payloads=payloads, then=steps)
+        self.outbox.message(self.node, messages.Submit(rows), payloads=payloads, then=steps)
 
     # -- outcomes ----------------------------------------------------------------------------
 
@@ -459,10 +462,10 @@ class TaskSubmitter:
         if batch.done.find(0) >= 0:
             self.enqueue(batch, 0, batch.count)
 
-    def unfinished(self) -> list[list[int]]:
+    def unfinished(self) -> list[tuple[int, int, int]]:
         """Return [first, low, high] for each range that the node should have, for RECONCILE."""
         return [
-            [batch.first, low, high]
+            (batch.first, low, high)
             for batch in self.batches.values()
             if batch.target is None and batch.first not in self.leases.waiting
             for low, high in batch.missing()

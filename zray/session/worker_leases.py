@@ -37,6 +37,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.interrupts.atomic import atomically
 from zray.protocol import messages
+from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import ProcessId
 from zray.protocol.limits import (
     BATCH_TASKS,
@@ -44,7 +45,6 @@ from zray.protocol.limits import (
     LEASED_TASK_US,
     WORKER_WAKEUP_US,
 )
-from zray.protocol.packing import packb
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 if TYPE_CHECKING:
@@ -222,7 +222,7 @@ class WorkerLeases:
             if self._pause or is_enough:
                 return False
             requested = partial(self.requested.setdefault, task_class.scheduling_key)
-            self._outbox.call(messages.LEASE, task_class.number, then=(requested,))
+            self._outbox.call(messages.Lease(task_class.number), then=(requested,))
         return True
 
     def _to_node(self, batch: TaskBatch) -> None:
@@ -240,7 +240,7 @@ class WorkerLeases:
         if task_class.number not in lease.known_classes:
             spec = task_class.spec
             steps.append(partial(lease.known_classes.add, task_class.number))
-        transferred: list[list[bytes]] = []
+        transferred: list[tuple[bytes, bytes]] = []
         if batch.keepalive:
             self.record_lineage(batch)
             refs: list[Any] = batch.keepalive
@@ -248,9 +248,9 @@ class WorkerLeases:
             transferred, notify_node = references.transfer(lease.worker, keys - lease.transferred)
             lease.transferred = keys
             steps += notify_node
-        header = packb((
-            messages.RUN, references.process, task_class.number, spec,
-            batch.first, batch.count, 0, batch.count, batch.mode, (), transferred,
+        header = encode_unbounded(messages.Run(
+            references.process, task_class.number, spec,
+            batch.first, batch.count, 0, batch.count, batch.mode, [], transferred,
         ))  # fmt: skip
         row = (lease.worker, header, (batch.payload,))
         atomically(partial(self._outbox.messages.append, row), *steps)
@@ -302,7 +302,7 @@ class WorkerLeases:
         if unused is not None and not unused.batches and (unused.is_revoked or self._pause):
             declined = partial(setattr, self, "_declined", worker)
             released = partial(self.held.pop, unused.worker)
-            self._outbox.call(messages.RETURN_LEASE, worker, then=(released, declined))
+            self._outbox.call(messages.ReturnLease(unused.worker), then=(released, declined))
 
     def _submit_waiting(self) -> None:
         for batch in list(self.waiting.values()):
@@ -348,7 +348,7 @@ class WorkerLeases:
         lease.is_draining = True
         if not lease.batches:
             released = partial(self.held.pop, lease.worker)
-            self._outbox.call(messages.RETURN_LEASE, lease.worker, then=(released,))
+            self._outbox.call(messages.ReturnLease(lease.worker), then=(released,))
 
     def withdraw(self, batch: TaskBatch) -> None:
         """Give a waiting batch to the node, which can cancel its tasks one by one."""

@@ -358,7 +358,7 @@ class Publisher(Library):
                     self._settle(topic, each)
                     if each.route.process == self._runtime.connection.process:
                         continue  # This program serves the subscriber, which ends too.
-                    unsent = {number for _actor, number, *_rest in each.route.outgoing[:]}
+                    unsent = {call.number for call in each.route.outgoing[:]}
                     unsafe += [
                         topic
                         for number, nbytes, _result in each.backlog

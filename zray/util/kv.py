@@ -24,7 +24,7 @@ def _request(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=advice)
     _check("a namespace", namespace, OPTION_BYTES_MAX, instead=advice)
     packed = key.encode() if isinstance(key, str) else key
-    return global_state.runtime().rpc.request(messages.KV, op, [namespace, packed, *rest])
+    return global_state.runtime().rpc.request(messages.Kv(op, [namespace, packed, *rest]))
 
 
 def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool = True) -> bool:

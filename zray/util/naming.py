@@ -16,7 +16,7 @@ def list_named_actors(all_namespaces: bool = False) -> list[str] | list[dict[str
     """
     runtime = global_state.runtime_for_query()
     # Replicas are registered in namespaces of their own, so all namespaces are listed.
-    pairs = {public_name(*row) for row in runtime.rpc.request(messages.LIST_NAMED, None)}
+    pairs = {public_name(*row) for row in runtime.rpc.request(messages.ListNamed(None))}
     if all_namespaces:
         return [{"name": name, "namespace": namespace} for namespace, name in sorted(pairs)]
     return sorted(name for namespace, name in pairs if namespace == runtime.job.namespace)

@@ -178,9 +178,9 @@ def _change(op: str, fields: list[Any]) -> Any:
     """Create or remove a group, and return once this process's node knows of the change."""
     runtime = global_state.runtime()
     if not runtime.is_remote_driver:
-        return runtime.rpc.request(messages.GROUP, op, fields)
+        return runtime.rpc.request(messages.Group(op, fields))
     created = call_in_cluster(f"{op}_placement_group", _change, op, fields)
-    runtime.rpc.request(messages.GROUP, "await", [created or fields[0], op == "remove"])
+    runtime.rpc.request(messages.Group("await", [created or fields[0], op == "remove"]))
     return created
 
 
@@ -241,7 +241,7 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
         raise TypeError(f"get_placement_group() takes a name, not {name!r}")
     check_size("a placement group's name", name, OPTION_BYTES_MAX, instead="shorten it")
     reply = runtime.rpc.request(
-        messages.GROUP, "find", [placement_group_name, runtime.job.namespace]
+        messages.Group("find", [placement_group_name, runtime.job.namespace])
     )
     if reply is None:
         raise errors.ActorNotFoundError(
@@ -267,7 +267,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     "problem". "problem" explains why the group cannot be placed, or is "".
     """
     group_id = None if placement_group is None else placement_group.id
-    rows = global_state.runtime_for_query().rpc.request(messages.GROUP, "rows", [group_id])
+    rows = global_state.runtime_for_query().rpc.request(messages.Group("rows", [group_id]))
     table = {row["group"]: _row(row) for row in rows}
     if placement_group is None:
         return table

@@ -9,11 +9,13 @@ import pytest
 
 from tests.actors.fakes import CALLER, ME, FakeRuntime
 from tests.argument_records import record
+from tests.wire import decode
 from zray.actors.actor_call import ActorCall
 from zray.actors.embedded.argument_wait import ArgumentWaiter
 from zray.client.core_worker import CoreWorker
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
+from zray.protocol.rows import MethodCall
 
 ONE, OTHER = b"actor-1", b"actor-2"
 NEIGHBOUR = ME[:4] + b"abcd"
@@ -55,7 +57,7 @@ def call(
     found = place or outcome.REMOTE_OUTCOME
     filled = {at: (object_id(CALLER, each), found) for at, each in enumerate(objects)}
     arguments = record(entries=filled).pack()
-    return ActorCall(client, [actor, number, "m", 1, arguments], 0)
+    return ActorCall(client, MethodCall(actor, number, "m", 1, arguments), 0)
 
 
 def test_a_call_waits_for_all_its_arguments_and_blocks_later_calls(runtime, absent, woken):
@@ -84,8 +86,8 @@ def test_a_stored_argument_counts_as_local_only_for_a_local_caller(runtime, abse
 
 def test_arguments_stay_referenced_while_the_call_needs_them(runtime, absent):
     assert absent.defer(call(1, 7))
-    said = [frames.unpack(each)[1] for each in runtime.session.outbox.calls]
-    assert said == [messages.ADD_REF], "the worker adds a reference at the node"
+    said = [type(decode(each)) for each in runtime.session.outbox.calls]
+    assert said == [messages.AddRef], "the worker adds a reference at the node"
     ((key, came),) = runtime.awaited.items()
     came()
     assert runtime.session.references.is_shared(key)

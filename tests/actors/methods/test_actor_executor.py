@@ -4,19 +4,20 @@ from types import SimpleNamespace
 
 from tests.actors.fakes import CALLER, FakeRuntime, workplace_of
 from zray.actors.methods.actor_executor import ActorExecutor
-from zray.actors.work_queue import ActorEnd, ActorStart
+from zray.actors.work_queue import ActorEnd
 from zray.protocol import messages
+from zray.protocol.rows import ActorStart
 
 ACTOR = b"a" * 16
 
 
 def test_a_kill_before_the_first_journaled_actor_of_a_worker_is_confirmed():
     runtime, notified = FakeRuntime(), []
-    runtime.notify = lambda kind, actor, *_fields: notified.append((kind, actor))
+    runtime.notify = lambda rpc: notified.append((type(rpc), rpc.actor))
     executor = ActorExecutor(workplace_of(runtime))
     executor.kill(ActorEnd(ACTOR, 0, killed=True))
     executor.dispatcher.switcher = (
         SimpleNamespace()
     )  # The worker creates it when it dequeues the start.
-    executor.start(ActorStart([ACTOR, 0, b"class", {}, b"", (CALLER, "")]))
-    assert notified == [(messages.ACTOR_EXIT, ACTOR)]
+    executor.start(ActorStart(ACTOR, 0, b"class", {}, b"", (CALLER, "")))
+    assert notified == [(messages.ActorExit, ACTOR)]

@@ -12,7 +12,7 @@ from zray.actors.actor_call import ActorCall
 from zray.actors.methods import dispatcher, thread_pool
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
-from zray.actors.work_queue import ActorStart
+from zray.protocol.rows import ActorStart, MethodCall
 
 ACTOR = b"a" * 16
 DETAILS = {
@@ -31,7 +31,7 @@ class Log:
         self.context = workplace_of(runtime)
         self.actors = actors = ActorExecutor(self.context)
         details = {**DETAILS, "concurrency": concurrency}
-        start = ActorStart([ACTOR, 0, b"class", details, b"", (CALLER, "")])
+        start = ActorStart(ACTOR, 0, b"class", details, b"", (CALLER, ""))
         self.instance = Instance(start, actors.dispatcher.callers)
         self.instance.value = self
         actors._choose_executor(self.instance)
@@ -57,7 +57,7 @@ class Log:
     def send(self, *methods):
         first = self.instance.mailbox.last_numbers.get(CALLER, 0) + 1
         calls = [
-            ActorCall(CALLER, [ACTOR, number, method, 1, pickle.dumps((), 5)], 0)
+            ActorCall(CALLER, MethodCall(ACTOR, number, method, 1, pickle.dumps((), 5)), 0)
             for number, method in enumerate(methods, first)
         ]
         self.actors.dispatcher.dispatch(self.actors.dispatcher.deliver(calls))

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from zray.actors.actor_call import ActorCall
 from zray.actors.methods.incarnations import Incarnations
-from zray.actors.work_queue import ActorEnd, ActorStart
+from zray.actors.work_queue import ActorEnd
+from zray.protocol.rows import ActorStart, MethodCall
 
 ACTOR = b"a" * 16
 CALLER = b"c" * 8
@@ -27,11 +28,11 @@ class Actor:
 
 
 def call(number: int, incarnation: int) -> ActorCall:
-    return ActorCall(CALLER, [ACTOR, number, "m", 1, b""], incarnation)
+    return ActorCall(CALLER, MethodCall(ACTOR, number, "m", 1, b""), incarnation)
 
 
 def start(incarnation: int) -> ActorStart:
-    return ActorStart([ACTOR, incarnation, b"", {}, b"", [CALLER, ""]])
+    return ActorStart(ACTOR, incarnation, b"", {}, b"", [CALLER, ""])
 
 
 def end(incarnation: int, *, killed: bool = True) -> ActorEnd:

@@ -11,6 +11,8 @@ import msgpack
 from tests.actors.fakes import CALLER, ME, NODE
 from zray.actors.work_queue import WorkQueue
 from zray.actors.worker_loop import WorkerLoop
+from zray.protocol import messages
+from zray.protocol.specs import TaskSpec
 
 SPEC = [b"function", "f", {}, 1, 3, None, 0]
 
@@ -37,10 +39,10 @@ def test_a_task_that_arrives_after_its_cancel_is_answered_immediately() -> None:
     """Regression: its caller waited until the running task had finished."""
     told: list[tuple[int, int]] = []
     host = busy_host(told)
-    host._on_interrupt(CALLER, 100, 2, False)
+    host._on_interrupt(messages.Interrupt(CALLER, 100, 2, False))
     assert host._expected_tasks, "the I/O thread receives messages until the main thread takes over"
-    fields = [CALLER, 0, SPEC, 100, 5, 1, 4, 0, [], []]
-    host._on_run(NODE, fields, [msgpack.packb([b"arguments"] * 5)])
+    run = messages.Run(CALLER, 0, TaskSpec(*SPEC), 100, 5, 1, 4, 0, [], [])
+    host._on_run(NODE, run, [msgpack.packb([b"arguments"] * 5)])
     assert told == [(100, 2)]
     (work,) = host.queue.items
     assert work.cancelled == {2}

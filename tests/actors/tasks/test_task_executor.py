@@ -54,7 +54,7 @@ def run_twenty(runner: TaskExecutor, mode: int, function: Callable[[int], object
 def sent(runtime: NodeThatGrants, runner: TaskExecutor) -> int:
     """Return the number of task results sent since the last call."""
     runner.context.outbound.move_to_outbox()
-    kinds = (messages.RESULTS, messages.MAP_RESULTS)
+    kinds = (messages.Results, messages.MapResults)
     return sum(fields[2] for _peer, kind, fields, _payloads in runtime.left() if kind in kinds)
 
 
@@ -90,7 +90,7 @@ def test_tasks_claimed_with_a_long_task_can_be_stolen_while_it_runs(mode: int) -
         return item
 
     run_twenty(runner, mode, run)
-    assert taken == [[CALLER, 1, 10, 20]]
+    assert taken == [(CALLER, 1, 10, 20)]
     assert ran == list(range(10))
     assert sent(runtime, runner) == 10
 

@@ -7,9 +7,11 @@ import msgpack
 import pytest
 
 from tests.offline import AllParts
+from tests.wire import plain
 from zray.actors.telemetry.events import CALL, TASK, CoalescedSpan, EventBuffer, EventReporter
 from zray.client.lineage_reporter import LineageReporter
 from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
     EVENTS_BATCH_BYTES_MAX,
@@ -135,8 +137,8 @@ class Runtime(AllParts):
         self.lineage = LineageReporter(self, self)
         self.send_reports = self.lineage.send
 
-    def notify(self, kind, *fields):
-        self.sent.append((kind, *fields))
+    def notify(self, rpc):
+        self.sent.append(tuple(plain(encode(rpc))))
 
     def report_in(self, seconds):
         self.due.append(seconds)
@@ -156,7 +158,7 @@ def test_events_are_sent_half_a_second_after_the_first_of_them(runtime):
     assert not runtime.sent
     events.send()
     ((kind, packed, tally, question),) = runtime.sent
-    assert (kind, tally[0], question) == (messages.EVENTS, 0, None)
+    assert (kind, tally[0], question) == (messages.Events, 0, None)
     assert len(msgpack.unpackb(packed)) == 2
     events.send()
     assert len(runtime.sent) == 1

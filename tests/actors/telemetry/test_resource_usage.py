@@ -34,7 +34,7 @@ class Process:
 
 def test_the_report_of_a_long_task_includes_its_usage():
     process, work = Process(), task_range()
-    assert process.run(work, 2.0, cpu_s=7.8, peak=2150) == [2_000_000, 7_800_000, 2100 * MIB]
+    assert process.run(work, 2.0, cpu_s=7.8, peak=2150) == (2_000_000, 7_800_000, 2100 * MIB)
 
 
 def test_short_tasks_are_not_measured_and_their_cpu_time_is_subtracted():
@@ -65,7 +65,7 @@ def test_the_first_runs_of_an_auto_sized_function_are_always_measured():
     process, work = Process(), task_range()
     work.task_class.measurements_left = 2
     # CPU time spent on reading and replying does not belong to the task.
-    assert [process.run(work, 0.001, cpu_s=0.01) for _ in range(3)] == [[1000, -1, 0]] * 2 + [None]
+    assert [process.run(work, 0.001, cpu_s=0.01) for _ in range(3)] == [(1000, -1, 0)] * 2 + [None]
 
 
 def test_loading_a_function_does_not_count_toward_its_cpu_time():
@@ -73,7 +73,7 @@ def test_loading_a_function_does_not_count_toward_its_cpu_time():
     process.now = Reading(process.now.cpu_s + 3.0, 150 * MIB, 150 * MIB)
     process.usage.code_loaded()
     used = process.run(work, 1.0, cpu_s=0.5, has=150, peak=150)
-    assert used == [1_000_000, 500_000, 100 * MIB], "the task's imports count as memory"
+    assert used == (1_000_000, 500_000, 100 * MIB), "the task's imports count as memory"
 
 
 def test_actor_calls_accumulate_until_they_reach_the_measurement_threshold():
@@ -82,7 +82,7 @@ def test_actor_calls_accumulate_until_they_reach_the_measurement_threshold():
         process.now = Reading(process.now.cpu_s + 0.02, 50 * MIB, 50 * MIB)
         process.usage.calls_finished([("Learner.fit", 0.02)])
     ((_name, _is_class, used),) = process.told
-    assert used == [60_000, 60_000, 0]
+    assert used == (60_000, 60_000, 0)
 
 
 def test_usage_is_reported_for_leased_tasks_and_per_actor_class():
@@ -95,8 +95,8 @@ def test_usage_is_reported_for_leased_tasks_and_per_actor_class():
     process.usage.calls_finished([("Learner.fit", 0.5), ("Other.fit", 0.5)])
     name = work.task_class.name
     assert process.told == [
-        (name, False, [1_000_000, 1_000_000, 0]),
-        ("Learner", True, [1_000_000, 3_000_000, 40 * MIB]),
+        (name, False, (1_000_000, 1_000_000, 0)),
+        ("Learner", True, (1_000_000, 3_000_000, 40 * MIB)),
     ]
 
 

@@ -4,13 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.wire import plain, received
 from zray import errors
 from zray.actors.telemetry.events import CALL, TASK, EventReporter
 from zray.actors.telemetry.task_stats import ErrorStats, totals_by_function
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.limits import ERROR_KINDS_MAX, ERROR_TRACEBACK_BYTES_MAX, EVENTS_UNSENT_MAX
-from zray.protocol.packing import packb, unpackb
-from zray.protocol.task_validators import is_task_stats
+from zray.protocol.rows import TaskStats
 
 
 class BrokenError(Exception):
@@ -47,7 +48,7 @@ def test_unprintable_and_propagated_errors_get_a_row():
     tally.record(caught(inner.as_instanceof_cause()), "outer")
     tally.record(caught(errors.TaskCancelledError("somebody wanted it so")), "work")
     rows, _left_out = tally.take()
-    assert [row[:2] for row in rows] == [["work", "BrokenError"], ["outer", "KeyError"]]
+    assert [row[:2] for row in rows] == [("work", "BrokenError"), ("outer", "KeyError")]
 
 
 def test_excess_error_kinds_are_counted_and_long_tracebacks_are_truncated():
@@ -56,7 +57,7 @@ def test_excess_error_kinds_are_counted_and_long_tracebacks_are_truncated():
         tally.record(caught(ValueError("x" * 9000)), f"f{number}")
     rows, left_out = tally.take()
     assert (len(rows), left_out) == (ERROR_KINDS_MAX, 5)
-    assert is_task_stats([0, [], rows, left_out])
+    assert received(messages.Events(b"", TaskStats(errors=rows))).stats.errors == rows
     assert all(len(row[4].encode()) <= ERROR_TRACEBACK_BYTES_MAX for row in rows)
 
 
@@ -64,7 +65,7 @@ def test_an_error_message_with_invalid_utf8_can_be_sent():
     tally = ErrorStats()
     tally.record(caught(ValueError("no such file: \udcff")), "work")
     rows, _left_out = tally.take()
-    assert is_task_stats(unpackb(packb([0, [], rows, 0])))
+    assert received(messages.Events(b"", TaskStats(errors=rows))).stats.errors == rows
     assert rows[0][3] == "no such file: ?"
 
 
@@ -86,7 +87,7 @@ def test_no_row_is_taken_before_its_traceback_is_recorded():
 
 def test_runs_are_summed_by_function():
     runs = [("f", False, 2, 1, 0.5), ("f", False, 1, 0, 0.5), ("f", True, 1, 0, 0.1)]
-    assert totals_by_function(runs) == [["f", False, 3, 1, 1.0], ["f", True, 1, 0, 0.1]]
+    assert totals_by_function(runs) == [("f", False, 3, 1, 1.0), ("f", True, 1, 0, 0.1)]
 
 
 @pytest.fixture
@@ -95,7 +96,7 @@ def events():
     runtime = SimpleNamespace(
         connection=SimpleNamespace(process=b"worker--"),
         send_reports=lambda: None,
-        sender=SimpleNamespace(notify=lambda kind, *fields: sent.append((kind, *fields))),
+        sender=SimpleNamespace(notify=lambda rpc: sent.append(plain(encode(rpc)))),
         timers=SimpleNamespace(report_in=lambda _seconds: None),
         sent=sent,
     )
@@ -116,7 +117,4 @@ def test_the_sums_are_exact_although_events_are_dropped(events):
         assert sum(row[2] for row in functions if row[1]) == runs // 2
         assert [row[1] for tally in tallies for row in tally[2]] == ["ValueError"]
         assert sum(tally[0] for tally in tallies) > 0, "some tasks have no event"
-        for kind, *fields in runtime.sent:
-            assert kind == messages.EVENTS
-            assert is_task_stats(frames.unpack(frames.pack(kind, *fields))[4])
         runtime.sent.clear()

@@ -6,10 +6,13 @@ from typing import Any, cast
 
 import pytest
 
+from tests.wire import plain
 from zray.brokers.actor_manager.death_notices import send_states
 from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, STARTING
 from zray.brokers.processes.sender import ProcessSender
 from zray.protocol import messages
+from zray.protocol.codec import encode
+from zray.protocol.rows import ActorStatus
 
 ACTOR, CALLER, WORKER = b"a" * 16, b"c" * 8, b"w" * 8
 
@@ -20,12 +23,12 @@ class Heard:
     def __init__(self) -> None:
         self.told: list[Any] = []
 
-    def notify(self, process: bytes, kind: int, *fields: Any) -> None:
-        assert (process, kind) == (CALLER, messages.INCARNATIONS_ENDED)
-        self.told += fields
+    def notify(self, process: bytes, message: Any) -> None:
+        assert (process, type(message)) == (CALLER, messages.IncarnationsEnded)
+        self.told += plain(encode(message))[1:]
 
-    def send(self, process: bytes, kind: int, rows: list[Any]) -> None:
-        assert (process, kind, len(rows)) == (CALLER, messages.ACTOR_STATE, 1)
+    def send(self, process: bytes, message: Any) -> None:
+        assert (process, type(message), len(message.states)) == (CALLER, messages.ActorState, 1)
 
 
 @pytest.mark.parametrize(
@@ -44,5 +47,5 @@ def test_the_end_of_an_incarnation_is_announced_if_the_started_calls_are_unknown
 ) -> None:
     node = Heard()
     row = [ACTOR, state, WORKER, "endpoint", incarnation, b"", begun]
-    send_states(cast(ProcessSender, node), CALLER, [row])
+    send_states(cast(ProcessSender, node), CALLER, [ActorStatus(*row)])
     assert node.told == told

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.brokers.actor_manager.journal_copies import JournalCopies
 from zray.brokers.actor_manager.manager import Actor, ActorManager
@@ -62,7 +63,7 @@ class World:
         self.owner.copies.actor_changed(ACTOR)
         self.owner.specs.actor_changed(self.actor)
         for message in self.owner.specs.outbox.take():
-            self.successor.specs.store_replica(OWNER, *message.fields)
+            self.successor.specs.store_replica(OWNER, *astuple(message.message))
 
     def start_on(self, node: bytes, *, is_replicated: bool = True) -> None:
         manager, worker = self.owner.manager, worker_id(node, 2)

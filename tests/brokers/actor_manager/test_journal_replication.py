@@ -74,8 +74,8 @@ class World:
     def process_of(self, process: bytes) -> object:
         return process or None
 
-    def notify(self, process: bytes, kind: int, *fields: Any) -> None:
-        self.told.append((process, kind, *fields))
+    def notify(self, process: bytes, message: Any) -> None:
+        self.told.append((process, message))
 
     def deliver(self) -> None:
         """Deliver messages until none is in flight."""
@@ -134,7 +134,7 @@ def test_replies_are_released_when_the_replica_has_their_calls(
     world.nodes[HOST].on_journaled(WORKER, ACTOR)
     assert not world.told
     world.deliver()
-    assert world.told == [(WORKER, messages.JOURNAL_ACK, ACTOR, 9, 0, 0)]
+    assert world.told == [(WORKER, messages.JournalAck(ACTOR, 9, 0, 0))]
     assert copy_in(tmp_path) == list(journal.records())
 
 
@@ -149,7 +149,7 @@ def test_records_appended_during_a_transfer_go_in_the_next_part(
     assert len(world.sent) == 1
     world.nodes[HOST].on_journaled(WORKER, ACTOR)
     world.deliver()
-    assert [calls for *_who, calls, _begun, _question in world.told] == [1, 4]
+    assert [ack.calls for _worker, ack in world.told] == [1, 4]
 
 
 def test_the_journal_is_resent_after_a_reconnect(world: World, tmp_path: Path) -> None:
@@ -160,7 +160,7 @@ def test_the_journal_is_resent_after_a_reconnect(world: World, tmp_path: Path) -
     world.is_cut_off = False
     world.nodes[HOST].node_joined(HOME)
     world.deliver()
-    assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+    assert [ack.calls for _worker, ack in world.told] == [3]
     assert copy_in(tmp_path) == list(journal.records())
 
 
@@ -192,7 +192,7 @@ def test_a_part_that_arrives_before_its_actor_is_known_is_resent(
     world.host_of = HOST
     host.tick()
     world.deliver()
-    assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+    assert [ack.calls for _worker, ack in world.told] == [3]
 
 
 # -- idle actors ---------------------------------------------------------------------------------
@@ -287,7 +287,7 @@ def test_a_part_is_resent_after_a_full_disk(
     full_disk.clear()
     host.tick()
     world.deliver()
-    assert [calls for *_who, calls, _begun, _question in world.told] == [3]
+    assert [ack.calls for _worker, ack in world.told] == [3]
     assert copy_in(tmp_path) == list(journal.records())
     assert not host.why_held(WORKER)
 
@@ -324,7 +324,7 @@ def test_an_actor_is_notified_when_its_objects_are_replicated(world: World, tmp_
     world.deliver()
     host.objects_replicated(ACTOR, 7)
     host.objects_replicated(ACTOR, 2)
-    assert [(calls, question) for *_who, calls, _begun, question in world.told] == [
+    assert [(ack.calls, ack.request) for _worker, ack in world.told] == [
         (3, 0),
         (3, 7),
         (3, 7),
@@ -350,7 +350,7 @@ def test_a_durable_replica_is_acknowledged_only_after_it_is_synced(
             world.finish_disk_job()
         assert len(world.told) == call - 1
         world.deliver()
-        assert world.told[-1] == (WORKER, messages.JOURNAL_ACK, ACTOR, call, 0, 0)
+        assert world.told[-1] == (WORKER, messages.JournalAck(ACTOR, call, 0, 0))
     journal.close()
 
 
@@ -380,4 +380,4 @@ def test_replies_wait_until_the_owner_node_has_recorded_the_copies(
     (release,) = world.unrecorded
     release()
     world.deliver()
-    assert world.told == [(WORKER, messages.JOURNAL_ACK, ACTOR, 1, 0, 0)]
+    assert world.told == [(WORKER, messages.JournalAck(ACTOR, 1, 0, 0))]

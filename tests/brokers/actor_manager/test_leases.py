@@ -18,7 +18,7 @@ from zray.brokers.actor_manager.leases import LEASE_S, RENEW_INTERVAL_S, ActorLe
 from zray.brokers.peers.membership import LEASE_MARGIN_S
 from zray.brokers.processes.outbox import Notify, Send
 from zray.errors import RemoteProtocolError
-from zray.protocol.peer_messages import ACTOR_LEASE_RENEWED, RENEW_ACTOR_LEASE
+from zray.protocol import peer_messages
 
 OWN, A, B = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
 WORKER, OTHER = OWN[:4] + b"work", OWN[:4] + b"othr"
@@ -33,7 +33,7 @@ def test_a_remote_actor_does_not_run_until_its_owner_node_grants_a_lease() -> No
     leases = ActorLeases(OWN)
     leases.add_worker(WORKER, A, 10.0)
     assert leases.expires_at(A) < 10.0
-    assert taken(leases) == [Send(A, RENEW_ACTOR_LEASE, (10.0,))]
+    assert taken(leases) == [Send(A, peer_messages.RenewActorLease(10.0))]
     leases.on_renewed(A, 10.0, 1.9, 10.5)
     assert leases.expires_at(A) == pytest.approx(11.9)
 
@@ -46,7 +46,7 @@ def test_an_executing_node_renews_the_lease_only_while_it_runs_actors() -> None:
     leases.tick(10.0 + RENEW_INTERVAL_S / 2)
     assert taken(leases) == []
     leases.tick(10.0 + RENEW_INTERVAL_S)
-    assert taken(leases) == [Send(A, RENEW_ACTOR_LEASE, (10.0 + RENEW_INTERVAL_S,))]
+    assert taken(leases) == [Send(A, peer_messages.RenewActorLease(10.0 + RENEW_INTERVAL_S))]
     leases.remove_worker(WORKER)
     leases.tick(11.0)
     assert len(taken(leases)) == 1
@@ -73,7 +73,9 @@ def test_an_invalid_grant_is_rejected(stamp: float, lease_s: float) -> None:
 def test_the_owner_node_waits_longer_than_the_lease_that_it_grants() -> None:
     leases = ActorLeases(OWN)
     leases.on_renew(A, 500.0, 10.0)
-    assert taken(leases) == [Send(A, ACTOR_LEASE_RENEWED, (500.0, LEASE_S - LEASE_MARGIN_S))]
+    assert taken(leases) == [
+        Send(A, peer_messages.ActorLeaseRenewed(500.0, LEASE_S - LEASE_MARGIN_S))
+    ]
     assert leases.stopped_by(A) == 10.0 + LEASE_S
     assert leases.stopped_by(B) < 0
 
@@ -82,7 +84,7 @@ def test_an_actor_lease_does_not_outlast_the_node_lease_of_the_owner_node() -> N
     leases = ActorLeases(OWN)
     leases.own_until = 10.5
     leases.on_renew(A, 500.0, 10.0)
-    assert taken(leases) == [Send(A, ACTOR_LEASE_RENEWED, (500.0, 0.5))]
+    assert taken(leases) == [Send(A, peer_messages.ActorLeaseRenewed(500.0, 0.5))]
     leases.on_renew(A, 501.0, 10.5)
     assert taken(leases) == []
     assert leases.expires_at(OWN) == 10.5

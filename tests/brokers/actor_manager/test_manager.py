@@ -28,8 +28,8 @@ from zray.brokers.actor_manager.manager import (
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
+from zray.protocol import messages
 from zray.protocol.ids import node_of
-from zray.protocol.messages import END_ACTOR
 
 OWNER, FRIEND, W1, W2 = b"an-owner", b"a-friend", b"worker-1", b"worker-2"
 A, B, C = (OWNER + bytes(7) + bytes([number]) for number in (1, 2, 3))
@@ -226,7 +226,7 @@ def test_an_actor_without_handles_finishes_its_calls_and_exits(actors: Actors) -
     actors.dispatcher.unreferenced(A)
     assert not actors.commands(Notify), "the constructor is still running"
     actors.dispatcher.started(W1, A, 0, None)
-    assert actors.commands(Notify) == [Notify(W1, END_ACTOR, (A, 0, False))]
+    assert actors.commands(Notify) == [Notify(W1, messages.EndActor(A, 0, False))]
     actors.dispatcher.exited(W1, A, b"")
     assert A not in actors.dispatcher.actors
 
@@ -277,7 +277,7 @@ def test_killing_a_shared_actor_leaves_its_neighbours_alone(actors: Actors) -> N
     actors.commands()
     actors.dispatcher.kill(A, b"killed", no_restart=False)
     assert actors.commands(Notify, Kill, Start) == [
-        Notify(W1, END_ACTOR, (A, 0, True)),
+        Notify(W1, messages.EndActor(A, 0, True)),
         Start(A),
     ]
     assert actors.dispatcher.actors[A].incarnation == 1
@@ -332,7 +332,7 @@ def test_a_killed_journaled_actor_exits_before_its_next_incarnation_starts(actor
     actors.place(B, W2)
     actors.commands()
     actors.dispatcher.kill(A, b"killed", no_restart=False)
-    assert actors.commands(Start, Notify) == [Notify(W1, END_ACTOR, (A, 0, True))]
+    assert actors.commands(Start, Notify) == [Notify(W1, messages.EndActor(A, 0, True))]
     actors.dispatcher.kill_confirmed(W1, A, 0)
     assert not actors.commands(Start)
     actors.dispatcher.exited(W1, A, b"")
@@ -452,7 +452,7 @@ def test_a_served_actor_starts_in_its_program_and_a_kill_spares_the_process(acto
     actors.commands()
     assert not actors.dispatcher.migrate(OWNER), "the actor's node is draining"
     actors.dispatcher.kill(A, "killed", no_restart=False)
-    assert actors.commands(Notify, Kill) == [Notify(OWNER, END_ACTOR, (A, 0, True))]
+    assert actors.commands(Notify, Kill) == [Notify(OWNER, messages.EndActor(A, 0, True))]
     assert actors.dispatcher.is_ending(A)
     actors.dispatcher.exited(OWNER, B, b"closed")
     assert actors.commands(Notify, Kill) == []

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, ActorManager, RecordActorState
 from zray.brokers.actor_manager.spec_replication import SpecReplication
 from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import WorkerRequest
+from zray.protocol.codec import kind_of
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.protocol.peer_messages import FORGET_ACTOR, REPLICATE_ACTOR
 
@@ -59,9 +61,9 @@ class World:
             rule = {
                 REPLICATE_ACTOR: self.keeps.store_replica,
                 FORGET_ACTOR: self.keeps.remove_replica,
-            }[line.kind]
-            rule(HOME, *line.fields)
-        return [line.kind for line in lines]
+            }[kind_of(type(line.message))]
+            rule(HOME, *astuple(line.message))
+        return [kind_of(type(line.message)) for line in lines]
 
 
 @pytest.fixture

@@ -12,7 +12,9 @@ from zray.brokers.peers.members import Members
 from zray.brokers.processes.registry import Processes
 from zray.brokers.processes.sender import ProcessSender
 from zray.protocol import messages
+from zray.protocol.codec import kind_of
 from zray.protocol.ids import node_id, node_of, process_id
+from zray.protocol.rows import ActorStatus
 
 HOME, HOST = node_id(b"home"), node_id(b"host")
 ACTOR, OTHER = HOME + b"actor 01", HOME + b"actor 02"
@@ -46,11 +48,11 @@ class World(dict[bytes, Any]):
     def send(self, node: bytes, kind: int, *fields: Any) -> None:
         self.asked.append((node, kind, *fields))
 
-    def _tell(self, process: bytes, kind: int, *fields: Any) -> None:
-        self.told.append((process, kind, *fields))
+    def _tell(self, process: bytes, message: Any) -> None:
+        self.told.append((process, message))
 
     def lives(self, actor: bytes = ACTOR, begun: dict[bytes, int] | None = None) -> None:
-        self.watchers.on_actor_state([[actor, "ALIVE", WORKER, None, 1, b"", begun]])
+        self.watchers.on_actor_state([ActorStatus(actor, "ALIVE", WORKER, None, 1, b"", begun)])
 
     def heard(self) -> list[Any]:
         told, self.told = self.told, []
@@ -66,18 +68,18 @@ def test_the_node_subscribes_at_the_owner_node_and_forwards_states_to_subscriber
     world: World,
 ) -> None:
     world.watchers.watch(ONE, ACTOR)
-    assert world.asked == [(HOME, messages.WATCH_ACTOR, ACTOR)]
+    assert world.asked == [(HOME, kind_of(messages.WatchActor), ACTOR)]
     world.lives()
     world.lives(OTHER)
-    row = [ACTOR, "ALIVE", WORKER, "", 1, b"", None]
-    assert world.heard() == [(ONE, messages.ACTOR_STATE, [row])]
+    row = ActorStatus(ACTOR, "ALIVE", WORKER, "", 1, b"", None)
+    assert world.heard() == [(ONE, messages.ActorState([row]))]
 
 
 def test_each_caller_is_notified_of_its_own_last_started_call(world: World) -> None:
     for process in (ONE, TWO):
         world.watchers.watch(process, ACTOR)
     world.lives(begun={ONE: 7})
-    assert [(process, rows[0][-1]) for process, _kind, rows in world.heard()] == [
+    assert [(process, message.states[0].started) for process, message in world.heard()] == [
         (ONE, 7),
         (TWO, 0),
     ]
@@ -86,9 +88,10 @@ def test_each_caller_is_notified_of_its_own_last_started_call(world: World) -> N
 def test_an_actor_of_an_unknown_node_is_reported_dead(world: World) -> None:
     del world[HOME]
     world.watchers.watch(ONE, ACTOR)
-    ((process, kind, ((actor, state, *_where, cause, _begun),)),) = world.heard()
-    assert (process, kind, actor, state) == (ONE, messages.ACTOR_STATE, ACTOR, "DEAD")
-    assert b"the node that made it is not there" in cause
+    ((process, message),) = world.heard()
+    (status,) = message.states
+    assert (process, status.actor, status.state) == (ONE, ACTOR, "DEAD")
+    assert b"the node that made it is not there" in status.cause
     assert not world.asked
     assert not world.watchers.by_actor
 
@@ -99,7 +102,7 @@ def test_a_worker_death_is_reported_once_to_the_subscribers_of_its_actors(world:
     world.heard()
     world.watchers.worker_died(HOST, WORKER, "killed")
     world.watchers.worker_died(HOME, WORKER, "killed")
-    assert world.heard() == [(ONE, messages.PROCESS_DIED, WORKER, "killed")]
+    assert world.heard() == [(ONE, messages.ProcessDied(WORKER, "killed"))]
 
 
 def test_a_node_can_report_a_worker_death_only_for_actors_that_it_owns(world: World) -> None:
@@ -117,13 +120,14 @@ def test_losing_the_owner_node_kills_actors_and_losing_the_executing_node_kills_
     world.lives()
     world.heard()
     world.watchers.node_lost(HOST, "gone")
-    assert world.heard() == [(ONE, messages.PROCESS_DIED, WORKER, "gone")]
+    assert world.heard() == [(ONE, messages.ProcessDied(WORKER, "gone"))]
     world.lives()
     world.heard()
     del world[HOME]
     world.watchers.node_lost(HOME, "gone")
-    ((process, kind, ((actor, state, *_rest),)),) = world.heard()
-    assert (process, kind, actor, state) == (ONE, messages.ACTOR_STATE, ACTOR, "DEAD")
+    ((process, message),) = world.heard()
+    (status,) = message.states
+    assert (process, status.actor, status.state) == (ONE, ACTOR, "DEAD")
     assert not world.watchers.by_actor
     assert not world.watchers.by_place
 
@@ -135,15 +139,15 @@ def test_callers_get_no_endpoint_until_the_executing_node_is_reachable(world: Wo
     world.watchers.node_lost(HOST, "its connection ended")
     world.lives()
     assert world.heard() == [
-        (ONE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, None, 1, b"", None]])
+        (ONE, messages.ActorState([ActorStatus(ACTOR, "ALIVE", WORKER, None, 1, b"", None)]))
     ]
     world.asked.clear()
     world[HOST] = None
     world.watchers.node_joined(HOST)
-    assert world.asked == [(HOME, messages.WATCH_ACTOR, ACTOR)]
+    assert world.asked == [(HOME, kind_of(messages.WatchActor), ACTOR)]
     world.lives()
     assert world.heard() == [
-        (ONE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, "", 1, b"", None]])
+        (ONE, messages.ActorState([ActorStatus(ACTOR, "ALIVE", WORKER, "", 1, b"", None)]))
     ]
 
 
@@ -169,7 +173,7 @@ def test_subscriptions_move_to_the_successor_of_the_owner_node(world: World) -> 
     assert not world.asked
     world.lost[HOME] = HOST
     world.watchers.tick()
-    assert world.asked == [(HOST, messages.WATCH_ACTOR, ACTOR)]
+    assert world.asked == [(HOST, kind_of(messages.WatchActor), ACTOR)]
     world.lives()
     assert [process for process, *_what in world.heard()] == [ONE, TWO]
     world.watchers.tick()
@@ -192,6 +196,7 @@ def test_an_actor_is_reported_dead_if_its_owner_node_has_no_successor(world: Wor
     world.watchers.node_lost(HOME, "gone")
     world.lost[HOME] = b""
     world.watchers.tick()
-    ((_process, _kind, ((_actor, state, *_rest),)),) = world.heard()
+    ((_process, message),) = world.heard()
+    state = message.states[0].state
     assert state == "DEAD"
     assert not world.watchers.awaiting_failover

@@ -15,6 +15,7 @@ from zray.brokers.storage.store import Delete
 from zray.brokers.storage.write_batch import write
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol import outcome
+from zray.protocol.rows import Batch
 
 NODE, DRIVER, ACTOR = b"the-node", b"a-driver", b"a-driver-actor-1"
 DETAILS = {
@@ -61,9 +62,9 @@ def test_a_failed_lineage_append_does_not_fail_the_submission(tmp_path, monkeypa
 
     with monkeypatch.context() as patch:
         patch.setattr(catalog.lineage, "append", full)
-        catalog.tasks_submitted(DRIVER.hex(), DRIVER, [[1, 1, 1, 0, 1, 0, 1]], [b"arguments"])
+        catalog.tasks_submitted(DRIVER.hex(), DRIVER, [Batch(1, 1, 1, 0, 1, 0, 1)], [b"arguments"])
     assert catalog.statistics()["write_failures"] == 1
-    catalog.tasks_submitted(DRIVER.hex(), DRIVER, [[1, 2, 1, 0, 1, 0, 1]], [b"arguments"])
+    catalog.tasks_submitted(DRIVER.hex(), DRIVER, [Batch(1, 2, 1, 0, 1, 0, 1)], [b"arguments"])
     assert catalog.statistics()["ledger_records"] == 1
     catalog.close(time.time())
 
@@ -72,7 +73,7 @@ def test_a_failed_lineage_append_does_not_fail_the_submission(tmp_path, monkeypa
 def test_large_arguments_are_recorded_only_if_reconstruction_is_possible(tmp_path, is_alone):
     catalog, job, row = opened(tmp_path), DRIVER.hex(), [1, 1, 2, 0, 2, 0, 1]
     payload = msgpack.packb([b"\x80" + bytes(2000) + b".", outcome.with_refs([ACTOR], b"\x80.")])
-    position = catalog.tasks_submitted(job, DRIVER, [row], [payload], is_alone=is_alone)
+    position = catalog.tasks_submitted(job, DRIVER, [Batch(*row)], [payload], is_alone=is_alone)
     kept = ["took", DRIVER, row, [[1, [ACTOR]]]] if is_alone else ["tasks", DRIVER, row, payload]
     assert msgpack.unpackb(catalog.read_lineage_record(job, position)) == kept
     catalog.close(time.time())

@@ -19,6 +19,7 @@ from zray.brokers.objects.types import LINEAGE, Locate, Reconstruct, Resubmit
 from zray.protocol import outcome
 from zray.protocol.ids import node_id, object_id, process_id, return_number, task_of
 from zray.protocol.purposes import Purpose
+from zray.protocol.rows import Batch
 
 HOME, FAR, THIRD = (node_id(name) for name in (b"home", b"far!", b"more"))
 DRIVER, WORKER = process_id(HOME, b"\x81drv"), process_id(HOME, b"wrk1")
@@ -272,7 +273,7 @@ def _node(world: World, catalog: LocalTables, store_bytes: int = 100 * MB) -> An
 
 
 def _record(catalog: LocalTables, number: int, payload: bytes) -> int:
-    return catalog.tasks_submitted("job", DRIVER, [[0, number, 1, 0, 1, 0, 3]], [payload])
+    return catalog.tasks_submitted("job", DRIVER, [Batch(0, number, 1, 0, 1, 0, 3)], [payload])
 
 
 def test_needed_lineage_records_survive_log_truncation(world: World, tmp_path: Any) -> None:

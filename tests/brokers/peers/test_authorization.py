@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from zray.brokers.peers.authorization import check_sources, refused_calls
 from zray.brokers.peers.validation import BreachError, RoleError, check_link_message, check_role
 from zray.errors import RemoteProtocolError
-from zray.protocol import frames, messages, peer_messages
+from zray.protocol import messages, peer_messages
+from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import return_number
 from zray.protocol.packing import packb
 from zray.protocol.peer_messages import PEER_ROWS
@@ -53,17 +54,17 @@ ITS_OWN: list[tuple[int, list[Any]]] = [
     (peer_messages.CODE, [HASH, b"code", job(JOB)]),
     (peer_messages.CODE, [HASH, b"code", None]),
     (peer_messages.JOB_ENDED, [JOB]),
-    (messages.PROCESS_DIED, [DRIVER, "it left"]),
-    (messages.ACTOR_STATE, [ended(DRIVER + bytes(8))]),
+    (kind_of(messages.ProcessDied), [DRIVER, "it left"]),
+    (kind_of(messages.ActorState), [ended(DRIVER + bytes(8))]),
 ]
 OF_OTHERS_AS_A_NODE_MAY: list[tuple[int, list[Any]]] = [
     (peer_messages.REQUEST_WORKER, [1, {}, {}, [["ZRAY_JOB_ID", OTHERS_JOB]], False, False, False]),
-    (messages.PROCESS_DIED, [WORKER, "it is said"]),
+    (kind_of(messages.ProcessDied), [WORKER, "it is said"]),
 ]
 OF_OTHERS: list[tuple[int, list[Any]]] = [
     (peer_messages.CODE, [HASH, b"code", job(OTHERS_JOB)]),
     (peer_messages.JOB_ENDED, [OTHERS_JOB]),
-    (messages.ACTOR_STATE, [ended(DRIVER + bytes(8), ACTOR)]),
+    (kind_of(messages.ActorState), [ended(DRIVER + bytes(8), ACTOR)]),
 ]
 
 
@@ -127,7 +128,7 @@ def call(
 
 
 def sent(*rows: Any) -> list[bytes]:
-    return [frames.pack(messages.CALL, list(rows), 0)]
+    return [encode(messages.Call(list(rows), 0))]
 
 
 FINE = encode_data((1, "a", np.arange(3)))
@@ -178,13 +179,13 @@ def test_a_call_that_could_run_code_is_rejected_with_its_whole_batch(
     [
         [],
         [b"random"],
-        [frames.pack(messages.RUN, b"", 0, None, 1, 1, 0, 1, 0, [], [])],
-        [frames.pack(messages.START_ACTOR, [])],
-        [frames.pack(messages.RESULTS, 1, 0, 1, False, 0, payloads=1), b"x"],
-        [frames.pack(messages.CALL, [call(FINE)], 0), b"more"],
-        [frames.pack(messages.CALL, {}, 0)],
-        [frames.pack(messages.CALL, [call(FINE)], "0")],
-        [frames.pack(messages.CONSUMED, "a", 1)],
+        [encode(messages.Run(b"", 0, None, 1, 1, 0, 1, 0, [], []))],
+        [encode(messages.StartActor([]))],
+        [encode(messages.Results(1, 0, 1, False, 0)), b"x"],
+        [encode(messages.Call([call(FINE)], 0)), b"more"],
+        [encode(messages.Call({}, 0))],
+        [encode(messages.Call([call(FINE)], "0"))],
+        [encode(messages.Consumed("a", 1))],
         sent([]),
         sent(call(FINE, number="1")),
         sent(call(FINE, number=1 << 60)),
@@ -204,4 +205,4 @@ def test_a_malformed_gateway_message_is_a_protocol_error(payloads: list[bytes]) 
 
 
 def test_a_gateway_may_acknowledge_consumed_stream_items() -> None:
-    assert refused_calls([frames.pack(messages.CONSUMED, 5, 2)]) is None
+    assert refused_calls([encode(messages.Consumed(5, 2))]) is None

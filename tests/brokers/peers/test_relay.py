@@ -20,6 +20,7 @@ from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.poller import READABLE, WRITABLE, new_poller
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import frames, messages, peer_messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.relay import Reassembly, seal
 
@@ -84,7 +85,7 @@ class World:
 
     def forward(self, source: bytes, *sealed: bytes) -> None:
         process: Any = self.processes[source]
-        calls = [frames.pack(messages.FORWARD, each) for each in sealed]
+        calls = [encode(messages.Forward(each)) for each in sealed]
         assert list(self.relays.filter_forwards(process, calls)) == []
 
     def arrived(self, node: bytes) -> list[bytes]:
@@ -137,8 +138,8 @@ def test_spoofed_local_and_malformed_envelopes_are_rejected(world):
 
 def test_other_rpcs_keep_their_order_among_forwarded_messages(world):
     one, two = say(ME, AT_B, b"before", b"after")
-    hold = frames.pack(messages.ADD_REF, [], False)
-    calls = [frames.pack(messages.FORWARD, one), hold, b"", frames.pack(messages.FORWARD, two)]
+    hold = encode(messages.AddRef([], False))
+    calls = [encode(messages.Forward(one)), hold, b"", encode(messages.Forward(two))]
     others = world.relays.filter_forwards(world.processes[ME], calls)
     assert next(others) == hold
     assert world.arrived(B) == [one]
@@ -151,12 +152,12 @@ def behind(*said: tuple[bytes, bytes, bool]) -> list[bytes]:
     return [
         envelope
         for to, of, is_behind in said
-        for envelope in seal(to, HERE, [frames.pack(messages.FLOW_CONTROL, of, not is_behind)])
+        for envelope in seal(to, HERE, [encode(messages.FlowControl(of, not is_behind))])
     ]
 
 
 def call(size: int = 1) -> bytes:
-    return frames.pack(messages.CALL, [b"x" * size], 0)
+    return encode(messages.Call([b"x" * size], 0))
 
 
 def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches_up(world):
@@ -165,7 +166,7 @@ def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches
     assert world.sent == []
     world.backlog_bytes += 1
     world.relays.deliver(B, say(AT_B, ME, call(70_000), call()))
-    world.relays.deliver(C, say(AT_C, ME, frames.pack(messages.CONSUMED, 1, 2)))
+    world.relays.deliver(C, say(AT_C, ME, encode(messages.Consumed(1, 2))))
     assert world.arrived(B) == behind((AT_B, ME, True))
     assert world.arrived(C) == [], "the process has made no call"
     world.relays.backpressure.tick()
@@ -285,8 +286,8 @@ def test_a_message_for_the_node_itself_leaves_the_fast_path():
 
 def test_the_last_messages_of_a_dead_process_are_relayed_or_handled_in_order(world):
     sealed = say(ME, AT_B, b"result")
-    hold = frames.pack(messages.ADD_REF, [], False)
-    words = [hold, frames.pack(messages.FORWARD, *sealed)]
+    hold = encode(messages.AddRef([], False))
+    words = [hold, encode(messages.Forward(*sealed))]
     process = world.processes[ME]
     process.__dict__.update(
         role="worker", death_subscribers=set(), control_channel=MagicMock(), is_done=False

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from zray.brokers.peers.validation import BreachError, check_link_message
 from zray.protocol import frames, messages, outcome, peer_messages
+from zray.protocol.codec import kind_of, kinds_of
 from zray.protocol.peer_messages import AS_CLIENT, AS_OWNER_NODE, PEER_MESSAGES, PEER_ROWS
 
 OURS, THEIRS, OTHER = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
@@ -137,14 +138,14 @@ HONEST: dict[int, list[Any]] = {
     peer_messages.QUERY: [1, "tasks", {"limit": 3}],
     peer_messages.QUERY_ROWS: [1, [["row"]], False, None, 1.5, 2],
     peer_messages.QUERY_NEXT: [1],
-    messages.ADD_REF: [[_object(OURS)], False],
-    messages.REMOVE_REF: [[[_object(OURS), 1], [_object(THEIRS), 1]], []],
-    messages.WATCH_ACTOR: [_object(OURS)],
-    messages.KILL_ACTOR: [_object(OURS), True],
-    messages.ACTOR_STATE: [
-        [[_object(THEIRS), "ALIVE", _process(OTHER), None, 1, None, {_process(OURS): 7}]]
+    kind_of(messages.AddRef): [[_object(OURS)], False],
+    kind_of(messages.RemoveRef): [[[_object(OURS), 1], [_object(THEIRS), 1]], []],
+    kind_of(messages.WatchActor): [_object(OURS)],
+    kind_of(messages.KillActor): [_object(OURS), True],
+    kind_of(messages.ActorState): [
+        [[_object(THEIRS), "ALIVE", _process(OTHER), None, 1, b"", {_process(OURS): 7}]]
     ],
-    messages.PROCESS_DIED: [_process(OTHER), "it was killed"],
+    kind_of(messages.ProcessDied): [_process(OTHER), "it was killed"],
 }
 SPEAKS_FOR_ALL = {
     peer_messages.REQUEST_WORKER,  # Refers to the sender's own request number.
@@ -178,7 +179,7 @@ SPEAKS_FOR_ALL = {
     peer_messages.QUERY,
     peer_messages.QUERY_ROWS,
     peer_messages.QUERY_NEXT,
-    messages.PROCESS_DIED,  # A lessee knows of the death of a remote worker.
+    kind_of(messages.ProcessDied),  # A lessee knows of the death of a remote worker.
 }
 
 
@@ -217,7 +218,9 @@ def _check(kind: int, fields: list[Any], payloads: int | None = None) -> None:
 def test_every_field_of_every_peer_message_has_a_validator() -> None:
     kinds = {row.kind for row in PEER_MESSAGES} | set(AS_CLIENT) | set(AS_OWNER_NODE)
     assert set(PEER_ROWS) == kinds == set(HONEST)
-    of_processes = {row.kind: tuple(row.fields) for row in messages.MESSAGES}
+    of_processes = {
+        kind_of(each): each.__struct_fields__ for each in kinds_of(messages.LocalMessage)
+    }
     for kind in (*AS_CLIENT, *AS_OWNER_NODE):
         assert FIELDS[kind] == of_processes[kind], "processes and nodes share one schema"
 
@@ -319,7 +322,7 @@ def test_a_peer_cannot_send_an_offset_into_the_local_store() -> None:
     )
 
 
-@pytest.mark.parametrize(("kind", "name"), [(messages.STOP, "STOP"), (9999, "9999")])
+@pytest.mark.parametrize(("kind", "name"), [(kind_of(messages.Stop), "59"), (9999, "9999")])
 def test_process_messages_and_unknown_kinds_are_rejected_on_a_link(kind: int, name: str) -> None:
     with pytest.raises(BreachError, match=f"{name} is not for a node"):
         check_link_message([1, kind, 0, "now"], 0, THEIRS, OURS)

@@ -36,6 +36,7 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
 from zray.protocol.packing import packb
 from zray.protocol.roles import Role
+from zray.protocol.rows import Batch
 
 OWN = node_id(b"ours")
 DRIVER = process_id(OWN, b"prog")
@@ -325,7 +326,7 @@ def test_a_waiting_task_starts_when_a_reservation_is_released(
     scheduler.worker_forked(worker, ())
     scheduler.worker_ready(worker)
     _prepare(world)
-    scheduler.submit(DRIVER, [[0, 1, 1, 0, 1, 0, 3]], [b"payload"])
+    scheduler.submit(DRIVER, [Batch(0, 1, 1, 0, 1, 0, 3)], [b"payload"])
     assert not _begun(world)
     if is_told:
         world.groups.on_coordinator_request(OTHER, "CANCEL", GROUP, 7 << 32, {})

@@ -35,14 +35,14 @@ def test_lines_for_a_driver_that_does_not_read_are_bounded_and_counted() -> None
     driver.control_channel.outbound_bytes = 0
     last = (LINE[0], False, "last")
     printed.show(DRIVER.hex(), [last])
-    ((process, kind, lines),) = told
-    assert (process, kind, lines[1:]) == (DRIVER, messages.LOG, [last])
-    assert lines[0][2].startswith("6 lines were dropped")
+    ((process, log),) = told
+    assert (process, log.lines[1:]) == (DRIVER, [last])
+    assert log.lines[0][2].startswith("6 lines were dropped")
 
 
 def test_a_thousand_equal_lines_fold_into_one_line_and_a_count() -> None:
     told: list[Any] = []
-    post = SimpleNamespace(notify=lambda *said: told.extend(said[2]))
+    post = SimpleNamespace(notify=lambda *said: told.extend(said[1].lines))
     drivers = {DRIVER: _driver(0)}
     printed = LogForwarder(
         NODE, cast(ProcessSender, post), drivers, job_of=lambda _worker: "", log=None
@@ -72,10 +72,10 @@ def test_reminders_are_skipped_for_a_driver_that_does_not_read() -> None:
     post = ProcessSender(
         NODE, nothing, nothing, processes, read_control_channel=nothing, read_rpc_stream=nothing
     )
-    post.notify_best_effort(DRIVER, messages.RECLAIM_STORE)
+    post.notify_best_effort(DRIVER, messages.ReclaimStore())
     assert queued == []
     driver.control_channel.outbound_bytes = 0
-    post.notify_best_effort(DRIVER, messages.RECLAIM_STORE)
+    post.notify_best_effort(DRIVER, messages.ReclaimStore())
     assert len(queued) == 1
 
 

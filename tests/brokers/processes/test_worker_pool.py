@@ -10,7 +10,8 @@ import pytest
 
 from zray.brokers.processes.worker_pool import NoZygote, WorkerPool, describe_exit
 from zray.net.unix_stream import Channel
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 
 
 @pytest.mark.parametrize("number", range(1, signal.SIGRTMAX + 1))
@@ -51,7 +52,7 @@ def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_for
         workers.kill(worker.process)
         if is_forgotten:
             workers.forget(worker.process)
-        zygote_end.send(frames.pack(messages.FORKED, worker.process, child.pid))
+        zygote_end.send(encode(messages.Forked(worker.process, child.pid)))
         readers[workers.channel.fileno()]()
 
         assert child.wait(5) == -signal.SIGKILL

@@ -8,6 +8,7 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.admission import ANY_WAIT_S, OBJECT_WAIT_S
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import GrantWorker, Range, RequestRemoteWorker, Run
+from zray.protocol.rows import Batch, Report
 from zray.protocol.units import GPU, RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
@@ -35,7 +36,7 @@ class Node:
         self.scheduler.commands.take()
 
     def submit(self, first: int) -> None:
-        self.scheduler.submit(CLIENT, [[0, first, 1, 0, 1, 0, 3]], [b""])
+        self.scheduler.submit(CLIENT, [Batch(0, first, 1, 0, 1, 0, 3)], [b""])
 
     def run_again(self, first: int) -> None:
         task_class = self.scheduler.classes[CLIENT, 0]
@@ -49,7 +50,7 @@ class Node:
         return [each.work.first for each in runs]
 
     def finish(self, worker: bytes, first: int, now: float) -> list[int]:
-        self.scheduler.finished(worker, [[CLIENT, first, 0, 1, 100]], now)
+        self.scheduler.finished(worker, [Report(CLIENT, first, 0, 1, 100)], now)
         return self.begun(now)
 
 
@@ -126,7 +127,7 @@ def test_a_task_blocked_on_memory_keeps_its_cpu_until_it_blocks_on_something_els
         scheduler.worker_forked(worker, ())
         scheduler.worker_ready(worker)
     for first in (1, 2):
-        scheduler.submit(CLIENT, [[0, first, 1, 0, 1, 0, 3]], [b""])
+        scheduler.submit(CLIENT, [Batch(0, first, 1, 0, 1, 0, 3)], [b""])
     scheduler.commands.take()
     scheduler.blocked(W1)
     for now in (1.0, 2.0):

@@ -3,6 +3,7 @@
 from tests.brokers.scheduling.test_spillback import CLIENT, LENT, ONE, OTHER, THIRD, Home
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.scheduling import types
+from zray.protocol import messages
 
 LOCAL = b"NODE0000"
 
@@ -16,7 +17,9 @@ def refuse(home, worker, *, is_code=True):
     work = home.scheduler.workers[worker].outstanding[0]
     failed = range(work.low, work.high if is_code else work.low + 1)
     items = CLIENT, work.first, work.low, work.high
-    home.scheduler.load_failed(worker, *items, failed.stop, is_code, "no module", b"error")
+    home.scheduler.load_failed(
+        worker, messages.LoadFailed(*items, failed.stop, is_code, "no module", b"error")
+    )
     return list(failed)
 
 
@@ -71,7 +74,9 @@ def test_a_return_may_overtake_the_reply_to_a_steal():
     first = home.submit(1)
     worker = home.scheduler.workers[LOCAL]
     worker.outstanding[0].count = worker.outstanding[0].high = 6
-    home.scheduler.load_failed(LOCAL, CLIENT, first, 2, 4, 4, False, "no module", b"error")
+    home.scheduler.load_failed(
+        LOCAL, messages.LoadFailed(CLIENT, first, 2, 4, 4, False, "no module", b"error")
+    )
     assert [each.items for each in of(types.Fail, home)] == [[2, 3]]
     assert [(each.low, each.high) for each in worker.outstanding] == [(0, 2), (4, 6)]
 

@@ -23,6 +23,7 @@ from zray.brokers.scheduling.types import (
     WorkerRequest,
 )
 from zray.protocol import messages
+from zray.protocol.rows import Batch, Report
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
@@ -71,7 +72,7 @@ class Node:
     def submit(self, *numbers: int, kind: int = 0) -> list[int]:
         """Submit tasks and return the numbers of the running tasks."""
         for number in numbers:
-            self.scheduler.submit(CLIENT, [[kind, number, 1, 0, 1, 0, self.retries]], [b""])
+            self.scheduler.submit(CLIENT, [Batch(kind, number, 1, 0, 1, 0, self.retries)], [b""])
         self.heed()
         return sorted(self.runs)
 
@@ -81,7 +82,7 @@ class Node:
         self.sizes.pop(worker, None)
         used = [1_000_000, int(cpus * 1e6), peak]
         report = [CLIENT, number, 0, 1, 1_000_000, [], used]
-        self.scheduler.finished(worker, [report], self.now)
+        self.scheduler.finished(worker, [Report(*report)], self.now)
         self.heed()
         return sorted(self.runs)
 
@@ -235,7 +236,7 @@ def test_an_idle_worker_with_high_memory_usage_exits_first() -> None:
     node.heed()
     (told,) = node.others
     assert isinstance(told, Notify)
-    assert (told.peer, told.kind) == (idle.process, messages.EXIT)
+    assert (told.peer, type(told.message)) == (idle.process, messages.Exit)
 
 
 def test_large_tasks_start_only_if_they_fit_even_without_a_memory_request() -> None:
@@ -258,7 +259,7 @@ def test_quick_tasks_correct_the_memory_estimate_left_by_large_ones() -> None:
     assert len(node.submit(*range(2, 12))) == 1
     for _ in range(4):
         number, worker = node.runs.popitem()
-        node.scheduler.finished(worker, [[CLIENT, number, 0, 1, 100]], node.now)
+        node.scheduler.finished(worker, [Report(CLIENT, number, 0, 1, 100)], node.now)
         node.heed()
     assert len(set(node.runs.values())) == 4
 

@@ -15,8 +15,9 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.retries import CRASHES_BEFORE_START_MAX
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Fail, Run
+from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
-from zray.protocol.messages import RESULTS
+from zray.protocol.rows import Batch, Report
 
 ONE = 10_000
 CLIENT, OTHER = b"client-1", b"client-2"
@@ -45,7 +46,7 @@ def start(scheduler: Scheduler, worker: bytes, *, takes_notes: bool = True) -> N
 
 def submit(scheduler: Scheduler, first: int, count: int, number: int = ONCE) -> None:
     retries = 0 if number == ONCE else 3
-    scheduler.submit(CLIENT, [[number, first, count, 0, count, 0, retries]], [b"payload"])
+    scheduler.submit(CLIENT, [Batch(number, first, count, 0, count, 0, retries)], [b"payload"])
 
 
 def notes(
@@ -100,8 +101,8 @@ def test_the_node_forwards_the_unsent_results_of_a_dead_worker(scheduler: Schedu
     noted = notes(1, 3, runs=True, ended=((1, 0), (1, 1)))
     assert after(scheduler, noted) == ([2], {})
     assert [each for each in scheduler.commands if isinstance(each, Send)] == [
-        Send(CLIENT, RESULTS, (1, 0, 1, True, 0), (b"outcome",)),
-        Send(CLIENT, RESULTS, (1, 1, 1, True, 0), (b"outcome",)),
+        Send(CLIENT, messages.Results(1, 0, 1, True, 0), (b"outcome",)),
+        Send(CLIENT, messages.Results(1, 1, 1, True, 0), (b"outcome",)),
     ]
 
 
@@ -115,7 +116,7 @@ def test_a_range_before_the_latest_one_counts_as_finished(scheduler: Scheduler) 
 def test_no_task_runs_twice_at_the_boundary_of_two_ranges_of_a_batch(scheduler: Scheduler) -> None:
     """Ranges of one batch may arrive in any order, and the end of one is the start of another."""
     for low, high in ((5, 9), (0, 5)):
-        scheduler.submit(CLIENT, [[ONCE, 1, 9, low, high, 0, 0]], [b"payload"])
+        scheduler.submit(CLIENT, [Batch(ONCE, 1, 9, low, high, 0, 0)], [b"payload"])
     assert after(scheduler, notes(1, 5, runs=False)) == ([], {})
 
 
@@ -140,7 +141,7 @@ def test_tasks_that_ran_before_the_task_of_a_dead_caller_do_not_run_again(
     """The node kills the worker for that task, which loses the earlier tasks' completion report."""
     scheduler.declare(OTHER, ONCE, [b"f", "other", {"CPU": ONE}, 1, 0, None, 0, {}, 0])
     submit(scheduler, 1, 2)
-    scheduler.submit(OTHER, [[ONCE, 1, 3, 0, 3, 0, 0]], [b"payload"])
+    scheduler.submit(OTHER, [Batch(ONCE, 1, 3, 0, 3, 0, 0)], [b"payload"])
     submit(scheduler, 7, 2)
     assert [work.first for work in scheduler.workers[WORKER].outstanding] == [1, 1, 7]
     scheduler.client_died(OTHER)
@@ -184,7 +185,7 @@ def test_each_task_ends_exactly_once_wherever_its_worker_dies() -> None:
         submit(made, 1, 2)
         submit(made, 7, 3)
         if first_done and heard:
-            made.finished(WORKER, [[CLIENT, 1, 0, 2, 10]], 1.0)
+            made.finished(WORKER, [Report(CLIENT, 1, 0, 2, 10)], 1.0)
         latest, at = (7, begun) if first_done else (1, min(begun, 2))
         failed, again = after(made, notes(latest, at, runs=runs))
         ended = at - runs if not first_done else 2 + at - runs

@@ -16,6 +16,7 @@ from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.state import MANY_KEYS
 from zray.brokers.scheduling.types import Command, Fail, Fork, Kill, LeaseReply, Run, WorkerRequest
 from zray.protocol import messages
+from zray.protocol.rows import Batch, Report
 
 ONE = 10_000
 CLIENT, OTHER = b"client-1", b"client-2"
@@ -38,7 +39,9 @@ class Node:
     def submit(
         self, first: int, count: int, *, client: bytes = CLIENT, number: int = 0, retries: int = 3
     ) -> None:
-        self.scheduler.submit(client, [[number, first, count, 0, count, 0, retries]], [b"payload"])
+        self.scheduler.submit(
+            client, [Batch(number, first, count, 0, count, 0, retries)], [b"payload"]
+        )
 
     def commands(self) -> list[Command | Notify | Send]:
         return self.scheduler.commands.take()
@@ -125,7 +128,7 @@ def test_a_task_class_is_sent_to_each_worker_once(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1)
     (first,) = [each for each in node.commands() if isinstance(each, Run)]
-    node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.0)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 0, 1, 10)], 1.0)
     node.submit(2, 1)
     (second,) = [each for each in node.commands() if isinstance(each, Run)]
     assert (first.introduce, second.introduce) == (True, False)
@@ -141,7 +144,7 @@ def test_a_worker_is_forked_if_resources_are_free_and_no_worker_is_idle(node: No
 def test_a_finished_task_releases_its_resources(node: Node) -> None:
     node.start(W1)
     node.submit(1, 1)
-    node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.0)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 0, 1, 10)], 1.0)
     assert node.resources.available == node.resources.total
     assert node.scheduler.statistics()["workers"] == {"idle": 1}
 
@@ -237,7 +240,7 @@ def test_tasks_behind_a_long_task_are_stolen_when_resources_are_free(node: Node)
     node.submit(1, 4)
     node.commands()
     node.scheduler.tick(1.0)
-    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands()
+    assert Notify(W1, messages.StealRequest(None)) in node.commands()
     node.start(W2)
     node.give_back(W1)
     assert node.items(W1) == [0]
@@ -251,9 +254,9 @@ def test_a_worker_that_runs_out_of_tasks_during_work_stealing_releases_its_resou
     node.start(W1)
     node.submit(1, 2)
     node.scheduler.tick(1.0)
-    node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.1)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 0, 1, 10)], 1.1)
     node.submit(3, 1)
-    node.scheduler.finished(W1, [[CLIENT, 1, 1, 2, 10]], 1.2)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 1, 2, 10)], 1.2)
     worker = node.scheduler.workers[W1]
     assert (worker.grant is not None) == bool(worker.outstanding)
 
@@ -265,7 +268,7 @@ def test_a_blocked_worker_releases_its_cpu_and_is_asked_to_return_unstarted_task
     node.submit(1, 3)
     node.commands()
     node.scheduler.blocked(W1)
-    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands()
+    assert Notify(W1, messages.StealRequest(None)) in node.commands()
     assert node.resources.available["CPU"] == 2 * ONE
     node.scheduler.unblocked(W1)
     assert node.resources.available["CPU"] == ONE
@@ -284,7 +287,7 @@ def test_nested_tasks_have_priority_but_do_not_starve_other_tasks(node: Node) ->
     for now in range(20):
         (work,) = node.scheduler.workers[W2].outstanding
         report = [work.task_class.client, work.first, work.low, work.high, 10]
-        node.scheduler.finished(W2, [report], float(now))
+        node.scheduler.finished(W2, [Report(*report)], float(now))
         firsts += [first for _worker, first, _low, _high in node.runs()]
     assert firsts == [101] * 16 + [3] + [101] * 3
 
@@ -310,7 +313,7 @@ def test_an_actor_takes_no_cpu_from_an_earlier_task(node: Node) -> None:
     node.start(W1, W2)
     assert node.items(W1) == [0]
     assert node.scheduler.worker_requests, "the request does not fit beside the task"
-    node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 1.0)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 0, 1, 10)], 1.0)
     assert not node.scheduler.worker_requests
 
 
@@ -338,7 +341,7 @@ def test_dispatches_from_other_queues_do_not_defeat_starvation_protection(node: 
         for worker in (W2, W3):
             (work,) = node.scheduler.workers[worker].outstanding
             report = [work.task_class.client, work.first, work.low, work.high, 10]
-            node.scheduler.finished(worker, [report], float(now))
+            node.scheduler.finished(worker, [Report(*report)], float(now))
             firsts += [first for _worker, first, _low, _high in node.runs()]
     assert firsts.count(3) == 1
 
@@ -360,7 +363,7 @@ def test_a_task_that_submits_endlessly_does_not_starve_the_children_of_other_tas
     for now in range(1, 40):
         (work,) = node.scheduler.workers[W3].outstanding
         report = [work.task_class.client, work.first, work.low, work.high, 10]
-        node.scheduler.finished(W3, [report], float(now))
+        node.scheduler.finished(W3, [Report(*report)], float(now))
         firsts += [first for _worker, first, _low, _high in node.runs()]
         node.submit(201 + now, 1, client=W2, retries=0)
     assert 102 in firsts
@@ -387,7 +390,7 @@ def test_a_blocked_worker_is_asked_again_for_tasks_that_arrived_late(node: Node)
     node.scheduler.reclaimed(W1, [])
     assert node.scheduler.needs_tick()
     node.scheduler.tick(1.0)
-    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands()
+    assert Notify(W1, messages.StealRequest(None)) in node.commands()
     node.give_back(W1)
     assert node.items(W1) == [0]
 
@@ -402,14 +405,14 @@ def test_work_stealing_backs_off_from_a_worker_that_returns_nothing(
     asked = []
     for each_ms in range(3000):
         node.scheduler.tick(each_ms / 1000)
-        if Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands():
+        if Notify(W1, messages.StealRequest(None)) in node.commands():
             asked.append(each_ms)
             node.scheduler.reclaimed(W1, [])
     assert 5 < len(asked) < 20
     assert asked[-1] > 1900, "the scheduler would not notice that the worker has tasks to steal"
-    node.scheduler.finished(W1, [[CLIENT, 1, 0, 1, 10]], 3.0)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 0, 1, 10)], 3.0)
     node.scheduler.tick(3.01)
-    assert Notify(W1, messages.STEAL_REQUEST, (None,)) in node.commands(), (
+    assert Notify(W1, messages.StealRequest(None)) in node.commands(), (
         "the backoff applied to another task"
     )
 
@@ -438,7 +441,7 @@ def test_a_lease_is_revoked_when_a_task_lacks_resources(node: Node) -> None:
     node.commands()
     node.submit(1, 1, client=OTHER)
     told = [each for each in node.commands() if isinstance(each, Notify)]
-    assert told == [Notify(CLIENT, messages.REVOKE_LEASE, (W2,))]
+    assert told == [Notify(CLIENT, messages.RevokeLease(W2))]
     node.scheduler.unlease(CLIENT, W2)
     assert node.runs() == [(W2, 1, 0, 1)]
 
@@ -469,20 +472,20 @@ def test_a_task_failure_is_sent_before_the_reconcile_reply(node: Node) -> None:
     node.scheduler.reconcile(CLIENT, [[1, 0, 1]])
     assert [each for each in node.commands() if isinstance(each, Fail | Send)] == [
         Fail(CLIENT, 1, [0], "f0", "killed"),
-        Send(CLIENT, messages.RECONCILED, ([[1, 0, 1]],)),
+        Send(CLIENT, messages.Reconciled([(1, 0, 1)])),
     ]
 
 
 def test_reconcile_reports_tasks_that_are_neither_queued_nor_dispatched(node: Node) -> None:
     node.start(W1)
     node.submit(1, 10)
-    node.scheduler.finished(W1, [[CLIENT, 1, 0, 2, 10]], 1.0)
+    node.scheduler.finished(W1, [Report(CLIENT, 1, 0, 2, 10)], 1.0)
     node.commands()
     node.scheduler.reconcile(CLIENT, [[1, 0, 10], [50, 0, 2]])
     node.scheduler.reconcile(OTHER, [[1, 0, 1], [1, 5, 6]])
     assert node.commands() == [
-        Send(CLIENT, messages.RECONCILED, ([[50, 0, 2]],)),
-        Send(OTHER, messages.RECONCILED, ([[1, 0, 1], [1, 5, 6]],)),
+        Send(CLIENT, messages.Reconciled([(50, 0, 2)])),
+        Send(OTHER, messages.Reconciled([(1, 0, 1), (1, 5, 6)])),
     ]
 
 
@@ -494,7 +497,7 @@ def test_reconcile_reports_finished_tasks_as_missing_only_after_their_worker_die
     for first in (1, 20):
         node.submit(first, 4)
         for low in range(4):
-            node.scheduler.finished(W1, [[CLIENT, first, low, low + 1, 10]], 1.0)
+            node.scheduler.finished(W1, [Report(CLIENT, first, low, low + 1, 10)], 1.0)
     assert len(node.scheduler.workers[W1].finished) == 2, "one entry per batch"
     node.commands()
     node.scheduler.reconcile(CLIENT, [[1, 0, 4], [20, 2, 4]])
@@ -502,15 +505,15 @@ def test_reconcile_reports_finished_tasks_as_missing_only_after_their_worker_die
     node.scheduler.reconcile(CLIENT, [[1, 0, 4], [20, 2, 4]])
     told = [each for each in node.commands() if isinstance(each, Send)]
     assert told == [
-        Send(CLIENT, messages.RECONCILED, ([],)),
-        Send(CLIENT, messages.RECONCILED, ([[1, 0, 4], [20, 2, 4]],)),
+        Send(CLIENT, messages.Reconciled([])),
+        Send(CLIENT, messages.Reconciled([(1, 0, 4), (20, 2, 4)])),
     ]
 
 
 def test_idle_workers_beyond_the_pool_size_exit(node: Node) -> None:
     node.start(W1, W2, b"worker-3")
     node.scheduler.sweep(100.0, 5.0)
-    assert node.commands() == [Notify(W1, messages.EXIT, ("",))]
+    assert node.commands() == [Notify(W1, messages.Exit(""))]
 
 
 def test_many_distinct_scheduling_keys_cost_linear_time_and_are_cleaned_up(
@@ -530,7 +533,7 @@ def test_many_distinct_scheduling_keys_cost_linear_time_and_are_cleaned_up(
     while runs := node.runs():
         for worker, first, low, high in runs:
             ran.append(first)
-            scheduler.finished(worker, [[CLIENT, first, low, high, 10]], 0.0)
+            scheduler.finished(worker, [Report(CLIENT, first, low, high, 10)], 0.0)
     assert ran == list(range(1, count + 1))
     assert len(looks) < 15 * count
     assert max(len(scheduler.queues.by_key), len(scheduler.running)) < 2 * MANY_KEYS

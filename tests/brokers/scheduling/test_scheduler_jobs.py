@@ -11,6 +11,7 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Fork, Kill, Run
 from zray.protocol import messages
+from zray.protocol.rows import Batch, Report
 
 A, B = b"client-a", b"client-b"
 NUMBERS = count()
@@ -31,7 +32,11 @@ def _commands(scheduler: Scheduler, kind: type[Any]) -> list[Any]:
 
 def _ended(scheduler: Scheduler) -> list[bytes]:
     """Return the workers that were told to exit or were killed."""
-    told = [line.peer for line in _commands(scheduler, Notify) if line.kind == messages.EXIT]
+    told = [
+        line.peer
+        for line in _commands(scheduler, Notify)
+        if isinstance(line.message, messages.Exit)
+    ]
     return told + [kill.worker for kill in _commands(scheduler, Kill)]
 
 
@@ -52,7 +57,7 @@ def _submit(scheduler: Scheduler, client: bytes, first: int = 1, count: int = 1)
     if (client, 0) not in scheduler.classes:
         spec = [b"f", "f", {"CPU": 10000}, 1, 3, None, 64, {JOB_VARIABLE: client.hex()}, 0]
         scheduler.declare(client, 0, spec)
-    scheduler.submit(client, [[0, first, count, 0, count, 0, 3]], [b""])
+    scheduler.submit(client, [Batch(0, first, count, 0, count, 0, 3)], [b""])
     scheduler.check()
 
 
@@ -60,13 +65,13 @@ def _finish(scheduler: Scheduler, run: Run, now: float = 0.0) -> None:
     scheduler.finished(
         run.worker,
         [
-            [
+            Report(
                 run.work.task_class.client,
                 run.work.first,
                 run.low,
                 run.high,
                 5000 * (run.high - run.low),
-            ]
+            )
         ],
         now,
     )
@@ -153,9 +158,11 @@ def test_a_worker_that_lingers_for_its_submitted_tasks_exits_with_its_job() -> N
     assert leaving, "no worker exceeds the pool size"
     scheduler.client_died(A)
     scheduler.job_ended(A.hex())
-    told = [line for line in _commands(scheduler, Notify) if line.kind == messages.EXIT]
+    told = [
+        line for line in _commands(scheduler, Notify) if isinstance(line.message, messages.Exit)
+    ]
     assert {line.peer for line in told} >= set(leaving)
-    assert all(line.fields[0] for line in told), "the workers would wait for a finished job"
+    assert all(line.message.reason for line in told), "the workers would wait for a finished job"
 
 
 def test_jobs_take_turns_while_both_have_queued_work() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
@@ -15,6 +16,7 @@ from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Fail, Fork, Kill, Range, Run, SampleCpuTime, TaskClass
 from zray.protocol import messages
 from zray.protocol.limits import SLOW_WORKER_BACKOFF_S, SPECULATION_SHARE
+from zray.protocol.rows import Batch, Report
 from zray.protocol.units import RESOURCE_UNITS
 
 ONE = 10_000
@@ -56,12 +58,12 @@ class Node:
 
     def submit(self, first: int, count: int = 1) -> None:
         self.scheduler.state.now = self.now
-        self.scheduler.submit(CLIENT, [[0, first, count, 0, count, 0, 3]], [b"payload"])
+        self.scheduler.submit(CLIENT, [Batch(0, first, count, 0, count, 0, 3)], [b"payload"])
         self.look()
 
     def finish(self, worker: bytes, first: int, *, busy_s: float = TASK_S) -> None:
         report = [CLIENT, first, 0, 1, int(busy_s * 1e6)]
-        self.scheduler.finished(worker, [report], self.now)
+        self.scheduler.finished(worker, [Report(*report)], self.now)
         self.look()
 
     def pass_s(self, seconds: float, *, steps: int = 1) -> None:
@@ -80,7 +82,7 @@ class Node:
                 elif isinstance(each, Run):
                     self.runs.append((each.worker, each.work.first))
                 elif isinstance(each, Notify):
-                    self.told.append((each.peer, each.kind, tuple(each.fields)))
+                    self.told.append((each.peer, type(each.message), astuple(each.message)))
                 elif isinstance(each, SampleCpuTime):
                     scheduler.durations.on_cpu_sample(
                         each.worker, self.cpu_s.get(each.worker, self.now)
@@ -98,7 +100,7 @@ class Node:
     def superseded(self) -> list[tuple[bytes, int]]:
         """Return (worker, first number) of the attempts stopped since the last call."""
         told, self.told = self.told, []
-        return [(peer, fields[1]) for peer, kind, fields in told if kind == messages.SUPERSEDED]
+        return [(peer, fields[1]) for peer, kind, fields in told if kind == messages.Superseded]
 
     def race(self) -> tuple[bytes, bytes]:
         """Trigger speculation and return the workers of the first and the second attempt."""
@@ -242,8 +244,8 @@ def test_two_attempts_that_finish_together_both_complete() -> None:
     node = Node()
     first, second = node.race()
     reports = [[CLIENT, SLOW, 0, 1, 100_000]]
-    node.scheduler.finished(first, reports, node.now)
-    node.scheduler.finished(second, reports, node.now)
+    node.scheduler.finished(first, [Report(*each) for each in reports], node.now)
+    node.scheduler.finished(second, [Report(*each) for each in reports], node.now)
     node.look()
     assert {node.state(first), node.state(second)} == {"IDLE"}
     assert not node.scheduler.queues.task_count
@@ -282,8 +284,8 @@ def test_reconcile_does_not_count_a_superseded_attempt_as_running() -> None:
     node.finish(second, SLOW)
     node.scheduler.reconcile(CLIENT, [[SLOW, 0, 1]])
     node.look()
-    answers = [each.fields for each in node.others if isinstance(each, Send)]
-    assert answers == [([],), ([[SLOW, 0, 1]],)]
+    answers = [astuple(each.message) for each in node.others if isinstance(each, Send)]
+    assert answers == [([],), ([(SLOW, 0, 1)],)]
     assert node.state(first) == "RUNNING"
 
 

@@ -13,15 +13,16 @@ from zray.brokers.resources.node_selection import ANYWHERE, NodeConstraints, par
 from zray.brokers.scheduling import types
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Command, WorkerRequest
-from zray.protocol import messages, peer_messages
+from zray.protocol import peer_messages
+from zray.protocol.codec import name_of
 from zray.protocol.limits import BATCH_TASKS
+from zray.protocol.rows import Batch, Report
 from zray.protocol.units import RESOURCE_UNITS
 
 ONE = RESOURCE_UNITS
 OWN, OTHER, THIRD = b"NODE\0\0\0\0", b"OTHR\0\0\0\0", b"THRD\0\0\0\0"
 CLIENT = b"NODEclnt"
 LENT = b"OTHR0001"
-NAMES = messages.NAMES | {row.kind: row.name for row in peer_messages.PEER_MESSAGES}
 
 
 class Home:
@@ -74,7 +75,9 @@ class Home:
         spec = [b"f", "f", amounts or {"CPU": ONE}, 1, 3, None, 0, {}, 0, where]
         self.scheduler.declare(CLIENT, number, spec)
         first, self.next_number = self.next_number, self.next_number + count
-        self.scheduler.submit(CLIENT, [[number, first, count, 0, count, 0, 3]], [bytes(nbytes)])
+        self.scheduler.submit(
+            CLIENT, [Batch(number, first, count, 0, count, 0, 3)], [bytes(nbytes)]
+        )
         return first
 
     def seek(self, after_s: float = 0.0) -> list[types.RequestRemoteWorker]:
@@ -98,20 +101,20 @@ class Home:
         return first
 
     def finish(self, worker: bytes, first: int, low: int, high: int, busy_us: int = 100) -> None:
-        self.scheduler.finished(worker, [[CLIENT, first, low, high, busy_us]], self.now)
+        self.scheduler.finished(worker, [Report(CLIENT, first, low, high, busy_us)], self.now)
 
 
 def kinds(commands: list[Command | Notify | Send]) -> list[str]:
     """Return the type name of each command, or the message name for a message."""
     return [
-        NAMES[each.kind] if isinstance(each, Notify | Send) else type(each).__name__
+        name_of(type(each.message)) if isinstance(each, Notify | Send) else type(each).__name__
         for each in commands
     ]
 
 
 def wanted_back(worker: bytes, *, if_idle: bool) -> Send:
     """Return the message that revokes a worker lease from OTHER."""
-    return Send(OTHER, peer_messages.REVOKE_WORKER, (worker, if_idle))
+    return Send(OTHER, peer_messages.RevokeWorker(worker, if_idle))
 
 
 # -- requesting workers --------------------------------------------------------------------------
@@ -418,7 +421,7 @@ def test_a_worker_that_reached_max_calls_is_returned_as_spent() -> None:
     home = Home()
     spec = [b"f", "f", {"disk": ONE}, 1, 3, None, 0, {}, 1]
     home.scheduler.declare(CLIENT, 50, spec)
-    home.scheduler.submit(CLIENT, [[50, 500, 1, 0, 1, 0, 3]], [b""])
+    home.scheduler.submit(CLIENT, [Batch(50, 500, 1, 0, 1, 0, 3)], [b""])
     (asked,) = home.seek()
     home.borrowing.on_grant(OTHER, asked.request, LENT, (), home.now)
     home.take()

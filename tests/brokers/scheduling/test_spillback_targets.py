@@ -21,6 +21,7 @@ from zray.brokers.resources.bundles import ResourcePools, in_group
 from zray.brokers.resources.node_selection import Locality, NodeConstraints
 from zray.brokers.scheduling import types
 from zray.brokers.scheduling.types import WorkerRequest
+from zray.protocol.rows import Batch
 
 MB = 1_000_000
 GROUP = b"g" * 16
@@ -33,7 +34,7 @@ def submit(home: Home, locality: Locality | None = None, where: object = None) -
     home.scheduler.declare(CLIENT, number, spec)
     first, home.next_number = home.next_number, home.next_number + 1
     inputs = {} if locality is None else {0: locality}
-    home.scheduler.submit(CLIENT, [[number, first, 1, 0, 1, 0, 3]], [b""], inputs)
+    home.scheduler.submit(CLIENT, [Batch(number, first, 1, 0, 1, 0, 3)], [b""], inputs)
 
 
 # -- CPUs held by actors -------------------------------------------------------------------------

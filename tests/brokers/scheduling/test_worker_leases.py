@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import astuple
 
 from tests.brokers.scheduling.test_scheduler import CLIENT, ONE, OTHER, W1, W2, Node
 from zray.brokers.processes.outbox import Notify
@@ -14,6 +15,7 @@ from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import LeaseReply, WorkerRequest
 from zray.protocol import messages
 from zray.protocol.limits import LEASE_WAIT_S
+from zray.protocol.rows import Report
 
 THIRD, FOURTH = b"client-3", b"client-4"
 
@@ -47,8 +49,8 @@ def recalled(node: Node) -> Recalled:
     """Return the revoked lease, and assert that there is no other command."""
     (line,) = node.commands()
     assert isinstance(line, Notify)
-    assert line.kind == messages.REVOKE_LEASE
-    return Recalled(line.peer, *line.fields)
+    assert isinstance(line.message, messages.RevokeLease)
+    return Recalled(line.peer, *astuple(line.message))
 
 
 def lease_of(node: Node, client: bytes) -> bytes:
@@ -99,7 +101,7 @@ def test_a_request_waits_if_only_short_tasks_are_running(node: Node) -> None:
     assert node.scheduler.needs_tick()
     worker = node.scheduler.workers[W1]
     (work,) = worker.outstanding
-    node.scheduler.finished(W1, [[work.task_class.client, work.first, 0, 1, 10]], 0.001)
+    node.scheduler.finished(W1, [Report(work.task_class.client, work.first, 0, 1, 10)], 0.001)
     assert LeaseReply(THIRD, 0, W1, False) in node.commands()
 
 
@@ -179,7 +181,7 @@ def test_queue_and_waiting_clients_take_turns(node: Node) -> None:
     node.commands()
     node.scheduler.unlease(CLIENT, worker)
     assert node.runs() == [(worker, 1, 0, 1)]
-    node.scheduler.finished(worker, [[CLIENT, 1, 0, 1, 10]], 1.0)
+    node.scheduler.finished(worker, [Report(CLIENT, 1, 0, 1, 10)], 1.0)
     (granted, *_recall) = node.commands()
     assert granted == LeaseReply(THIRD, 0, worker, False), (
         "the lease request precedes the next queued task"
@@ -247,7 +249,7 @@ def test_a_lease_is_revoked_for_tasks_behind_a_long_task(node: Node) -> None:
     node.scheduler.tick(0.01)
     assert node.commands() == [], "most tasks finish within this time"
     node.scheduler.tick(0.03)
-    assert node.commands() == [Notify(busy, messages.STEAL_REQUEST, (None,))]
+    assert node.commands() == [Notify(busy, messages.StealRequest(None))]
     node.give_back(busy)
     assert recalled(node) == (OTHER, lent)
     node.scheduler.unlease(OTHER, lent)

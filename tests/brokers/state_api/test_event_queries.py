@@ -5,12 +5,14 @@ from types import SimpleNamespace
 import msgpack
 import pytest
 
+from tests.wire import decode
 from zray.brokers.lineage.local_tables import LocalTables
-from zray.brokers.processes.validation import check_fields
 from zray.brokers.state_api.process_queries import ProcessQueries
 from zray.errors import RemoteProtocolError
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.limits import EVENTS_BATCH_BYTES_MAX, EVENTS_BATCH_MAX, EVENTS_REPLY_S
+from zray.protocol.rows import TaskStats
 
 NOTHING = [0, [], [], 0]
 WORKERS = [b"worker-1", b"worker-2"]
@@ -31,8 +33,8 @@ class Node:
         self.told = []
         self.answers = []
 
-    def notify(self, identity, kind, *fields):
-        self.told.append((identity, kind, *fields))
+    def notify(self, identity, message):
+        self.told.append((identity, message))
 
     def answer(self):
         self.answers.append("told")
@@ -54,7 +56,7 @@ def answer(node, queries, identity, question):
 
 def test_an_event_query_waits_for_all_workers(node, queries):
     queries.request_events(node.answer)
-    assert node.told == [(identity, messages.EVENTS_REQUEST, 1) for identity in WORKERS]
+    assert node.told == [(identity, messages.EventsRequest(1)) for identity in WORKERS]
     for identity in WORKERS:
         queries.tick(node.loop.now)
         assert not node.answers
@@ -112,7 +114,7 @@ def catalog(tmp_path):
 
 
 def test_the_ring_records_the_events_and_the_drop_count_of_a_worker(catalog):
-    catalog.record_worker_events(b"worker-1", 41, packed(3), [7, [], [], 0])
+    catalog.record_worker_events(b"worker-1", 41, packed(3), TaskStats(7))
     kinds = [event.kind for event in catalog.events.select()]
     assert kinds == ["node_started", *["call_executed"] * 3, "events_dropped"]
     (dropped,) = catalog.events.select(kind="events_dropped")
@@ -142,6 +144,6 @@ def test_a_malformed_or_oversized_batch_is_rejected(catalog, batch):
     ],
 )
 def test_the_fields_of_an_events_message_are_validated(fields):
-    message = frames.unpack(frames.pack(messages.EVENTS, *fields))
+    message = encode(messages.Events(*fields))
     with pytest.raises(RemoteProtocolError, match="EVENTS with a malformed"):
-        check_fields(message)
+        decode(message)

@@ -5,11 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.wire import decode, forged, plain
 from zray.brokers.telemetry import metrics as of_node
 from zray.client.metrics import Metrics
+from zray.errors import RemoteProtocolError
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.limits import METRIC_SERIES_MAX
-from zray.protocol.metrics import COUNTER, GAUGE, is_metrics
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.metrics import COUNTER, GAUGE, Metric
 from zray.util.metrics import Counter, Gauge, Histogram
 
 ONE, OTHER = b"worker-1", b"worker-2"
@@ -19,7 +22,10 @@ ONE, OTHER = b"worker-1", b"worker-2"
 def client():
     sent, due = [], []
     return SimpleNamespace(
-        sent=sent, due=due, report_in=due.append, notify=lambda _kind, rows: sent.append(rows)
+        sent=sent,
+        due=due,
+        report_in=due.append,
+        notify=lambda rpc: sent.append(plain(encode(rpc))[1]),
     )
 
 
@@ -38,7 +44,6 @@ def test_a_client_batches_updates_and_sends_deltas(client):
         [1, "last", "", [], [], [2.0]],
         [2, "sizes", "", [], [5.0, 10.0], [2.0, 0.0, 1.0, 105.0]],
     ]
-    assert is_metrics(rows)
     metrics.send()
     assert len(client.sent) == 1, "nothing has changed"
 
@@ -65,17 +70,19 @@ def test_long_descriptions_and_undecodable_tags_are_sanitized(client):
     metrics.count("seen", "text" * 500, {"file": "\udcff" * 900}, 1.0)
     metrics.send()
     (rows,) = client.sent
-    assert is_metrics(unpackb(packb(rows)))
+    assert set(rows[0][3][0][1]) == {"?"}
 
 
 def counted(value, tag="a"):
-    return [COUNTER, "seen", "", [["kind", tag]], [], [value]]
+    return Metric(COUNTER, "seen", "", [("kind", tag)], [], [value])
 
 
 def test_a_node_adds_up_counters_and_keeps_the_last_value_of_a_gauge():
     metrics = of_node.Metrics()
-    metrics.update(ONE, [counted(1.0), counted(5.0, "b"), [GAUGE, "last", "", [], [], [1.0]]], 1.0)
-    metrics.update(OTHER, [counted(2.0), [GAUGE, "last", "", [], [], [7.0]]], 2.0)
+    metrics.update(
+        ONE, [counted(1.0), counted(5.0, "b"), Metric(GAUGE, "last", "", [], [], [1.0])], 1.0
+    )
+    metrics.update(OTHER, [counted(2.0), Metric(GAUGE, "last", "", [], [], [7.0])], 2.0)
     assert [row[5:] for row in metrics.rows()] == [[[3.0], 2.0], [[5.0], 1.0], [[7.0], 2.0]]
     metrics.process_died(ONE)
     assert len(metrics.rows()) == 3, "another process has set the gauge since"
@@ -102,8 +109,8 @@ def test_series_beyond_the_bound_are_counted():
     ],
 )
 def test_a_malformed_metric_row_is_rejected(row):
-    assert not is_metrics([row])
-    assert is_metrics([counted(1.0)])
+    with pytest.raises(RemoteProtocolError):
+        decode(forged(messages.Metrics, [row]))
 
 
 @pytest.mark.parametrize(

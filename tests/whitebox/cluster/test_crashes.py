@@ -46,7 +46,7 @@ def test_the_extent_of_a_worker_that_is_killed_during_a_put_is_freed(own_node):
         from zray.client import global_state
         from zray.protocol import messages
 
-        global_state.runtime().rpc.request(messages.ALLOCATE, 50_000_000)
+        global_state.runtime().rpc.request(messages.Allocate(50_000_000))
         os.kill(os.getpid(), signal.SIGKILL)
 
     with pytest.raises(WorkerCrashedError):

@@ -25,12 +25,14 @@ from hypothesis import strategies as st
 import zray
 from tests.cluster.programs import double
 from tests.waiting import wait_until
+from tests.wire import decode, forged
 from zray.client import global_state
 from zray.host.node_directory import new_process_id
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.direct_transport import DirectTransport
 from zray.net.endpoints import LISTENER_SUFFIX
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode, kind_of, kinds_of, name_of
 from zray.protocol.limits import (
     CHANNEL_MESSAGE_BYTES_MAX,
     HELLO_BYTES_MAX,
@@ -38,22 +40,14 @@ from zray.protocol.limits import (
     REPLY_BACKLOG_BYTES_MAX,
     UNNAMED_CONNECTIONS_MAX,
 )
-from zray.protocol.messages import MESSAGES
+from zray.protocol.specs import TaskSpec
 from zray.state import ask
 
 pytestmark = pytest.mark.node(object_store_memory=64 << 20)
-FIELDS = {row.kind: row.fields for row in MESSAGES}
+FIELDS = {kind: kind.__struct_fields__ for kind in kinds_of(messages.LocalMessage)}
 # STOP and GOODBYE are excluded, because the node rightly exits or disconnects on them.
-CALLS = [
-    row.kind
-    for row in MESSAGES
-    if row.channel == "calls"
-    and row.receiver == "node"
-    and row.kind not in (messages.STOP, messages.GOODBYE)
-]
-MAIL = [
-    row.kind for row in MESSAGES if row.channel == "mailbox" and row.receiver in ("node", "process")
-]
+CALLS = [kind for kind in kinds_of(messages.Rpc) if kind not in (messages.Stop, messages.Goodbye)]
+MAIL = [*kinds_of(messages.ToNode), messages.Ping]
 
 
 class Member:
@@ -66,13 +60,13 @@ class Member:
         self.lifeline = unix_stream.connect(path)
         self.lifeline.socket.settimeout(10)
         details = {"log": False, "path": [], "cwd": None, "namespace": "", "entrypoint": "hostile"}
-        self.lifeline.send(frames.pack(messages.HELLO, self.identity, role, os.getpid(), details))
+        self.lifeline.send(encode(messages.Hello(self.identity, role, os.getpid(), details)))
         welcome = self.lifeline.receive()
         assert welcome is not None
-        self.welcome = frames.unpack(welcome)[3]
+        self.welcome = decode(welcome).details
         self.calls = unix_stream.connect(path)
         self.calls.socket.settimeout(10)
-        self.calls.send(frames.pack(messages.HELLO, self.identity, "calls", os.getpid(), {}))
+        self.calls.send(encode(messages.Hello(self.identity, "calls", os.getpid(), {})))
         self.context = node_sockets.new_context()
         routing_id = tokens.routing_id(self.welcome["secret"], self.identity)
         self.peers = node_sockets.ProcessDealers(self.context, routing_id)
@@ -83,12 +77,12 @@ class Member:
 
     def answered(self) -> bool:
         """Request the status after all earlier messages, and skip the replies to those."""
-        self.calls.send(frames.pack(messages.INSPECT, "status", {}))
+        self.calls.send(encode(messages.Inspect("status", {})))
         deadline = time.monotonic() + 10
         while time.monotonic() < deadline:
             reply = self.calls.receive()
             assert reply is not None, "the node has closed the connection"
-            value = frames.unpack(reply)[4]
+            value = decode(reply).value
             if isinstance(value, dict) and "malformed_messages" in value:
                 return True
         return False
@@ -164,15 +158,15 @@ STRANGE_HELLOS = [
     framed(b""),
     framed(os.urandom(100)),
     framed(b"\xc1"),
-    framed(msgpack.packb([PROTOCOL_VERSION + 1, messages.HELLO, 0, ID, "driver", 1, {}])),
-    framed(msgpack.packb([PROTOCOL_VERSION, messages.SUBMIT, 0, []])),
-    framed(msgpack.packb([PROTOCOL_VERSION, messages.HELLO, 0, ID, "driver"])),
+    framed(msgpack.packb([PROTOCOL_VERSION - 1, kind_of(messages.Hello), 0, ID, "driver", 1, {}])),
+    framed(forged(messages.Submit, [])),
+    framed(forged(messages.Hello, ID, "driver")),
     framed(msgpack.packb({"version": 1})),
     framed(msgpack.packb(7)),
     framed(b"\x91" * 100_000),
     framed(b"\xdd\xff\xff\xff\xff"),
     *(
-        framed(frames.pack(messages.HELLO, *fields))
+        framed(encode(messages.Hello(*fields)))
         for fields in [
             (b"short", "driver", 1, {}),
             ("text", "driver", 1, {}),
@@ -214,7 +208,7 @@ def test_a_process_with_an_id_of_another_node_is_rejected(node):
     for identity in (bytes(4) + ID[:4], neighbour, own):
         for role in ("driver", "observer", "worker", "calls"):
             with connect(node) as sock:
-                sock.sendall(framed(frames.pack(messages.HELLO, identity, role, os.getpid(), {})))
+                sock.sendall(framed(encode(messages.Hello(identity, role, os.getpid(), {}))))
                 assert sock.recv(100) == b""
     assert malformed() == before + 12
     said = Path(node["directory"], "node.log").read_text(errors="replace")
@@ -230,7 +224,7 @@ def test_a_hello_with_the_id_of_a_connected_process_is_rejected(node, member):
         (member.identity, "worker"),
     ]:
         with connect(node) as sock:
-            sock.sendall(framed(frames.pack(messages.HELLO, identity, role, 1, {})))
+            sock.sendall(framed(encode(messages.Hello(identity, role, 1, {}))))
             assert sock.recv(100) == b""
     assert malformed() == before + 4
     assert member.answered()
@@ -250,9 +244,9 @@ def test_a_process_cannot_open_the_rpc_stream_of_another_process(node):
     path = os.path.join(node["directory"], "node.sock")
     identity, before = new_process_id(node["directory"]), malformed()
     with contextlib.closing(unix_stream.connect(path)) as lifeline:
-        lifeline.send(frames.pack(messages.HELLO, identity, "driver", os.getpid(), {"log": False}))
+        lifeline.send(encode(messages.Hello(identity, "driver", os.getpid(), {"log": False})))
         assert lifeline.receive() is not None
-        hello = framed(frames.pack(messages.HELLO, identity, "calls", os.getpid(), {}))
+        hello = framed(encode(messages.Hello(identity, "calls", os.getpid(), {})))
         subprocess.run(
             [sys.executable, "-c", HELLO_FOR_CALLS, path, hello.hex()], check=True, timeout=20
         )
@@ -339,27 +333,27 @@ def test_a_member_with_an_oversize_length_prefix_is_disconnected(node, member, s
 def test_a_large_message_right_after_hello_is_accepted(node):
     member = Member(node["directory"])
     value = os.urandom(5 * HELLO_BYTES_MAX)
-    member.calls.send(frames.pack(messages.KV, "put", ["n", b"key", value, True]))
+    member.calls.send(encode(messages.Kv("put", ["n", b"key", value, True])))
     assert member.calls.receive() is not None
-    member.calls.send(frames.pack(messages.KV, "get", ["n", b"key"]))
+    member.calls.send(encode(messages.Kv("get", ["n", b"key"])))
     # The reply exceeds the socket buffer, and the node must not block on it.
     assert zray.get(double.remote(2), timeout=20) == 4
     reply = member.calls.receive()
     member.close()
     assert reply is not None
-    assert frames.unpack(reply)[4] == value
+    assert decode(reply).value == value
 
 
 def test_a_member_that_never_reads_its_replies_is_disconnected(node):
     process = psutil.Process(node["pid"])
     member = Member(node["directory"])
     value = bytes(16 << 20)
-    member.calls.send(frames.pack(messages.KV, "put", ["n", b"large", value, True]))
+    member.calls.send(encode(messages.Kv("put", ["n", b"large", value, True])))
     assert member.calls.receive() is not None
     before = malformed()
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):
         for _ in range(2 * REPLY_BACKLOG_BYTES_MAX // len(value)):
-            member.calls.send(frames.pack(messages.KV, "get", ["n", b"large"]))
+            member.calls.send(encode(messages.Kv("get", ["n", b"large"])))
     wait_until(lambda: malformed() == before + 1)
     assert process.memory_info().rss < 2 * REPLY_BACKLOG_BYTES_MAX
     member.close()
@@ -375,7 +369,7 @@ def test_random_bytes_from_an_unauthenticated_peer_are_dropped(node, member):
     stranger.connect(b"node", ask("status") and member.welcome["endpoint"])
     for size in (0, 1, 10, 1000, 100_000):
         stranger.send(b"node", os.urandom(size), [os.urandom(size), b""])
-        stranger.send(b"node", frames.pack(messages.SUBMIT, [], payloads=0))
+        stranger.send(b"node", encode(messages.Submit([])))
     wait_until(lambda: malformed() >= 10)
     stranger.close()
     context.destroy(0)
@@ -385,9 +379,9 @@ def test_frames_that_do_not_match_their_header_are_counted(node, member):
     before = malformed()
     member.mail(b"")
     member.mail(os.urandom(50), b"payload")
-    member.mail(frames.pack(messages.SUBMIT, [[0, 1, 1, 0, 1, 0, 3]], payloads=1))
-    member.mail(frames.pack(messages.SUBMIT, [], payloads=0), b"unannounced")
-    member.mail(frames.pack(messages.RUN, *[None] * len(FIELDS[messages.RUN])))
+    member.mail(encode(messages.Submit([[0, 1, 1, 0, 1, 0, 3]])))
+    member.mail(encode(messages.Submit([])), b"unannounced")
+    member.mail(encode(messages.Run(*[None] * len(FIELDS[messages.Run]))))
     wait_until(lambda: malformed() >= before + 5)
     assert member.answered()
 
@@ -463,7 +457,7 @@ NEARLY_RIGHT = {
     "started": ROWS,
     "spec": SPEC,
     "options": DETAILS,
-    "bytes": NUMBERS,
+    "nbytes": NUMBERS,
     "offset": NUMBERS,
     "offsets": st.lists(NUMBERS, max_size=4),
     "process": st.binary(min_size=8, max_size=8),
@@ -502,7 +496,7 @@ UNPACKABLE = (OverflowError, ValueError, TypeError, UnicodeEncodeError)
 
 def packable(fields: list) -> bytes | None:
     with contextlib.suppress(*UNPACKABLE):
-        return frames.pack(messages.PING, *fields)
+        return forged(messages.Ping, *fields)
     return None
 
 
@@ -511,9 +505,7 @@ def sender_of_absurd_things(node) -> Iterator[Member]:
     """Yield a Member with one task class, and check that the node still answers it afterwards."""
     sender = Member(node["directory"])
     sender.calls.send(
-        frames.pack(
-            messages.REGISTER_TASK_SPEC, 0, [b"f", "f", {"CPU": 10000}, 1, 0, None, 0, {}, 0]
-        )
+        encode(messages.RegisterTaskSpec(0, TaskSpec(b"f", "f", {"CPU": 10000}, 1, 0)))
     )
     try:
         yield sender
@@ -528,7 +520,7 @@ FUZZ = settings(
 )
 
 
-@pytest.mark.parametrize("kind", CALLS, ids=[messages.NAMES[kind] for kind in CALLS])
+@pytest.mark.parametrize("kind", CALLS, ids=name_of)
 def test_fuzzed_rpc_fields_do_not_stop_the_node(node, kind):
     with sender_of_absurd_things(node) as sender:
 
@@ -536,12 +528,12 @@ def test_fuzzed_rpc_fields_do_not_stop_the_node(node, kind):
         @given(fields_of(kind))
         def send(fields):
             with contextlib.suppress(*UNPACKABLE):
-                sender.calls.send(frames.pack(kind, *fields))
+                sender.calls.send(forged(kind, *fields))
 
         send()
 
 
-@pytest.mark.parametrize("kind", MAIL, ids=messages.NAMES.get)
+@pytest.mark.parametrize("kind", MAIL, ids=name_of)
 def test_fuzzed_message_fields_do_not_stop_the_node(node, kind):
     with sender_of_absurd_things(node) as sender:
 
@@ -549,7 +541,7 @@ def test_fuzzed_message_fields_do_not_stop_the_node(node, kind):
         @given(fields_of(kind), st.lists(st.binary(max_size=30), max_size=3))
         def send(fields, payloads):
             with contextlib.suppress(*UNPACKABLE):
-                sender.mail(frames.pack(kind, *fields, payloads=len(payloads)), *payloads)
+                sender.mail(forged(kind, *fields), *payloads)
 
         send()
 
@@ -562,10 +554,10 @@ def test_a_member_cannot_free_or_replace_the_objects_of_others(node, member):
     row = next(row for row in ask("objects") if row["bytes"] >= 1 << 20)
     identity = bytes.fromhex(row["object_id"])
     for offset in range(0, 8 << 20, 4096):
-        member.calls.send(frames.pack(messages.FREE, [offset]))
-    member.calls.send(frames.pack(messages.REGISTER, identity, 0, 4096, [], member.identity))
-    member.calls.send(frames.pack(messages.UNPINNED, [identity]))
-    member.mail(frames.pack(messages.REMOVE_REF, [[identity, 5]], [identity]))
+        member.calls.send(encode(messages.Free([offset])))
+    member.calls.send(encode(messages.Register(identity, 0, 4096, [], member.identity)))
+    member.calls.send(encode(messages.Unpinned([identity])))
+    member.mail(encode(messages.RemoveRef([[identity, 5]], [identity])))
     assert member.answered()
     assert (zray.get(ref) == 7).all()
     others = [zray.put(np.full(1 << 20, 9, "u1")) for _ in range(20)]
@@ -588,7 +580,7 @@ def test_drivers_and_workers_survive_garbage_from_a_member_on_a_direct_channel(n
     endpoint = node_sockets.ipc_endpoint(directory, identity.hex())
     ways = DirectTransport(endpoint, identity, on_backlog=lambda: None)
     ways.authorize(member.welcome["secret"], member.welcome["node"])
-    kinds = [row.kind for row in MESSAGES if row.channel == "mailbox"]
+    kinds = kinds_of(messages.OnTransport)
     for name in inboxes():
         peer = bytes.fromhex(name)
         ways.connect(peer, node_sockets.ipc_endpoint(directory, name))
@@ -596,7 +588,7 @@ def test_drivers_and_workers_survive_garbage_from_a_member_on_a_direct_channel(n
         ways.send(peer, os.urandom(200), [b"x"])
         for kind in kinds:
             for value in (None, -1, 1 << 63, [], [[]], {}, "text", b"bytes", [[1, 2, 3]]):
-                header = frames.pack(kind, *[value] * len(FIELDS[kind]), payloads=1)
+                header = forged(kind, *[value] * len(FIELDS[kind]))
                 ways.send(peer, header, [b"\xc1"])
         assert zray.get(double.remote(2), timeout=20) == 4
         assert ways.knows(peer)
@@ -628,7 +620,7 @@ class Trap:
 def results_of(number: int, path: str) -> tuple[bytes, bytes]:
     """Return a RESULTS message for task ``number`` whose value is a Trap."""
     value = pickle.dumps(Trap(path), 5)
-    header = frames.pack(messages.RESULTS, number, 0, 1, False, 0, payloads=1)
+    header = encode(messages.Results(number, 0, 1, False, 0))
     return header, msgpack.packb([value])
 
 
@@ -695,9 +687,9 @@ def test_the_node_rejects_messages_with_a_spoofed_sender(node, member):
         strangers.append(node_sockets.ProcessDealers(context, identity))
         strangers[-1].connect(b"node", member.welcome["endpoint"])
         for _ in range(3):
-            strangers[-1].send(b"node", frames.pack(messages.PING))
+            strangers[-1].send(b"node", encode(messages.Ping()))
     wait_until(lambda: malformed() == before + 6)
-    member.mail(frames.pack(messages.PING))
+    member.mail(encode(messages.Ping()))
     assert member.answered()
     assert malformed() == before + 6
     for stranger in strangers:

@@ -15,5 +15,5 @@ pytestmark = pytest.mark.usefixtures("node")
 def test_an_oversized_request_is_rejected_before_it_is_sent() -> None:
     runtime = zray.client.global_state.runtime()
     with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):
-        runtime.rpc.request(messages.INSPECT, "x" * CHANNEL_MESSAGE_BYTES_MAX, {})
+        runtime.rpc.request(messages.Inspect("x" * CHANNEL_MESSAGE_BYTES_MAX, {}))
     assert zray.get(task.remote(), timeout=20) == 1

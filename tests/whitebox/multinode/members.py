@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 from tests.waiting import wait_until
+from tests.wire import decode
 from zray.net.curve import ClusterKeys
 from zray.net.link_routes import Routes
 from zray.net.node_sockets import new_context
@@ -91,7 +92,7 @@ class Member:
             for envelope in sealed:
                 message = Reassembly().add(envelope)
                 assert message is not None
-                found.append((destination_of(envelope), frames.unpack(message[1])))
+                found.append((destination_of(envelope), decode(message[1])))
         return found
 
     def step(self) -> None:

@@ -27,6 +27,7 @@ from zray.launch.admin_client import AdminClient
 from zray.net.curve import ClusterKeys, Role
 from zray.net.peer_dealers import LinkState
 from zray.protocol import frames, messages, peer_messages
+from zray.protocol.codec import kind_of
 from zray.protocol.ids import process_id
 from zray.protocol.relay import seal
 from zray.testing import Cluster, TestNode
@@ -165,7 +166,7 @@ def _lies(third: bytes) -> dict[str, tuple[int, list[Any]]]:
         ),
         "the end of another's job": (peer_messages.JOB_ENDED, [worker.hex()]),
         "the state of another's actor": (
-            messages.ACTOR_STATE,
+            kind_of(messages.ActorState),
             [[[thing, "DEAD", None, None, 9, None]]],
         ),
         "where another's object is": (peer_messages.LOCATE_REPLY, [[[thing, b"\x80", -1, []]]]),

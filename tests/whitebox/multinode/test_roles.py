@@ -20,7 +20,8 @@ from tests.house.sources import ROOT
 from tests.waiting import wait_until
 from tests.whitebox.multinode.members import Member
 from zray.net.curve import ClusterKeys
-from zray.protocol import frames, messages, peer_messages
+from zray.protocol import messages, peer_messages
+from zray.protocol.codec import encode, kind_of
 from zray.protocol.roles import Role
 from zray.serialization.exceptions import decode_exception
 from zray.serialization.safe_codec import encode_data
@@ -182,8 +183,8 @@ SINGS = b"cos\nmkdir\n(V%s\ntR."
 
 def find_service(actor: Any, member: Member) -> tuple[bytes, bytes]:
     """Return the actor's id and its worker, as the node reports them to a member."""
-    member.say(messages.WATCH_ACTOR, actor._actor_id)
-    states = wait_until(lambda: member.heard(messages.ACTOR_STATE))
+    member.say(kind_of(messages.WatchActor), actor._actor_id)
+    states = wait_until(lambda: member.heard(kind_of(messages.ActorState)))
     row = states[-1][0][3][0]
     return row[0], row[2]
 
@@ -205,26 +206,26 @@ def test_pickled_arguments_of_a_gateway_are_never_unpickled(
         ),
         start=1,
     ):
-        packed = frames.pack(messages.CALL, [[actor, number, "echo", 1, arguments]], 0)
+        packed = encode(messages.Call([[actor, number, "echo", 1, arguments]], 0))
         member.relay(worker, packed)
     replies = wait_until(lambda: (found := member.told())[3:] and found)
     for number, (receiver, told) in enumerate(replies, start=1):
         assert receiver == member.driver
-        assert told[1] == messages.REPLIES
-        assert told[3] == [number]
+        assert isinstance(told, messages.Replies)
+        assert told.numbers == [number]
         with pytest.raises(zray.errors.SecurityError, match="pickled"):
-            raise decode_exception(told[4][0][1:])
-    fine = frames.pack(messages.CALL, [[actor, 9, "count", 1, encode_data(())]], 0)
+            raise decode_exception(told.outcomes[0][1:])
+    fine = encode(messages.Call([[actor, 9, "count", 1, encode_data(())]], 0))
     member.relay(worker, fine)
     answer = wait_until(lambda: member.told()[4:])
-    assert pickle.loads(answer[0][1][4][0]) >= 0
+    assert pickle.loads(answer[0][1].outcomes[0]) >= 0
     assert not canary.exists()
 
 
 @pytest.mark.parametrize(
     "lie",
     [
-        lambda member: (messages.KILL_ACTOR, b"a" * 16, True),
+        lambda member: (kind_of(messages.KillActor), b"a" * 16, True),
         lambda member: (peer_messages.CODE, b"f" * 16, b"code", None),
         lambda member: (peer_messages.REQUEST_WORKER, 1, {}, {}, [], False, False, False),
         lambda member: (peer_messages.LOCATE_REPLY, [[b"o" * 16, pickle.dumps(1), 5, []]]),
@@ -264,7 +265,7 @@ def test_a_member_that_relays_with_a_forged_source_is_disconnected(
     member.await_welcome()
     worker = find_service(service[1], member)[1]
     stranger = bytes.fromhex(service[0].nodes[1].node_id)[:4] + b"0001"
-    member.relay(worker, frames.pack(messages.PING), source=stranger)
+    member.relay(worker, encode(messages.Ping()), source=stranger)
     member.await_end()
     assert zray.get(service[1].count.remote(), timeout=20) >= 0
 

@@ -11,13 +11,15 @@ import pytest
 
 from tests.offline import OfflineConnection
 from tests.waiting import wait_until
+from tests.wire import plain
 from zray import errors
 from zray.client.buffer_pool import BufferPool
 from zray.client.requests import RequestQueue
 from zray.client.rpc import RpcClient
 from zray.interrupts.atomic import atomically
 from zray.net.rpc_stream import RpcStream
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.serialization.exceptions import encode_exception
 
 SIZE = 1 << 20
@@ -53,7 +55,7 @@ class Node(OfflineConnection):
 
     def answer(self, value: object, refusal: bytes | None = None) -> None:
         """Write the node's reply to the pending or next request."""
-        packed = frames.pack(messages.RPC_REPLY, refusal, value)
+        packed = encode(messages.RpcReply(refusal, value))
         self.theirs.sendall(struct.pack("<I", len(packed)) + packed)
 
     def heard(self) -> list[tuple[int, object]]:
@@ -66,8 +68,7 @@ class Node(OfflineConnection):
             pass
         while data:
             (length,) = struct.unpack_from("<I", data)
-            message = frames.unpack(data[4 : 4 + length])
-            found.append((message[1], message[3]))
+            found.append(tuple(plain(data[4 : 4 + length])))
             data = data[4 + length :]
         return found
 
@@ -85,12 +86,12 @@ def test_taking_the_last_idle_extent_prefetches_more(node: Node) -> None:
     assert node.take(SIZE) == (0, SIZE, True)
     assert node.take(SIZE) == (SIZE, SIZE, False)
     node.flush()
-    assert node.heard() == [(messages.ALLOCATE, SIZE), (messages.SPARES, SIZE)]
+    assert node.heard() == [(messages.Allocate, SIZE), (messages.Spares, SIZE)]
     node.answer([[2 * SIZE], [3 * SIZE]])
     assert node.take(SIZE) == (2 * SIZE, SIZE, False)
     assert node.take(SIZE) == (3 * SIZE, SIZE, True), "the extent must be committed"
     node.flush()
-    assert node.heard() == [(messages.SPARES, SIZE)], "the client requests more without waiting"
+    assert node.heard() == [(messages.Spares, SIZE)], "the client requests more without waiting"
 
 
 def test_take_blocks_on_the_node_if_the_prefetch_was_empty(node: Node) -> None:
@@ -123,7 +124,7 @@ def test_unread_prefetched_extents_are_returned_under_memory_pressure(node: Node
     node.extents.collect_prefetches()
     node.extents.free_idle()
     node.flush()
-    assert node.heard() == [(messages.FREE, [3 * SIZE, 2 * SIZE])]
+    assert node.heard() == [(messages.Free, [3 * SIZE, 2 * SIZE])]
 
 
 def test_an_unassigned_extent_is_returned_by_the_next_take(node: Node) -> None:
@@ -131,7 +132,7 @@ def test_an_unassigned_extent_is_returned_by_the_next_take(node: Node) -> None:
     node.extents.take(SIZE)
     node.heard()
     node.take(SIZE)
-    assert node.heard() == [(messages.FREE, [0])]
+    assert node.heard() == [(messages.Free, [0])]
 
 
 def test_a_prefetch_error_is_raised_once(node: Node) -> None:
@@ -164,7 +165,7 @@ def test_no_prefetch_is_sent_while_another_thread_waits_for_space(node: Node) ->
     """The node would reply to the prefetch first, and the two replies would be swapped."""
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(node.take, 2 * SIZE)
-        assert wait_until(node.heard) == [(messages.ALLOCATE, 2 * SIZE)]
+        assert wait_until(node.heard) == [(messages.Allocate, 2 * SIZE)]
         assert node.extents.take_idle(SIZE) is None
         node.flush()
         heard = node.heard()
@@ -172,4 +173,4 @@ def test_no_prefetch_is_sent_while_another_thread_waits_for_space(node: Node) ->
         assert waiting.result(10) == (0, 2 * SIZE, False)
     assert heard == []
     node.flush()
-    assert node.heard() == [(messages.SPARES, SIZE)]
+    assert node.heard() == [(messages.Spares, SIZE)]

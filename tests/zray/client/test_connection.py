@@ -26,7 +26,7 @@ class Streams:
     def send(self, peer: Any, *_frames: Any) -> bool:
         then = _frames[-1]
         if type(peer) is list:  # An RPC write: meanwhile another thread queues a message.
-            self.session.outbox.message(WORKER, messages.PING)
+            self.session.outbox.message(WORKER, messages.Ping())
         else:
             self.sent.append(peer)
         if callable(then):
@@ -38,7 +38,7 @@ def test_a_message_added_while_calls_are_written_is_sent_once() -> None:
     """Regression: both this flush and the next sent it, so tasks ran twice."""
     client = OfflineClient()
     client.connection.rpc_stream = client.connection.transport = streams = Streams(client.session)
-    client.session.outbox.call(messages.GOODBYE, False, True, False)
+    client.session.outbox.call(messages.Goodbye(False, True, False))
     client.sender.flush()
     client.sender.flush()
     assert streams.sent == [WORKER]
@@ -61,9 +61,9 @@ def test_remote_results_are_sent_before_the_node_is_told_that_the_task_finished(
         left.extend(map(bytes.decode, rows)),
         then(),
     )
-    client.session.outbox.message(CALLER, messages.PING)
-    client.session.outbox.message(NODE, messages.FINISHED, [])
-    client.session.outbox.message(CALLER, messages.PING)
+    client.session.outbox.message(CALLER, messages.Ping())
+    client.session.outbox.message(NODE, messages.Finished([]))
+    client.session.outbox.message(CALLER, messages.Ping())
     client.sender.flush()
     assert left == ["results", "report", "results"]
 

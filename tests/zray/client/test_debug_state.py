@@ -5,9 +5,11 @@ import threading
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.client.debug_state import fit_to_message, install, is_user_code, stack_of
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 
 
@@ -17,13 +19,13 @@ def asked(session, about=None):
         connection=SimpleNamespace(control_handlers={}),
         lock=threading.RLock(),
         session=session,
-        sender=SimpleNamespace(notify=lambda *fields: said.append(fields)),
+        sender=SimpleNamespace(notify=lambda rpc: said.append((type(rpc), *astuple(rpc)))),
         lineage=SimpleNamespace(send=lambda: None),
     )
     install(runtime)
-    runtime.connection.control_handlers[messages.STATE_REQUEST](7, about)
+    runtime.connection.control_handlers[messages.StateRequest](messages.StateRequest(7, about))
     ((kind, question, state),) = said
-    assert (kind, question) == (messages.STATE, 7)
+    assert (kind, question) == (messages.State, 7)
     return state
 
 
@@ -37,7 +39,7 @@ def test_stacks_are_dropped_first_to_fit_one_message():
     threads = [{"name": "t", "stack": [line] * 30, "waits_for": []}] * 50
     held = [{"task": bytes(16), "name": "f", "actor": b"", "waits_for": []}] * 10
     state = fit_to_message({"pid": 1, "threads": threads, "held": held})
-    assert len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
+    assert len(encode(messages.State(0, state))) <= PROCESS_STATE_BYTES_MAX
     assert state["threads"] == []
     assert state["held"] == held
     small = {"pid": 1, "threads": threads[:1], "held": held}
@@ -51,7 +53,7 @@ def test_rows_that_do_not_fit_into_one_message_are_merged_and_stay_counted(colum
         return {"task": bytes(16), "name": "f", "actor": bytes(16), "count": 2, column: other}
 
     state = fit_to_message({"pid": 1, "queued": [row(index) for index in range(10_000)]})
-    assert len(frames.pack(messages.STATE, 0, state)) <= PROCESS_STATE_BYTES_MAX
+    assert len(encode(messages.State(0, state))) <= PROCESS_STATE_BYTES_MAX
     assert sum(row["count"] for row in state["queued"]) == 20_000
     assert column == "name" or {row["name"] for row in state["queued"]} == {"f"}
 

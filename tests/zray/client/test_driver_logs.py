@@ -11,7 +11,7 @@ from zray.protocol import messages
 
 def test_lines_go_to_the_stream_they_were_printed_to(capsys):
     lines = [("f 7", False, "one"), ("f 7", True, "two"), ("g 8", False, "three")]
-    control_handlers()[messages.LOG](lines)
+    control_handlers()[messages.Log](messages.Log(lines))
     assert capsys.readouterr() == ("(f 7) one\n(g 8) three\n", "(f 7) two\n")
 
 

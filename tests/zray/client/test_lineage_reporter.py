@@ -29,9 +29,8 @@ class Client:
     def report_in(self, seconds: float) -> None:
         self.due.append(seconds)
 
-    def notify(self, kind: int, *fields: Any) -> None:
-        assert kind == messages.LINEAGE_RECORDS
-        packed, dropped = fields
+    def notify(self, rpc: messages.LineageRecords) -> None:
+        packed, dropped = rpc.records, rpc.dropped
         self.sent += unpackb(packed)
         self.dropped += dropped
 

@@ -8,16 +8,17 @@ from __future__ import annotations
 import contextlib
 import gc
 from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 import msgpack
 import pytest
 
 from tests.offline import AllParts
+from tests.wire import decode
 from zray.api import _split_ready
 from zray.client.wait import CompletionQueue, split
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
+from zray.protocol.codec import encode
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
 from zray.session.reference_counter import Key
@@ -73,12 +74,12 @@ class Client(AllParts):
 
     def read(self) -> None:
         for number in self.inbox.popleft():
-            packed = frames.pack(messages.RESULTS, number, 0, 1, False, 0, payloads=1)
-            self.session.handle(WORKER, frames.unpack(packed), [msgpack.packb([VALUE])])
+            packed = encode(messages.Results(number, 0, 1, False, 0))
+            self.session.handle(WORKER, decode(packed), [msgpack.packb([VALUE])])
         if self.session.references.arrivals:
             self.session.after_arrival()
 
-    def wait_until(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
+    def wait_until(self, ready, timeout_s=None, keys=()) -> bool:
         while not ready():
             if not self.inbox:
                 assert timeout_s is not None, "the wait would hang"
@@ -190,8 +191,8 @@ def test_a_borrowed_ref_is_located_through_the_node(client: Any) -> None:
     ready, _others = split(client, [ref], [THEIRS], [], 1, 0.1)
     assert ready == []
     assert THEIRS in client.session.references.locating
-    packed = frames.pack(messages.LOCATED, [(THEIRS, VALUE, 1)])
-    client.session.handle(NODE, frames.unpack(packed), [])
+    packed = encode(messages.Located([(THEIRS, VALUE, 1)]))
+    client.session.handle(NODE, decode(packed), [])
     client.session.after_arrival()
     assert split(client, [ref], [THEIRS], [], 1, 0.1)[0] == [ref]
 

@@ -12,11 +12,11 @@ from zray.protocol.limits import DETACHED_JOBS_KEPT, JOB_LOG_BYTES_MAX
 
 
 class Store(dict):
-    def request(self, kind, op, arguments=()):
-        if kind == messages.LIST_NAMED:
-            return [[op, "000"]]
-        _namespace, key, *value = arguments
-        match op:
+    def request(self, rpc):
+        if isinstance(rpc, messages.ListNamed):
+            return [[rpc.namespace, "000"]]
+        _namespace, key, *value = rpc.arguments
+        match rpc.op:
             case "put":
                 self[key] = value[0]
             case "delete":

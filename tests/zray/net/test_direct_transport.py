@@ -23,7 +23,8 @@ from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.node_sockets import Message
 from zray.net.relay_sender import RelaySender
 from zray.net.send_buffer import SendBuffer
-from zray.protocol import frames, messages
+from zray.protocol import messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.limits import DIRECT_MESSAGE_BYTES_MAX, UNNAMED_CONNECTIONS_MAX
 from zray.protocol.relay import seal
@@ -31,7 +32,7 @@ from zray.protocol.relay import seal
 SECRET, NODE = b"s" * 32, node_id(b"home")
 ONE, TWO, THREE = (process_id(NODE, own) for own in (b"-one", b"-two", b"-tre"))
 ELSEWHERE = process_id(node_id(b"away"), b"-one")
-FORWARDED = frames.pack(messages.FORWARDED, payloads=1)
+FORWARDED = encode(messages.Forwarded())
 READY_ALONE = b"\x05READY"
 
 

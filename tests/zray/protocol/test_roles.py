@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zray.protocol import messages, peer_messages
+from zray.protocol.codec import kind_of
 from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.roles import Role, may_claim
 
@@ -41,7 +42,7 @@ def test_a_client_may_not_send_node_only_messages(kind: int) -> None:
         peer_messages.CODE,
         peer_messages.REQUEST_WORKER,
         peer_messages.LOCATE_REPLY,
-        messages.KILL_ACTOR,
+        kind_of(messages.KillActor),
     ],
 )
 def test_a_gateway_may_not_send_code_tasks_or_values(kind: int) -> None:

@@ -22,8 +22,9 @@ from hypothesis.stateful import (
 
 from tests.argument_records import stored_call
 from tests.outbox import sent
+from tests.wire import plain
 from zray.actors.methods.mailbox import LateCalls
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.ids import external_process_id, node_of, worker_id
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX
 from zray.protocol.packing import unpackb
@@ -78,9 +79,7 @@ class Client:
         self.outbox.messages.clear()
         found: list[tuple[bytes, list[Any]]] = []
         for peer, header, _payloads in queued:
-            message: list[Any] = frames.unpack(header)
-            assert message[1] == messages.CALL
-            found += [(peer, row) for row in message[3]]
+            found += [(peer, row) for row in plain(header)[1]]
         return found
 
 
@@ -119,7 +118,7 @@ def test_the_number_of_calls_per_message_is_bounded(client: Client, routes: int)
     made = [client.call() for _ in range(2 * CALLS_MAX + 5)]
     client.lives()
     client.calls.flush()
-    rows = [frames.unpack(header)[3] for _peer, header, _payloads in client.outbox.messages]
+    rows = [plain(header)[1] for _peer, header, _payloads in client.outbox.messages]
     assert [len(each) for each in rows] == [CALLS_MAX, CALLS_MAX, 4 + routes]
     assert [row[1] for each in rows for row in each if row[0] == ACTOR] == made
 
@@ -624,7 +623,7 @@ def test_a_call_sent_alone_transfers_the_references_of_its_large_arguments(
         assert [row for each in payloads for row in unpackb(each)] == [
             [identity, place] for identity in identities
         ]
-        assert sent(client.outbox, messages.TRANSFER_REFS) == [[worker, identities]] * len(wanted)
+        assert sent(client.outbox, messages.TransferRefs) == [[worker, identities]] * len(wanted)
 
 
 def test_the_batch_size_grows_with_the_number_of_pending_calls(client: Client) -> None:

@@ -7,9 +7,11 @@ import pytest
 
 from tests.argument_records import record
 from tests.whitebox.cluster.interrupting import interrupted_at, places_of
+from tests.wire import decode
 from tests.zray.session.test_session import BOOM, ME, ONE, TWO, WORKER, Client
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
+from zray.protocol.codec import encode
 from zray.protocol.ids import object_id
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.session.batches import MODE_CALLS
@@ -245,8 +247,8 @@ def test_an_interrupted_arrival_submits_or_fails_each_dependent_once(found, by_p
         argument = client.submit()
         hard = [client.hold(argument), client.hold(argument)]
         others = [with_nested(client, argument), map_over(client, argument)]
-        client.sent(messages.SUBMIT)
-        message = frames.unpack(frames.pack(messages.RESULTS, argument, 0, 1, True, 0, payloads=1))
+        client.sent(messages.Submit)
+        message = decode(encode(messages.Results(argument, 0, 1, True, 0)))
         return client, hard, others, partial(arrive, client.session, message)
 
     def arrive(session, message):
@@ -259,7 +261,7 @@ def test_an_interrupted_arrival_submits_or_fails_each_dependent_once(found, by_p
             interrupted_at(place, occurrence, event, by_profiler=by_profiler)
             client.session.repair_after_interrupt()
             event()
-            rows = [row for (rows,) in client.sent(messages.SUBMIT) for row in rows]
+            rows = [row for (rows,) in client.sent(messages.Submit) for row in rows]
             submitted = [row[1] + item for row in rows for item in range(row[3], row[4])]
             assert sorted(submitted) == sorted(others + hard * (found == ONE)), place
             assert found == ONE or [client.session.results[each] for each in hard] == [BOOM] * 2

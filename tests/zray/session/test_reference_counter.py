@@ -89,7 +89,7 @@ def test_a_bulk_drop_behaves_like_individual_drops(client: Client, other: str) -
     assert client.results.keys() == left
     assert client.freed == ([300] if other == "stored" else [])
     assert references.dropped_pending == ({300} if other == "pending" else set())
-    assert told == ([[messages.REMOVE_REF, [[mine(300), 1]], []]] if other == "shared" else [])
+    assert told == ([[messages.RemoveRef, [[mine(300), 1]], []]] if other == "shared" else [])
 
 
 def test_a_private_extent_is_freed_with_its_last_reference(client: Client) -> None:
@@ -148,16 +148,16 @@ def test_a_reference_escapes_once(client: Client) -> None:
     client.results[1] = PLAIN
     client.references.share(1)
     client.references.share(1)
-    assert client.told() == [[messages.SHARE, mine(1), PLAIN, [], True]]
-    assert client.drop(1) == [[messages.REMOVE_REF, [[mine(1), 1]], []]]
+    assert client.told() == [[messages.Share, mine(1), PLAIN, [], True]]
+    assert client.drop(1) == [[messages.RemoveRef, [[mine(1), 1]], []]]
 
 
 def test_a_pending_reference_is_published_when_its_outcome_arrives(client: Client) -> None:
     client.references.share(1)
     client.references.arrived(1, PLAIN)
     assert client.told() == [
-        [messages.SHARE, mine(1), None, [], True],
-        [messages.SHARE, mine(1), PLAIN, [], False],
+        [messages.Share, mine(1), None, [], True],
+        [messages.Share, mine(1), PLAIN, [], False],
     ]
 
 
@@ -165,10 +165,10 @@ def test_a_shared_pending_result_is_published_after_its_local_reference_is_dropp
     client: Client,
 ) -> None:
     client.references.share(1)
-    assert client.drop(1)[1] == [messages.REMOVE_REF, [[mine(1), 1]], []]
+    assert client.drop(1)[1] == [messages.RemoveRef, [[mine(1), 1]], []]
     client.references.arrived(1, PLAIN)
     client.references.collect()
-    assert client.told() == [[messages.SHARE, mine(1), PLAIN, [], False]]
+    assert client.told() == [[messages.Share, mine(1), PLAIN, [], False]]
     assert not client.results
 
 
@@ -193,20 +193,20 @@ def test_an_unreferenced_result_is_not_kept(client: Client) -> None:
 def test_a_stored_result_is_released_once(client: Client) -> None:
     client.references.arrived(1, STORED)
     client.references.duplicate_arrived(1, STORED)
-    assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
+    assert client.drop(1) == [[messages.RemoveRef, [], [mine(1)]]]
     client.references.duplicate_arrived(1, STORED)
-    assert client.drop() == [[messages.REMOVE_REF, [], [mine(1)]]]
+    assert client.drop() == [[messages.RemoveRef, [], [mine(1)]]]
 
 
 def test_a_result_with_nested_references_is_released_like_a_stored_one(client: Client) -> None:
     client.references.arrived(1, outcome.with_refs([THEIRS], PLAIN))
     assert client.results[1] == PLAIN
-    assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
+    assert client.drop(1) == [[messages.RemoveRef, [], [mine(1)]]]
 
 
 def test_an_error_releases_the_results_of_earlier_attempts(client: Client) -> None:
     client.references.arrived(1, ERROR)
-    assert client.drop() == [[messages.REMOVE_REF, [], [mine(1)]]]
+    assert client.drop() == [[messages.RemoveRef, [], [mine(1)]]]
 
 
 def test_sharing_a_stored_result_needs_no_message(client: Client) -> None:
@@ -220,16 +220,16 @@ def test_a_private_object_is_registered_when_it_escapes(client: Client) -> None:
     client.results[1] = STORED
     client.references.share(1)
     assert client.registered == [1]
-    assert client.drop(1) == [[messages.REMOVE_REF, [], [mine(1)]]]
+    assert client.drop(1) == [[messages.RemoveRef, [], [mine(1)]]]
     assert client.freed == []
 
 
 def test_only_the_first_reference_to_a_borrowed_object_is_reported(client: Client) -> None:
     client.references.restore(THEIRS)
     client.references.restore(THEIRS)
-    assert client.told() == [[messages.ADD_REF, [THEIRS], False]]
+    assert client.told() == [[messages.AddRef, [THEIRS], False]]
     assert client.drop(THEIRS) == []
-    assert client.drop(THEIRS) == [[messages.REMOVE_REF, [[THEIRS, 1]], []]]
+    assert client.drop(THEIRS) == [[messages.RemoveRef, [[THEIRS, 1]], []]]
 
 
 def test_an_own_reference_that_returns_after_a_drop_waits_for_its_result(client: Client) -> None:
@@ -247,7 +247,7 @@ def test_fetching_an_argument_does_not_lose_an_existing_reference(client: Client
     client.references.ref_granted(THEIRS, STORED)
     client.told()
     assert client.drop(THEIRS) == []
-    assert client.drop(THEIRS) == [[messages.REMOVE_REF, [[THEIRS, 2]], []]]
+    assert client.drop(THEIRS) == [[messages.RemoveRef, [[THEIRS, 2]], []]]
 
 
 def test_a_location_is_unpinned_unless_it_is_in_use(client: Client) -> None:
@@ -280,7 +280,7 @@ def test_a_location_from_before_a_release_is_ignored(client: Client, asks_again:
 
 def test_an_actors_handle_is_counted_and_never_awaited(client: Client) -> None:
     client.references.actor_created(1)
-    assert client.drop(1) == [[messages.REMOVE_REF, [[mine(1), 1]], []]]
+    assert client.drop(1) == [[messages.RemoveRef, [[mine(1), 1]], []]]
     assert not client.references.dropped_pending
 
 

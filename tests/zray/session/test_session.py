@@ -11,7 +11,9 @@ import pytest
 
 from tests.argument_records import record, submit_map
 from tests.outbox import sent
-from zray.protocol import frames, messages, outcome
+from tests.wire import decode, received
+from zray.protocol import messages, outcome
+from zray.protocol.codec import encode
 from zray.protocol.ids import object_id, return_number
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_CALLS, TaskClass
@@ -31,17 +33,14 @@ class Client:
             TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0)
         )
 
-    def handle(
-        self, sender: bytes, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()
-    ) -> None:
-        packed = frames.pack(kind, *fields, payloads=len(payloads))
-        self.session.handle(sender, frames.unpack(packed), list(payloads))
+    def handle(self, sender, message, payloads=()):
+        self.session.handle(sender, received(message), list(payloads))
         self.session.after_arrival()
 
     def arrive(self, number: int, found: bytes) -> None:
         """Deliver the result of a task."""
         self.handle(
-            WORKER, messages.RESULTS, number, 0, 1, True, 0, payloads=(msgpack.packb([found]),)
+            WORKER, messages.Results(number, 0, 1, True, 0), payloads=(msgpack.packb([found]),)
         )
 
     def submit(self) -> int:
@@ -68,12 +67,12 @@ def client() -> Iterator[Client]:
 
 def test_a_task_is_submitted_when_its_last_argument_arrives(client: Client) -> None:
     first, second = client.submit(), client.submit()
-    client.sent(messages.SUBMIT)
+    client.sent(messages.Submit)
     client.hold(first, second)
     client.arrive(first, ONE)
-    assert client.sent(messages.SUBMIT) == []
+    assert client.sent(messages.Submit) == []
     client.arrive(second, TWO)
-    assert len(client.sent(messages.SUBMIT)) == 1
+    assert len(client.sent(messages.Submit)) == 1
 
 
 def test_the_middle_tasks_of_many_chains_are_sent_as_one_batch(client: Client) -> None:
@@ -82,12 +81,12 @@ def test_the_middle_tasks_of_many_chains_are_sent_as_one_batch(client: Client) -
     for first in firsts:
         middles.append(client.hold(first))
         client.hold(middles[-1])
-    client.sent(messages.SUBMIT)
+    client.sent(messages.Submit)
     for first in firsts:
-        packed = frames.pack(messages.RESULTS, first, 0, 1, True, 0, payloads=1)
-        client.session.handle(WORKER, frames.unpack(packed), [msgpack.packb([ONE])])
+        packed = encode(messages.Results(first, 0, 1, True, 0))
+        client.session.handle(WORKER, decode(packed), [msgpack.packb([ONE])])
     client.session.after_arrival()
-    assert [rows[0][1:3] for (rows,) in client.sent(messages.SUBMIT)] == [[middles[0], 5]]
+    assert [rows[0][1:3] for (rows,) in client.sent(messages.Submit)] == [[middles[0], 5]]
 
 
 @pytest.mark.parametrize("payloads", [(msgpack.packb([ONE, TWO]),), (ONE, TWO)])
@@ -97,7 +96,7 @@ def test_results_arrive_as_one_list_or_as_separate_payloads(
     tasks = client.session.tasks
     first, second = (tasks.submit(client.function, b"", None) for _ in range(2))
     client.session.flush()
-    client.handle(WORKER, messages.RESULTS, first, 0, 2, False, 0, payloads=payloads)
+    client.handle(WORKER, messages.Results(first, 0, 2, False, 0), payloads=payloads)
     assert [client.session.results[number] for number in (first, second)] == [ONE, TWO]
 
 
@@ -106,7 +105,7 @@ def test_replies_carry_results_inline_or_as_payloads(
     client: Client, listed: list[bytes], payloads: tuple[bytes, ...]
 ) -> None:
     number = client.submit()
-    client.handle(WORKER, messages.REPLIES, [number], listed, False, payloads=payloads)
+    client.handle(WORKER, messages.Replies([number], listed, False), payloads=payloads)
     assert client.session.results[number] == ONE
 
 
@@ -135,7 +134,7 @@ def test_a_waiting_call_is_in_the_outbox_once_its_argument_arrives(client: Clien
     session = client.session
     argument = client.submit()
     route = session.actors.route(ACTOR)
-    client.handle(NODE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, "endpoint", 0, b""]])
+    client.handle(NODE, messages.ActorState([[ACTOR, "ALIVE", WORKER, "endpoint", 0, b""]]))
     call = ActorCall(session.tasks.take_numbers(), "m", 1, None, None, 0)
     session.actors.call(route, call)
     session.resolver.add_actor_call(route, call.number, "m", record(), {argument: [0]})
@@ -147,12 +146,12 @@ def test_a_waiting_call_is_in_the_outbox_once_its_argument_arrives(client: Clien
 
 def test_an_error_among_the_items_of_a_map_does_not_end_the_others(client: Client) -> None:
     failed = client.submit()
-    client.sent(messages.SUBMIT)
+    client.sent(messages.Submit)
     batch = client.session.tasks.map_batch(client.function, MODE_CALLS, 3, [])
     calls = [(record(), {}), (record(), {failed: [0]}), (record(), {})]
     client.session.resolver.submit_map(batch, calls)
     client.arrive(failed, BOOM)
-    assert [rows[0][1:3] for (rows,) in client.sent(messages.SUBMIT)] == [[batch.first, 3]]
+    assert [rows[0][1:3] for (rows,) in client.sent(messages.Submit)] == [[batch.first, 3]]
     assert batch.done == bytearray(3)
 
 
@@ -161,14 +160,14 @@ def test_an_error_among_the_items_of_a_map_does_not_end_the_others(client: Clien
 
 def test_after_a_death_the_session_reconciles_its_tasks_with_the_node(client: Client) -> None:
     number = client.submit()
-    client.sent(messages.SUBMIT)
-    client.handle(NODE, messages.PROCESS_DIED, WORKER, "killed")
+    client.sent(messages.Submit)
+    client.handle(NODE, messages.ProcessDied(WORKER, "killed"))
     assert client.session.dead_workers
     client.session.reconcile()
-    assert client.sent(messages.RECONCILE) == [[[[number, 0, 1]]]]
-    client.handle(NODE, messages.RECONCILED, [[number, 0, 1]])
-    assert len(client.sent(messages.SUBMIT)) == 1
-    client.handle(NODE, messages.RECONCILED, [[number, 0, 1]])
+    assert client.sent(messages.Reconcile) == [[[[number, 0, 1]]]]
+    client.handle(NODE, messages.Reconciled([[number, 0, 1]]))
+    assert len(client.sent(messages.Submit)) == 1
+    client.handle(NODE, messages.Reconciled([[number, 0, 1]]))
     assert client.session.results == {number: b"\x02task"}
 
 
@@ -176,24 +175,24 @@ def test_a_reconcile_request_is_sent_after_the_submissions_that_it_covers(client
     """Found by simulation (seed 159): the request overtook a submission, which then ran twice."""
     client.submit()
     client.session.reconcile()
-    kinds = [frames.unpack(header)[1] for _peer, header, _p in client.session.outbox.messages]
-    assert kinds == [messages.SUBMIT, messages.RECONCILE]
+    kinds = [type(decode(header)) for _peer, header, _p in client.session.outbox.messages]
+    assert kinds == [messages.Submit, messages.Reconcile]
 
 
 def test_a_death_during_reconciliation_does_not_submit_a_task_twice(client: Client) -> None:
     """Found by simulation (seed 16933): two replies listed the task as missing, so it ran twice."""
     number = client.submit()
-    client.sent(messages.SUBMIT)
-    client.handle(NODE, messages.PROCESS_DIED, WORKER, "killed")
+    client.sent(messages.Submit)
+    client.handle(NODE, messages.ProcessDied(WORKER, "killed"))
     client.session.reconcile()
-    client.handle(NODE, messages.PROCESS_DIED, OTHER, "killed")
+    client.handle(NODE, messages.ProcessDied(OTHER, "killed"))
     client.session.reconcile()
-    assert len(client.sent(messages.RECONCILE)) == 1
-    client.handle(NODE, messages.RECONCILED, [[number, 0, 1]])
-    assert len(client.sent(messages.SUBMIT)) == 1
+    assert len(client.sent(messages.Reconcile)) == 1
+    client.handle(NODE, messages.Reconciled([[number, 0, 1]]))
+    assert len(client.sent(messages.Submit)) == 1
     assert client.session.dead_workers, "the I/O layer would not reconcile the other worker"
     client.session.reconcile()
-    assert client.sent(messages.RECONCILE) == [[[[number, 0, 1]]]]
+    assert client.sent(messages.Reconcile) == [[[[number, 0, 1]]]]
 
 
 def test_orphaned_results_are_released_unless_the_session_uses_them(client: Client) -> None:
@@ -202,9 +201,9 @@ def test_orphaned_results_are_released_unless_the_session_uses_them(client: Clie
     client.arrive(read, outcome.stored(4096, 100))
     client.arrive(dropped, outcome.stored(8192, 100))
     client.session.references.garbage.append(dropped)
-    assert client.sent(messages.REMOVE_REF) == [[[], [object_id(ME, dropped)]]]
-    client.handle(NODE, messages.ORPHANED_RESULTS, [object_id(ME, read), object_id(ME, dropped)])
-    assert client.sent(messages.REMOVE_REF) == [[[], [object_id(ME, dropped)]]]
+    assert client.sent(messages.RemoveRef) == [[[], [object_id(ME, dropped)]]]
+    client.handle(NODE, messages.OrphanedResults([object_id(ME, read), object_id(ME, dropped)]))
+    assert client.sent(messages.RemoveRef) == [[[], [object_id(ME, dropped)]]]
 
 
 @pytest.mark.parametrize("again", [ONE, BOOM, outcome.stored(4096, 100)])
@@ -212,13 +211,13 @@ def test_an_orphaned_result_of_a_retried_task_is_kept_until_the_retry_finishes(
     client: Client, again: bytes
 ) -> None:
     number = client.submit()
-    client.handle(NODE, messages.ORPHANED_RESULTS, [object_id(ME, number)])
-    assert not client.sent(messages.REMOVE_REF), "the retry may have registered the object again"
+    client.handle(NODE, messages.OrphanedResults([object_id(ME, number)]))
+    assert not client.sent(messages.RemoveRef), "the retry may have registered the object again"
     client.handle(
-        WORKER, messages.RESULTS, number, 0, 1, False, 0, payloads=(msgpack.packb([again]),)
+        WORKER, messages.Results(number, 0, 1, False, 0), payloads=(msgpack.packb([again]),)
     )
     is_kept = again[0] == outcome.STORED
-    given_up = {each for _deltas, voided in client.sent(messages.REMOVE_REF) for each in voided}
+    given_up = {each for _deltas, voided in client.sent(messages.RemoveRef) for each in voided}
     assert given_up == (set() if is_kept else {object_id(ME, number)})
     assert not client.session.references.orphaned
 
@@ -231,16 +230,16 @@ def test_orphaned_items_of_a_closed_generator_are_released_immediately(client: C
     client.session.flush()
     client.session.streams.close(stream)
     item = object_id(ME, return_number(number, 2))
-    client.handle(NODE, messages.ORPHANED_RESULTS, [item])
-    assert client.sent(messages.REMOVE_REF) == [[[], [item]]]
+    client.handle(NODE, messages.OrphanedResults([item]))
+    assert client.sent(messages.RemoveRef) == [[[], [item]]]
 
 
 def test_orphaned_map_items_are_released_when_other_results_arrive(client: Client) -> None:
     batch = submit_map(client.session, client.function, 3)
     stored = [object_id(ME, batch.first + item) for item in range(3)]
-    client.handle(NODE, messages.ORPHANED_RESULTS, stored)
-    client.handle(WORKER, messages.MAP_RESULTS, batch.first, 1, 2, payloads=(b"\x80values",))
-    ((_deltas, given_up),) = client.sent(messages.REMOVE_REF)
+    client.handle(NODE, messages.OrphanedResults(stored))
+    client.handle(WORKER, messages.MapResults(batch.first, 1, 2), payloads=(b"\x80values",))
+    ((_deltas, given_up),) = client.sent(messages.RemoveRef)
     assert set(given_up) == set(stored[1:])
 
 
@@ -251,21 +250,21 @@ def test_an_orphaned_reply_is_released_when_a_restarted_actor_replies_differentl
 
     session = client.session
     route = session.actors.route(ACTOR)
-    client.handle(NODE, messages.ACTOR_STATE, [[ACTOR, "ALIVE", WORKER, "endpoint", 0, b""]])
+    client.handle(NODE, messages.ActorState([[ACTOR, "ALIVE", WORKER, "endpoint", 0, b""]]))
     call = ActorCall(session.tasks.take_numbers(), "m", 2, b"\x80args", None, 0)
     session.actors.call(route, call)
     first, second = (object_id(ME, return_number(call.number, index)) for index in (0, 1))
-    client.handle(WORKER, messages.REPLIES, [call.number], [ONE], False)
-    client.handle(NODE, messages.ORPHANED_RESULTS, [first, second])
-    assert client.sent(messages.REMOVE_REF) == [[[], [first]]]
-    client.handle(WORKER, messages.REPLIES, [return_number(call.number, 1)], [TWO], False)
-    assert client.sent(messages.REMOVE_REF) == [[[], [second]]]
+    client.handle(WORKER, messages.Replies([call.number], [ONE], False))
+    client.handle(NODE, messages.OrphanedResults([first, second]))
+    assert client.sent(messages.RemoveRef) == [[[], [first]]]
+    client.handle(WORKER, messages.Replies([return_number(call.number, 1)], [TWO], False))
+    assert client.sent(messages.RemoveRef) == [[[], [second]]]
 
 
 def test_only_the_node_is_trusted_about_deaths_and_failures(client: Client) -> None:
     number = client.submit()
-    client.handle(WORKER, messages.TASK_FAILED, number, [0], BOOM)
-    client.handle(WORKER, messages.PROCESS_DIED, WORKER, "a lie")
+    client.handle(WORKER, messages.TaskFailed(number, [0], BOOM))
+    client.handle(WORKER, messages.ProcessDied(WORKER, "a lie"))
     assert not client.session.results
     assert not client.session.dead_workers
 
@@ -279,9 +278,9 @@ def test_actor_arguments_are_sent_when_they_are_ready(client: Client) -> None:
     route = session.actors.route(object_id(ME, session.tasks.take_numbers()))
     assert not session.resolver.resolve_now(record(), {argument: [0]})
     session.defer_actor_arguments(route, record(), {argument: [0]})
-    assert not client.sent(messages.ACTOR_ARGUMENTS)
+    assert not client.sent(messages.ActorArguments)
     client.arrive(argument, ONE)
-    actor, arguments, error = client.sent(messages.ACTOR_ARGUMENTS)[0]
+    actor, arguments, error = client.sent(messages.ActorArguments)[0]
     assert (actor, error) == (route.actor, b"")
     assert arguments == record(entries={0: (object_id(ME, argument), ONE)}).pack()
 
@@ -294,7 +293,7 @@ def test_a_failed_argument_kills_the_actor_for_all_callers(client: Client) -> No
     client.arrive(argument, BOOM)
     assert route.state == "DEAD"
     assert not session.resolver.resolve_now(record(), {argument: [0]})
-    assert client.sent(messages.ACTOR_ARGUMENTS) == [[route.actor, None, BOOM]]
+    assert client.sent(messages.ActorArguments) == [[route.actor, None, BOOM]]
 
 
 # -- generators ----------------------------------------------------------------------------------
@@ -303,7 +302,7 @@ def test_a_failed_argument_kills_the_actor_for_all_callers(client: Client) -> No
 def test_items_of_a_generator_are_objects_in_order(client: Client) -> None:
     stream = client.session.streams.start(5)
     for index, found in enumerate((ONE, TWO)):
-        client.handle(WORKER, messages.YIELDED, 5, index, found)
+        client.handle(WORKER, messages.Yielded(5, index, found))
     assert client.session.streams.consume(stream) == return_number(5, 1)
     assert client.session.results[return_number(5, 1)] == ONE
 
@@ -311,42 +310,42 @@ def test_items_of_a_generator_are_objects_in_order(client: Client) -> None:
 def test_a_consumer_that_has_caught_up_sends_an_acknowledgement(client: Client) -> None:
     """Found by simulation: with a backlog below 8, the generator waited forever."""
     stream = client.session.streams.start(5)
-    client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
-    client.handle(WORKER, messages.YIELDED, 5, 1, TWO)
+    client.handle(WORKER, messages.Yielded(5, 0, ONE))
+    client.handle(WORKER, messages.Yielded(5, 1, TWO))
     client.session.streams.consume(stream)
-    assert client.sent(messages.CONSUMED) == []
+    assert client.sent(messages.Consumed) == []
     client.session.streams.consume(stream)
-    assert client.sent(messages.CONSUMED) == [[5, 2]]
+    assert client.sent(messages.Consumed) == [[5, 2]]
 
 
 def test_a_retried_generator_does_not_repeat_items(client: Client) -> None:
     stream = client.session.streams.start(5)
-    client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
-    client.handle(WORKER, messages.YIELDED, 5, 0, TWO)
+    client.handle(WORKER, messages.Yielded(5, 0, ONE))
+    client.handle(WORKER, messages.Yielded(5, 0, TWO))
     assert stream.arrived == 1
     assert client.session.results[return_number(5, 1)] == ONE
-    assert client.sent(messages.CONSUMED) == [[5, 1]]
+    assert client.sent(messages.Consumed) == [[5, 1]]
 
 
 def test_an_abandoned_generator_is_stopped_and_its_items_are_released(client: Client) -> None:
     stream = client.session.streams.start(5)
-    client.handle(WORKER, messages.YIELDED, 5, 0, outcome.stored(4096, 100))
+    client.handle(WORKER, messages.Yielded(5, 0, outcome.stored(4096, 100)))
     client.session.streams.close(stream)
-    assert client.sent(messages.CONSUMED) == [[5, -1]]
-    client.handle(WORKER, messages.YIELDED, 5, 1, outcome.stored(8192, 100))
-    assert client.sent(messages.REMOVE_REF) == [[[], [object_id(ME, return_number(5, 2))]]]
+    assert client.sent(messages.Consumed) == [[5, -1]]
+    client.handle(WORKER, messages.Yielded(5, 1, outcome.stored(8192, 100)))
+    assert client.sent(messages.RemoveRef) == [[[], [object_id(ME, return_number(5, 2))]]]
     assert not client.session.results
 
 
 def test_unsent_items_of_a_dead_worker_are_released(client: Client) -> None:
     stream = client.session.streams.start(5)
-    client.handle(WORKER, messages.YIELDED, 5, 0, ONE)
+    client.handle(WORKER, messages.Yielded(5, 0, ONE))
     first, second, third = (object_id(ME, return_number(5, index)) for index in (1, 2, 3))
-    client.handle(NODE, messages.ORPHANED_RESULTS, [first, second, third])
-    assert client.sent(messages.REMOVE_REF) == [[[], [first]]], "the other results may arrive again"
-    client.handle(OTHER, messages.YIELDED, 5, 1, outcome.stored(4096, 100))
+    client.handle(NODE, messages.OrphanedResults([first, second, third]))
+    assert client.sent(messages.RemoveRef) == [[[], [first]]], "the other results may arrive again"
+    client.handle(OTHER, messages.Yielded(5, 1, outcome.stored(4096, 100)))
     client.session.streams.close(stream)
-    given_up = [each for _deltas, voided in client.sent(messages.REMOVE_REF) for each in voided]
+    given_up = [each for _deltas, voided in client.sent(messages.RemoveRef) for each in voided]
     assert sorted(given_up) == [second, third]
 
 

@@ -8,8 +8,9 @@ import msgpack
 import pytest
 
 from tests.task_client import ERROR, ME, NODE, ONE, TWO, Client
+from tests.wire import plain
 from zray.errors import RemoteProtocolError
-from zray.protocol import frames, messages, outcome
+from zray.protocol import messages, outcome
 from zray.protocol.limits import BATCH_TASKS, BATCH_TASKS_MAX
 from zray.session.batches import MODE_MAP
 
@@ -26,7 +27,7 @@ def test_tasks_of_one_class_are_sent_as_one_message(client: Client) -> None:
     client.submit(3)
     (((peer, header, payloads)),) = client.outbox.messages
     assert peer == NODE
-    assert frames.unpack(header)[3] == [[client.plain.number, 1, 3, 0, 3, 0, 1]]
+    assert plain(header)[1] == [[client.plain.number, 1, 3, 0, 3, 0, 1, []]]
     assert msgpack.unpackb(payloads[0]) == [b"arguments"] * 3
 
 
@@ -42,7 +43,7 @@ def test_task_numbers_stay_consecutive_around_other_allocations(client: Client) 
 def test_a_full_batch_is_sent_without_a_flush(client: Client) -> None:
     for _ in range(BATCH_TASKS + 1):
         client.tasks.submit(client.plain, b"", None)
-    assert [rows[0][2] for (rows,) in client.sent(messages.SUBMIT)] == [BATCH_TASKS]
+    assert [rows[0][2] for (rows,) in client.sent(messages.Submit)] == [BATCH_TASKS]
 
 
 def test_batches_are_larger_for_quick_tasks(client: Client) -> None:
@@ -51,7 +52,7 @@ def test_batches_are_larger_for_quick_tasks(client: Client) -> None:
         client.outbox.messages.clear()
         for _ in range(BATCH_TASKS_MAX):
             client.tasks.submit(client.plain, b"", None)
-        return [rows[0][2] for (rows,) in client.sent(messages.SUBMIT)]
+        return [rows[0][2] for (rows,) in client.sent(messages.Submit)]
 
     assert sizes_after(2) == [BATCH_TASKS_MAX]
     assert sizes_after(100) == [BATCH_TASKS] * (BATCH_TASKS_MAX // BATCH_TASKS)
@@ -59,12 +60,12 @@ def test_batches_are_larger_for_quick_tasks(client: Client) -> None:
 
 def test_tasks_of_a_batch_have_the_same_remote_inputs(client: Client) -> None:
     """The node places a batch near its inputs, so a task with other inputs starts a new batch."""
-    near, far = [b"object-1"], [b"object-2"]
+    near, far = [b"1" * 16], [b"2" * 16]
     for inputs in (near, near, far, ()):
         client.tasks.submit(client.plain, b"arguments", None, inputs)
     client.tasks.close_open()
-    rows = [row for message in client.sent(messages.SUBMIT) for row in message[0]]
-    assert [(row[2], row[7:]) for row in rows] == [(2, [near]), (1, [far]), (1, [])]
+    rows = [row for message in client.sent(messages.Submit) for row in message[0]]
+    assert [(row[2], row[7]) for row in rows] == [(2, near), (1, far), (1, [])]
 
 
 def test_tasks_that_become_ready_together_are_sent_as_one_batch(client: Client) -> None:
@@ -73,7 +74,7 @@ def test_tasks_that_become_ready_together_are_sent_as_one_batch(client: Client) 
         client.tasks.ready[number] = client.plain, b"arguments", None, ()
     client.tasks.ready[first + 5] = client.double, b"arguments", None, ()
     client.tasks.close_ready()
-    rows = [row for message in client.sent(messages.SUBMIT) for row in message[0]]
+    rows = [row for message in client.sent(messages.Submit) for row in message[0]]
     assert [(row[1] - first, row[2]) for row in rows] == [(0, 3), (4, 1), (5, 1)]
     assert not client.tasks.ready
 
@@ -86,7 +87,7 @@ def test_a_ready_task_is_submitted_once_after_an_interrupt(client: Client) -> No
     client.tasks.ready[client.tasks.take_numbers()] = client.plain, b"arguments", None, ()
     client.tasks.ready[number] = client.tasks.ready[number + 1]
     client.tasks.close_ready()
-    assert len(client.sent(messages.SUBMIT)) == 2
+    assert len(client.sent(messages.Submit)) == 2
 
 
 def test_outcomes_may_come_in_parts_and_in_any_order(client: Client) -> None:
@@ -117,7 +118,7 @@ def test_a_result_that_arrives_after_completion_is_released(client: Client) -> N
     client.arrive(batch, 0, ONE)
     client.arrive(batch, 0, outcome.stored(4096, 100), special=True)
     client.references.collect()
-    assert client.sent(messages.REMOVE_REF) == [[[], [ME + bytes(7) + b"\1"]]]
+    assert client.sent(messages.RemoveRef) == [[[], [ME + bytes(7) + b"\1"]]]
 
 
 def test_more_outcomes_than_tasks_are_refused(client: Client) -> None:
@@ -165,12 +166,15 @@ def test_unreferenced_results_of_an_abandoned_map_are_released(client: Client, o
 def test_each_task_has_its_own_retry_count(client: Client) -> None:
     """A crash that loses two parts of a batch costs each task one retry, not two."""
     batch = client.submit(10)
-    client.sent(messages.SUBMIT)
+    client.sent(messages.Submit)
     assert client.tasks.retry(batch, 0, 3) == []
     assert client.tasks.retry(batch, 5, 8) == []
-    assert [rows[0][3:] for (rows,) in client.sent(messages.SUBMIT)] == [[0, 3, 0, 0], [5, 8, 0, 0]]
+    assert [rows[0][3:7] for (rows,) in client.sent(messages.Submit)] == [
+        [0, 3, 0, 0],
+        [5, 8, 0, 0],
+    ]
     assert client.tasks.retry(batch, 0, 10) == [(0, 3), (5, 8)]
-    assert [rows[0][3:5] for (rows,) in client.sent(messages.SUBMIT)] == [[3, 5], [8, 10]]
+    assert [rows[0][3:5] for (rows,) in client.sent(messages.Submit)] == [[3, 5], [8, 10]]
 
 
 def test_a_task_without_retries_left_is_reported_as_exhausted(client: Client) -> None:
@@ -190,4 +194,4 @@ def test_a_failed_task_keeps_the_outcome_it_had(client: Client) -> None:
 def test_unfinished_lists_the_ranges_without_a_result(client: Client) -> None:
     batch = client.submit(5)
     client.arrive(batch, 1, ONE, ONE)
-    assert client.tasks.unfinished() == [[1, 0, 1], [1, 3, 5]]
+    assert client.tasks.unfinished() == [(1, 0, 1), (1, 3, 5)]

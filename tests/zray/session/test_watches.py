@@ -2,6 +2,7 @@
 
 from zray.protocol import messages
 from zray.protocol.ids import object_id
+from zray.protocol.rows import ActorStatus
 from zray.session.session import Session
 
 PROCESS, NODE = b"nodeproc", b"node\0\0\0\0"
@@ -19,7 +20,7 @@ def test_a_dropped_watch_is_forgotten_unless_another_process_may_have_it() -> No
     assert set(session.watches.pending) == session.references.dropped_pending == {shared}
 
     row = [ACTOR, "DEAD", None, None, 1 << 30, b"\x02cause", "killed"]
-    session.handle(NODE, [0, messages.ACTOR_STATE, 0, [row]], [])
+    session.handle(NODE, messages.ActorState([ActorStatus(*row[:-1], reason=row[-1])]), [])
     session.references.collect()
     session.check()
     assert not any(session.needs_reader)

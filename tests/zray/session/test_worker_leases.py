@@ -39,7 +39,7 @@ class Submitter(Client):
         """Run tasks one at a time until one waits for a lease, and return that one."""
         while (batch := self.submit()).first not in self.leases.waiting:
             self.arrive(batch, 0, ONE)
-        assert self.sent(messages.LEASE) == [[self.plain.number]]
+        assert self.sent(messages.Lease) == [[self.plain.number]]
         return batch
 
     def lease(self, *workers):
@@ -60,7 +60,7 @@ class Submitter(Client):
 
     def queued_at_node(self):
         """Return the numbers of the tasks that went to the node since the last call."""
-        rows = [row for (rows,) in self.sent(messages.SUBMIT) for row in rows]
+        rows = [row for (rows,) in self.sent(messages.Submit) for row in rows]
         return [first + item for _, first, _, low, high, *_ in rows for item in range(low, high)]
 
 
@@ -89,7 +89,7 @@ def test_a_synchronous_caller_bypasses_the_node(client):
 def test_a_batch_is_split_among_the_leases(client):
     client.lease(WORKER, OTHER)
     first = client.submit(5).first
-    assert [run[3:5] for run in client.sent(messages.RUN)] == [[first, 3], [first + 3, 2]]
+    assert [run[3:5] for run in client.sent(messages.Run)] == [[first, 3], [first + 3, 2]]
     assert targets(client.tasks.batches.values()) == [WORKER, OTHER]
 
 
@@ -104,7 +104,7 @@ def test_a_large_backlog_goes_to_the_node_and_returns_the_leases(client, count, 
     client.lease(WORKER, OTHER)
     batch = client.submit(count, client.function(each_us))
     assert (batch.count, batch.target, batch.sent) == (count, None, True)
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER], [OTHER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER], [OTHER]]
 
 
 def test_long_tasks_use_idle_leases_but_are_not_pipelined(client):
@@ -183,7 +183,7 @@ def test_batches_wait_for_one_request_and_run_in_order(client):
     assert client.tasks.unfinished() == []
     client.grant(WORKER)
     client.grant(None)
-    assert [run[3] for run in client.sent(messages.RUN)] == [each.first for each in waiting]
+    assert [run[3] for run in client.sent(messages.Run)] == [each.first for each in waiting]
 
 
 def test_a_waiting_batch_takes_a_lease_that_becomes_idle(client):
@@ -218,7 +218,7 @@ def test_refusals_back_off_exponentially_until_a_grant(client):
 def test_no_more_leases_are_requested_than_the_node_has_workers(client):
     client.lease(WORKER, OTHER)
     client.singles(10)
-    assert client.sent(messages.LEASE) == []
+    assert client.sent(messages.Lease) == []
 
 
 # -- revocation and turns ------------------------------------------------------------------------
@@ -227,7 +227,7 @@ def test_no_more_leases_are_requested_than_the_node_has_workers(client):
 def test_an_idle_lease_is_returned_when_it_is_revoked(client):
     client.lease(WORKER)
     client.leases.on_revoked(WORKER, busy=False)
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
 
 
 def test_a_busy_submitter_keeps_a_revoked_lease_for_a_turn(client):
@@ -238,18 +238,18 @@ def test_a_busy_submitter_keeps_a_revoked_lease_for_a_turn(client):
         batch = client.submit()
         assert batch.target == WORKER
         client.arrive(batch, 0, ONE)
-    assert client.sent(messages.RETURN_LEASE) == []
+    assert client.sent(messages.ReturnLease) == []
     client.leases.end_turn()
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
     client.submit()
-    assert client.sent(messages.LEASE) == [[client.plain.number]]
+    assert client.sent(messages.Lease) == [[client.plain.number]]
 
 
 def test_a_submitter_with_tasks_at_the_node_gets_no_turn(client):
     client.lease(WORKER)
     client.submit(1, client.function(TASK_US, max_calls=1))
     client.leases.on_revoked(WORKER, busy=True)
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
 
 
 def test_a_lease_drains_after_its_turn(client):
@@ -258,10 +258,10 @@ def test_a_lease_drains_after_its_turn(client):
     client.leases.on_revoked(WORKER, busy=True)
     client.leases.end_turn()
     client.arrive(first, 0, ONE)
-    assert client.sent(messages.RETURN_LEASE) == []
+    assert client.sent(messages.ReturnLease) == []
     assert targets(client.singles(1)) == [OTHER]
     client.arrive(second, 0, ONE)
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
 
 
 def test_a_revoked_lease_takes_a_short_queue_only(client):
@@ -279,9 +279,9 @@ def test_a_lease_that_is_revoked_from_the_start_runs_the_waiting_task(client, ov
     assert batch.target == WORKER
     assert client.leases.is_turn_running
     client.leases.end_turn()
-    assert client.sent(messages.RETURN_LEASE) == []
+    assert client.sent(messages.ReturnLease) == []
     client.arrive(batch, 0, ONE)
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
 
 
 def test_an_early_revocation_applies_to_one_lease_of_that_worker(client):
@@ -291,22 +291,22 @@ def test_an_early_revocation_applies_to_one_lease_of_that_worker(client):
     for is_returned in (True, False):
         client.leases.requested[client.plain.scheduling_key] = None
         client.grant(OTHER)
-        assert client.sent(messages.RETURN_LEASE) == [[OTHER]] * is_returned
+        assert client.sent(messages.ReturnLease) == [[OTHER]] * is_returned
 
 
 def test_a_repeated_grant_does_not_revive_a_returned_lease(client):
     client.tasks.cancel(client.request().first, ERROR)
     for _ in range(2):  # The client handles an interrupted message again.
         client.grant(WORKER, is_revoked=True)
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
 
 
 def test_the_second_sweep_returns_an_unused_lease(client):
     client.lease(WORKER)
     client.leases.release_idle()
-    assert client.sent(messages.RETURN_LEASE) == []
+    assert client.sent(messages.ReturnLease) == []
     client.leases.release_idle()
-    assert client.sent(messages.RETURN_LEASE) == [[WORKER]]
+    assert client.sent(messages.ReturnLease) == [[WORKER]]
 
 
 # -- stalls --------------------------------------------------------------------------------------
@@ -328,7 +328,7 @@ def test_a_stall_returns_the_idle_leases(client):
     _long, other, behind = client.singles(3)
     client.arrive(other, 0, ONE)
     client.tasks.on_tasks_returned(WORKER, behind.first, 0, 1)
-    assert client.sent(messages.RETURN_LEASE) == [[OTHER]]
+    assert client.sent(messages.ReturnLease) == [[OTHER]]
 
 
 def test_a_requeued_tail_becomes_a_batch_that_keeps_its_references(client):
@@ -352,7 +352,7 @@ def test_a_task_that_waits_for_a_grant_is_cancelled_locally(client):
     assert client.tasks.cancel(batch.first, ERROR)
     client.grant(WORKER)
     assert client.results[batch.first] == ERROR
-    assert client.sent(messages.RUN) == []
+    assert client.sent(messages.Run) == []
 
 
 def test_a_waiting_batch_goes_to_the_node_when_one_of_its_tasks_is_cancelled(client):
@@ -447,5 +447,5 @@ def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
         try:
             LeaseCluster(seed, interruption).run(80)
         except Exception as error:
-            failures[messages.NAMES.get(event, event), place] = seed, interruption[0], repr(error)
+            failures[event, place] = seed, interruption[0], repr(error)
     assert not failures, "\n".join(map(str, failures.items()))

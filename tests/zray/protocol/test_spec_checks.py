@@ -1,30 +1,40 @@
-"""Tests the validators for the fields of the messages that processes send to their node."""
+"""Tests what a node requires of the specs of tasks and actors."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 import pytest
 
+from tests.wire import decode, forged, received
+from zray.errors import RemoteProtocolError
 from zray.protocol import messages
-from zray.protocol.messages import MESSAGES
-from zray.protocol.task_validators import is_actor_spec, is_placement
-from zray.protocol.validators import anything
+from zray.protocol.specs import TaskSpec
 
-READ_ELSEWHERE = {messages.HELLO, messages.FORWARD}
-"""HELLO is validated by brokers/processes/handshake.py, and FORWARD by its addresses."""
 GROUP = bytes(16)
 
 
-def test_every_field_of_every_message_to_a_node_has_a_check() -> None:
-    unseen = [
-        f"{row.name}: {name}"
-        for row in MESSAGES
-        for name, check in row.fields.items()
-        if row.receiver == "node" and row.channel != "zygote" and check is anything
-        if row.kind not in READ_ELSEWHERE
-    ]
-    assert not unseen
+def is_placement(where: Any) -> bool:
+    spec = TaskSpec(b"f", "f", {}, 1, 0, where=where)
+    return is_accepted(messages.RegisterTaskSpec, 0, spec)
+
+
+def is_actor_spec(spec: Any) -> bool:
+    return is_accepted(messages.CreateActor, bytes(16), b"class", spec, None)
+
+
+def is_accepted(kind: Any, *fields: Any) -> bool:
+    try:
+        decode(forged(kind, *fields))
+    except RemoteProtocolError:
+        return False
+    return True
+
+
+def test_an_actor_spec_keeps_unknown_keys_and_may_have_numpy_strings() -> None:
+    spec = {**SERVED, "name": np.str_("prices"), "later": 1}
+    assert received(messages.CreateActor(bytes(16), b"class", spec, None)).options == spec
 
 
 @pytest.mark.parametrize(
