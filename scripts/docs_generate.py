@@ -351,6 +351,45 @@ def patches_page() -> str:
     return page("Patches", "zray/host/stdlib_patches.py", *body)
 
 
+def combinations_page() -> str:
+    """Return the page of the features that each kind of actor and each recovery mode has."""
+    from tests.behaviour.features import FEATURES
+    from tests.behaviour.kinds import KINDS, MODES
+
+    def by_feature(columns: Iterable[str]) -> list[str]:
+        rows = [
+            (
+                name,
+                *("**no**" if c in each.refused_by else each.limits.get(c, "yes") for c in columns),
+            )
+            for name, each in FEATURES.items()
+        ]
+        return table(("feature", *columns), rows)
+
+    modes = [
+        (name, ", ".join(f'`{option}="{value}"`' for option, value in options.items()))
+        for name, options in MODES.items()
+    ]
+    kinds = [(name, each.about, ", ".join(each.modes)) for name, each in KINDS.items()]
+    return page(
+        "Combinations",
+        "tests/behaviour",
+        "A feature works if the actor's kind and its recovery mode both have it, whether the caller"
+        " is on the actor's node, on another node or a remote driver. Any other combination raises"
+        " an error when the actor is created, or in `subscribe()`, `watch()` or `upgrade()`.",
+        "",
+        *("## Kinds of actor", ""),
+        *table(("kind", "meaning", "recovery modes"), kinds),
+        *by_feature(KINDS),
+        '"Its shard" means that the feature applies to all keys of the shard together. A program'
+        " that serves an object notices a cancellation only while no synchronous method runs.",
+        "",
+        *("## Recovery modes", ""),
+        *table(("mode", "options"), modes),
+        *by_feature(MODES),
+    )
+
+
 def whole_api_page() -> str:
     from scripts.docs_api import api_page
 
@@ -363,6 +402,7 @@ PAGE_MAKERS: dict[str, Callable[[], str]] = {
     "limits.md": limits_page,
     "errors.md": errors_page,
     "options.md": options_page,
+    "combinations.md": combinations_page,
     "state.md": state_page,
     "patches.md": patches_page,
 }

@@ -33,6 +33,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--every-fault", action="store_true", help="tests/faults: each call in turn, no sample"
     )
     parser.addoption(
+        "--every-combination", action="store_true", help="tests/behaviour: not only all pairs"
+    )
+    parser.addoption(
         "--elsewhere", action="store_true", help="the fixture `node` connects by zray://, always"
     )
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any
 
 from zray import api, errors
@@ -15,6 +17,7 @@ from zray.protocol.packing import unpackb
 from zray.protocol.routing_keys import Key, hash_key, pack_key
 
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "survives", "get_if_exists")
+_RETRY_OPTIONS = ("retry_exceptions", "max_task_retries")
 
 
 class KeyedActors:
@@ -40,6 +43,9 @@ class KeyedActors:
         DurabilityError: the directory is in use, damaged or unsafe.
     """
 
+    _retry_options: Mapping[str, dict[str, Any]] = MappingProxyType({})
+    """The retry options of @zray.method, by method. The pickles of release 0.2 have none."""
+
     def __init__(
         self,
         cls: Any,
@@ -55,6 +61,7 @@ class KeyedActors:
         info = _check(cls, name, shards, durable, options)
         self._name, self._class_name = name, cls.__name__
         self._methods = info.methods
+        self._retry_options = _retry_options(cls, info)
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
         shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
@@ -113,10 +120,12 @@ class KeyedHandle:
         if name not in actors._methods:
             raise AttributeError(f"class {actors._class_name} has no method {name!r}")
         call, spec = actors._shard_of(self._key).call, actors._methods[name]
+        options = actors._retry_options.get(name, {})
         if spec.returns != 1 or spec.timeout_s is not None:
             returns = "streaming" if spec.returns < 0 else spec.returns
-            call = call.options(num_returns=returns, timeout=spec.timeout_s)
-        return KeyedMethod(call, self._key, name, spec.parameters)
+            options = {**options, "num_returns": returns, "timeout": spec.timeout_s}
+        method = KeyedMethod(call, self._key, name, spec.parameters)
+        return method.options(**options) if options else method
 
     def __reduce__(self) -> tuple[Any, ...]:
         return KeyedHandle, (self._actors, self._key)
@@ -137,6 +146,9 @@ class KeyedHandle:
 class KeyedMethod:
     """A method of a KeyedHandle."""
 
+    _options: Mapping[str, Any] = MappingProxyType({})
+    """The options so far. The shard's own method has none to fall back on."""
+
     def __init__(self, call: Any, packed_key: bytes, name: str, parameters: str) -> None:
         self._call, self._key, self._name, self._parameters = call, packed_key, name, parameters
 
@@ -147,7 +159,25 @@ class KeyedMethod:
 
     def options(self, **options: Any) -> KeyedMethod:
         """Return a copy of this method whose calls use other options."""
-        return KeyedMethod(self._call.options(**options), self._key, self._name, self._parameters)
+        inherited = {
+            name: self._options[name]
+            for name in _RETRY_OPTIONS
+            if name in self._options and options.get(name) is None
+        }
+        options = {**options, **inherited}
+        method = KeyedMethod(self._call.options(**options), self._key, self._name, self._parameters)
+        method._options = options
+        return method
+
+
+def _retry_options(cls: type, info: ClassInfo) -> dict[str, dict[str, Any]]:
+    """Return the retry options that calls must carry, because a shard sees only its own method."""
+    declared = {name: getattr(getattr(cls, name), METHOD_OPTIONS, None) for name in info.methods}
+    return {
+        name: {option: getattr(options, option) for option in _RETRY_OPTIONS}
+        for name, options in declared.items()
+        if options and (options.retry_exceptions or options.max_task_retries is not None)
+    }
 
 
 def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> ClassInfo:

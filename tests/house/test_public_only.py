@@ -17,7 +17,7 @@ import pytest
 from tests.house.sources import PACKAGES, Source, python_files, report
 from tests.house.test_released_names import MODULES, RELEASED
 
-END_TO_END = ("tests.cluster", "tests.multinode", "tests.chaos", "tests.compat")
+END_TO_END = ("tests.cluster", "tests.multinode", "tests.chaos", "tests.compat", "tests.behaviour")
 SHARED = (
     *("tests.history", "tests.house.sources", "tests.kernel"),
     *("tests.leaks", "tests.printed", "tests.waiting"),

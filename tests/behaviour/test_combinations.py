@@ -1,0 +1,45 @@
+"""Each feature of actors works on each kind, in each mode and from each caller, or is refused.
+
+A run covers all pairs of these, and --every-combination runs the whole product.
+docs/reference/combinations.md is generated from the same tables.
+"""
+
+import pytest
+
+from tests.behaviour.combinations import all_pairs, product
+from tests.behaviour.features import FEATURES
+from tests.behaviour.kinds import SERVED, Case
+from zray import errors
+
+pytestmark = pytest.mark.cluster
+
+
+def pytest_generate_tests(metafunc):
+    chosen = product() if metafunc.config.getoption("--every-combination") else all_pairs()
+    metafunc.parametrize("combination", sorted(chosen), ids=_id_of)
+
+
+def _id_of(combination):
+    words = combination._replace(feature=FEATURES[combination.feature].check.__name__)
+    return "-".join(words).replace(" ", "_")
+
+
+def _set_up(case, feature):
+    case.create(feature.options, batches=feature.batches)
+    case.attached = feature.attach and feature.attach(case)
+
+
+def test_it_works_or_is_refused(combination, connect, tmp_path):
+    connect(combination.caller)
+    feature = FEATURES[combination.feature]
+    with Case(combination.kind, combination.mode, combination.caller, tmp_path) as case:
+        if not combination.conflicts():
+            _set_up(case, feature)
+            feature.check(case, case.actor)
+        elif case.kind in SERVED:  # serve() has no parameters for the options of actors.
+            refusal = "unexpected keyword argument|runs in an embedding program"
+            with pytest.raises((TypeError, errors.SecurityError), match=refusal):
+                _set_up(case, feature)
+        else:
+            with pytest.raises((errors.OptionError, errors.UpgradeError)):
+                _set_up(case, feature)
