@@ -41,7 +41,6 @@ from .gcs_service import GcsService
 from .handlers import process_death
 from .handlers.commands import kill_worker, perform_objects
 from .handlers.peer_messages import handle, member_handlers, open_handlers
-from .handlers.process_rpc import code_arrived
 from .lineage.replicas import LineageReplicas
 from .objects.remote_objects import RemoteObjects
 from .peers.acl_sync import KeyListSharing
@@ -167,7 +166,7 @@ class Cluster:
 
     def _set_up_object_failover(self) -> None:
         node, transfer = self.node, self.remote_objects.ownership_transfer
-        self.lineage_failover = LineageFailover(node, self.lineage, transfer.finish_failover)
+        self.lineage_failover = LineageFailover(self)
         transfer.on_reports_collected = self.lineage_failover.on_reports_complete
         transfer.leaves_first = lambda other: self.draining.leaves_first(other)
         transfer.head = self.gcs_service.head
@@ -233,20 +232,8 @@ class Cluster:
             # The lineage of a remote driver's node is useless once that node is gone.
             copies=node.settings.get("lineage_copies", LINEAGE_COPIES) if is_node else 0,
         )
-        self.remote_functions = RemoteFunctions(
-            node.node_id,
-            self.members,
-            self.membership,
-            loop=node.loop,
-            sender=node.sender,
-            processes=node.processes,
-            local_tables=node.local_tables,
-            job_of=node.job_of,
-            has_ended=lambda job: job in node.scheduler.ended_jobs,
-            find=lambda function, job, done: node.shared_tables.get_function(function, job, done),
-            on_code=partial(code_arrived, node),
-        )
-        self.remote_actors = RemoteActors(self.members, self.successors.owner_node_of)
+        self.remote_functions = RemoteFunctions(self)
+        self.remote_actors = RemoteActors(self)
         self.actor_subscriptions = ActorSubscriptions(
             self.members,
             node.sender,
@@ -259,21 +246,7 @@ class Cluster:
     def _set_up_journals(self) -> None:
         """Create the components that replicate journals and delete those of dead actors."""
         node = self.node
-        self.journals = JournalReplication(
-            node.node_id,
-            node.journal_directory,
-            self.members,
-            node.sender,
-            journal_node_of=node.actor_manager.journal_node_of,
-            owner_node_of=self.successors.owner_node_of,
-            successor=self.actor_failover.successor_of,
-            is_draining=lambda member: member in self.draining.others,
-            on_complete=self.actor_failover.on_journal_replicated,
-            replicate_objects=node.objects.replication.replicate,
-            when_recorded=node.revival.when_recorded,
-            in_background=node.replica_syncs.run,
-            remove=node.revival.remove_journal,
-        )
+        self.journals = JournalReplication(self)
         self.journal_copies: JournalCopies = JournalCopies(
             node.node_id,
             node.actor_manager,
@@ -283,14 +256,7 @@ class Cluster:
             is_dead=self.membership.is_dead,
         )
         node.actor_manager.is_node_available = self.journals.is_available
-        self._journal_collector = JournalCollector(
-            self.membership,
-            stored=self.journals.stored,
-            owner_node_of=self.successors.owner_node_of,
-            is_alive_here=lambda actor: actor in node.actor_manager.actors,
-            query=self.remote_actors.query,
-            remove=partial(self.journals.on_actor_died, node.node_id),
-        )
+        self._journal_collector = JournalCollector(self)
 
     # -- polling ---------------------------------------------------------------------------------
 
@@ -307,7 +273,7 @@ class Cluster:
     @property
     def due_s(self) -> float:
         """The number of seconds until serve() is due, even if nothing becomes readable."""
-        if self.has_more or self.members.overflowed or self.lineage_failover.has_work:
+        if self.has_more or self.members.overflowed:
             return 0.0
         due = (
             _PAUSED_POLL_S
@@ -323,7 +289,6 @@ class Cluster:
         """Handle link events and the messages of other nodes."""
         self.lease_enforcement.serve()
         self.remote_objects.handle_transfer_events()
-        self.lineage_failover.serve()
         for event in self.links.events():
             if event.state is LinkState.DISCONNECTED:
                 self._disconnected(event.peer, event.reason)
@@ -410,7 +375,6 @@ class Cluster:
         self.journal_copies.tick()
         self.rejections.tick()
         self.draining.tick()
-        self._journal_collector.tick(self.node.loop.now)
         # Remote drivers come and go as nodes, so drop the counts of dead ones, which never
         # reconnect.
         for lost in [each for each in self.losses if self.membership.is_dead(each)]:
@@ -668,7 +632,7 @@ class Cluster:
         if member.role is Role.NODE:  # The loss of a remote driver is routine.
             row = LostNode(node.clock(), peer, reason, member.address, member.details)
             self.lost_nodes.append(row)
-        node.queries.node_lost(peer, reason)
+        node.queries.node_lost(peer)
         if self.gcs_proxy is not None:
             self.gcs_proxy.on_link_closed(peer, member.address)
         self.membership.link_lost(peer, node.loop.now)
@@ -685,8 +649,7 @@ class Cluster:
         self.deferred_messages.node_lost(peer)
         self.draining.node_lost(peer)
         self.actor_subscriptions.node_lost(peer, cause)
-        self.remote_actors.node_lost(peer)
-        node.revival.node_lost(peer)
+        self.members.requests.peer_lost(peer, f"it is gone: {reason}")
         self.actor_failover.refresh_owners()
         process_death.end_jobs_of_node(node, peer)
 

@@ -41,9 +41,6 @@ if TYPE_CHECKING:
 
 
 _LIST_LEARNERS_S = 2.0
-_OPERATOR_TIMEOUT_S = 8.0
-"""The timeout for an operator's request to the GCS. It must be below the 10 s after which
-zray/launch/admin_client.py considers this node dead."""
 
 
 class ReplicaControl(Protocol):
@@ -77,11 +74,7 @@ class GcsService:
         self._list_learners_at = 0.0
         self._awaited = ""
         """The last log line about the voters that this node waits for."""
-        self.voters = VoterAdmin(
-            partial(self._request, timeout_s=_OPERATOR_TIMEOUT_S),
-            self._address_of,
-            self._send_replica_request,
-        )
+        self.voters = VoterAdmin(cluster)
         """Handles operators' requests about the voters."""
         self.local_replica: ReplicaControl | None = None
         """None if this node cannot run a GCS process."""
@@ -191,7 +184,7 @@ class GcsService:
             acl=cluster.key_list_sharing,
             leader_tracker=self.leader_tracker,
             new_id=partial(node.random_bytes, 16),
-            new_tables=self._new_tables,
+            new_tables=partial(GcsTables, cluster),
             request_join=self._request_join,
             on_joined=self._joined,
             lineage_replica=lambda: cluster.lineage.replication.first_backup,
@@ -217,11 +210,7 @@ class GcsService:
     ) -> None:
         self._cluster.gcs.session.request(command, done, timeout_s=timeout_s)
 
-    def _address_of(self, node: NodeId) -> str:
-        row = self._cluster.membership.living.get(node)
-        return "" if row is None else row.address
-
-    def _send_replica_request(self, node: NodeId, is_wanted: bool) -> None:
+    def request_replica(self, node: NodeId, is_wanted: bool) -> None:
         if node == self._cluster.node.node_id:
             self.on_replica_request(node, is_wanted)
         else:
@@ -312,27 +301,6 @@ class GcsService:
         )
 
     # -- the session -----------------------------------------------------------------------------
-
-    def _new_tables(self, session: GcsSession) -> GcsTables:
-        """Create this node's view of the cluster's tables."""
-        cluster, node = self._cluster, self._cluster.node
-        return GcsTables(
-            node.node_id,
-            session,
-            role=node.role,
-            members=cluster.members,
-            membership=cluster.membership,
-            loop=node.loop,
-            local_tables=node.local_tables,
-            processes=node.processes,
-            actors=node.actor_manager.actors,
-            when_settled=node.actor_terminations.when_settled,
-            query_remote=cluster.remote_actors.query,
-            owner_node=cluster.successors.owner_node_of,
-            local_names=node.local_names,
-            kill=partial(node.actor_manager.kill, no_restart=True, lost=True),
-            on_name_freed=node.actor_terminations.name_released,
-        )
 
     def _request_join(self, session: GcsSession, done: Done) -> None:
         """Join, once the GCS has accepted the lease settings that this node was started with."""

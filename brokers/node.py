@@ -67,13 +67,16 @@ from .failover.journaled_names import JournaledNames
 from .failover.lost_jobs import LostJobs
 from .failover.object_recovery import lost_object_outcome, maintain_lineage
 from .failover.revival import Revival
-from .gcs_client.shared_tables import LocalNames, SharedTables, StandaloneTables
+from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers import preloading
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
 from .handlers.process_death import end_owned_work, process_died
 from .handlers.process_messages import MESSAGE_HANDLERS
-from .handlers.process_rpc import RPC_HANDLERS
+from .handlers.process_rpc import (
+    RPC_HANDLERS,
+    code_arrived,
+)
 from .memory_monitor import MemoryMonitor
 from .objects.directory import ObjectDirectory
 from .objects.restart_pins import RestartPins
@@ -85,6 +88,7 @@ from .processes.handshake import Handshakes
 from .processes.jobs import JOB_VARIABLE, job_of
 from .processes.log_forwarding import LogForwarder
 from .processes.log_rotation import rotate_log
+from .processes.loop import SWEEP_S
 from .processes.outcomes import error_outcome
 from .processes.registry import Process, Processes
 from .processes.sender import ProcessSender
@@ -94,7 +98,7 @@ from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
 from .state_api.autoscaler_status import AutoscalerStatus
 from .state_api.deadlock_monitor import DeadlockMonitor
-from .state_api.peer_queries import PeerQueries, QueryHandler
+from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
 
 if TYPE_CHECKING:
@@ -106,7 +110,6 @@ _TICK_S = 0.01
 _TICK_MIN_S = 0.002
 """The shortest interval between two scheduler ticks, which only detect delays longer than this. A
 tick in every iteration would take a sixth of the iteration's time."""
-_SWEEP_S = 0.5
 _MESSAGES = Decoder(MESSAGE_HANDLERS)
 _RPCS = Decoder(RPC_HANDLERS)
 _BATCH_MESSAGES = 1000
@@ -147,8 +150,9 @@ class Node:
         self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
         """The REMOVE_REF calls to apply after the streams have been read once more."""
         self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
-        self.queries = PeerQueries(self.node_id, self.loop, self._query_handler)
-        self._set_up_names()
+        self.queries = PeerQueries(self)
+        self.shared_tables: SharedTables = StandaloneTables(self)
+        """join() replaces these tables with those of the GCS."""
         self.fate_sharing = FateSharing(
             self.node_id, self.scheduler, self.actor_manager, partial(end_owned_work, self)
         )
@@ -175,7 +179,7 @@ class Node:
         """Called once, when the first worker is ready or after a timeout of one second."""
         self._ready_by = self.loop.now + _READY_S
         self._join_by = self.loop.now + _JOIN_S
-        self._next_sweep = self.loop.now + _SWEEP_S
+        self.loop.call_every(SWEEP_S, self._sweep)
         self._next_tick = 0.0
         self._deferred_forks: list[Fork] = []
         """The forks that have failed. The next sweep retries them."""
@@ -267,42 +271,17 @@ class Node:
         )
         self.loop.register(self.inbox.descriptor, READABLE)
 
-    def _set_up_names(self) -> None:
-        self.local_names = LocalNames(
-            self.local_tables,
-            self.loop,
-            actors=self.actor_manager.actors,
-            is_ending=self.actor_manager.is_ending,
-            when_settled=self.actor_terminations.when_settled,
-        )
-        if self.settings.get("cluster") is None:  # A cluster node gets the GCS's tables in join().
-            self.shared_tables: SharedTables = StandaloneTables(
-                self.local_tables,
-                self.loop,
-                local_names=self.local_names,
-                when_settled=self.actor_terminations.when_settled,
-                on_name_freed=self.actor_terminations.name_released,
-            )
-
     def _set_up_revival(self, io: NodeIO) -> None:
-        self.replica_syncs = DiskJobs(self.loop.wakeup.set)
+        self.replica_syncs = DiskJobs(self.loop)
         self.revival: Revival = Revival(self, io.journal_store)
-        self.journaled_names: JournaledNames = JournaledNames(self, self.revival)
-        self.lost_jobs = LostJobs(io.restart_jobs)
-
-    def _query_handler(self, query: str) -> QueryHandler | None:
-        # Imported lazily, because every import at startup delays the node's readiness.
-        from .state_api.local_handlers import LOCAL_HANDLERS
-
-        handler = LOCAL_HANDLERS.get(query)
-        return None if handler is None else partial(handler, self)
+        self.journaled_names: JournaledNames = JournaledNames(self)
+        self.lost_jobs = LostJobs(self, io.restart_jobs)
 
     def join(self, cluster: Cluster) -> None:
         """Complete a cluster node, before its event loop runs."""
         self.cluster = cluster
         self.shared_tables = cluster.gcs.tables
         self.scheduler.spillback.in_cluster = True
-        self.queries.members = cluster.members
         self.fate_sharing.subscriptions = cluster.actor_subscriptions
         self.placement_groups.join(cluster.members, cluster.membership, cluster.gcs.session)
         self.revival.join(cluster.gcs.session)
@@ -386,10 +365,8 @@ class Node:
     def _timeout_s(self, now: float) -> float:
         if self.deferred_calls.waiting or self.releases:
             return 0.0  # They were deferred during the second read of the streams.
-        if self.queries.slicer:
-            return 0.0
-        due = min(self._next_sweep, self.memory_monitor.due, self.actor_manager.due) - now
-        if self.scheduler.needs_tick() or self.store.waiting or self._has_pending_queries:
+        due = min(self.loop.next_timer_at, self.memory_monitor.due, self.actor_manager.due) - now
+        if self.scheduler.needs_tick() or self.store.waiting:
             due = min(due, _TICK_S)
         if self.cluster is not None:
             due = min(due, self.cluster.due_s)
@@ -445,8 +422,6 @@ class Node:
                 self.process_died(worker.process, describe_exit(worker.status))
         self.placement_groups.serve()
         self.store.apply_completed()
-        self.replica_syncs.serve()
-        self.revival.serve()
         if self.store.waiting:
             self.store.serve_waiting(now)
         if now >= self._next_tick and self.scheduler.needs_tick():
@@ -454,43 +429,36 @@ class Node:
             self.scheduler.tick(now)
         if self.log_forwarder.unsent:
             self.log_forwarder.flush()
-        if self._has_pending_queries:
-            self.process_queries.tick(now)
-            self.queries.tick(now)
         if now >= self.actor_manager.due:
             self.actor_manager.tick()
         if now >= self.memory_monitor.due:
             self.memory_monitor.sample(now)
-        if now >= self._next_sweep:
-            self._next_sweep = now + _SWEEP_S
-            self.scheduler.sweep(now, WORKER_IDLE_S)
-            self.memory_monitor.sample(now)
-            self.local_tables.flush(self.clock())
-            maintain_lineage(self)
-            self._sweep_starting(now)
-            if self._deferred_forks:
-                forks, self._deferred_forks = self._deferred_forks, []
-                self.scheduler.commands.extend(forks)
-            self.handshakes.tick(now)
-            self.fate_sharing.tick()
-            self._sweep_jobs()
-            self.actor_terminations.tick(now)
-            self.revival.tick()
-            self.journaled_names.retry()
-            self.deadlock_detector.tick()
-            self.log_forwarder.flush_repeats()
-            if self.cluster is not None:
-                self.cluster.tick()
-            if self.workers.zygote_died and self.loop.stopping is None:
-                self.loop.stop("the zygote died")
-            if os.getppid() != self.settings.get("parent", os.getppid()):
-                # The parent died before it connected, or its child keeps its control channel open.
-                self.loop.stop("the process that started it has died")
+        self.loop.run_timers()
 
-    @property
-    def _has_pending_queries(self) -> bool:
-        """Whether any state query is still collecting replies."""
-        return bool(self.queries or self.process_queries)
+    def _sweep(self) -> None:
+        now = self.loop.now
+        self.scheduler.sweep(now, WORKER_IDLE_S)
+        self.memory_monitor.sample(now)
+        self.local_tables.flush(self.clock())
+        maintain_lineage(self)
+        self._sweep_starting(now)
+        if self._deferred_forks:
+            forks, self._deferred_forks = self._deferred_forks, []
+            self.scheduler.commands.extend(forks)
+        self.handshakes.tick(now)
+        self.fate_sharing.tick()
+        self._sweep_jobs()
+        self.actor_terminations.tick(now)
+        self.revival.tick()
+        self.deadlock_detector.tick()
+        self.log_forwarder.flush_repeats()
+        if self.cluster is not None:
+            self.cluster.tick()
+        if self.workers.zygote_died and self.loop.stopping is None:
+            self.loop.stop("the zygote died")
+        if os.getppid() != self.settings.get("parent", os.getppid()):
+            # The parent died before it connected, or its child keeps its control channel open.
+            self.loop.stop("the process that started it has died")
 
     def _is_ready(self, now: float) -> bool:
         """Return whether the node has a worker and has joined its cluster, or has timed out."""
@@ -501,10 +469,6 @@ class Node:
         return bool(self.scheduler.idle) or now > self._ready_by
 
     def _sweep_jobs(self) -> None:
-        gcs = None if self.cluster is None else self.cluster.gcs
-        leads = gcs is not None and gcs.is_joined and gcs.leader_tracker.is_leader_local
-        is_alone = self.cluster is None
-        self.lost_jobs.tick(self.loop.now, self.shared_tables, is_leader=leads or is_alone)
         if self.output_log is not None:
             rotate_log(os.path.join(self.directory, "node.log"))
         if self.actor_manager.shared_workers.kinds:
@@ -520,7 +484,7 @@ class Node:
             self.processes.forget_jobs(living)
         # In a cluster, deleted code is fetched again from the job's node or from the GCS.
         is_needed = self.actor_manager.actors or self.revival.has_retained_journals
-        awaits_retry = is_alone and self.lost_jobs.may_need_code
+        awaits_retry = self.cluster is None and self.lost_jobs.may_need_code
         if not (self.processes.drivers or is_needed or awaits_retry):
             self.local_tables.collect_code()
 
@@ -654,6 +618,9 @@ class Node:
             self._fork_warned_at = self.loop.now
             print(f"a worker can't be started now: {error}", flush=True)
         self._deferred_forks.append(command)
+
+    def code_arrived(self, function: bytes, code: bytes) -> None:
+        code_arrived(self, function, code)
 
     def process_died(self, process_id: bytes, reason: str) -> None:
         """Handle the death of a driver or worker. All cleanup starts here."""

@@ -10,75 +10,60 @@ An unreachable owner node is never a reason to delete a journal, which may be th
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from typing import TYPE_CHECKING
 
-from zray.protocol.ids import ActorId, NodeId
+from zray.errors import ActorUnavailableError
+from zray.protocol.ids import ActorId
 
-from ..peers.membership import Membership
-from .termination import OnSettled
+from ..processes.loop import SWEEP_S
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 ROUND_S = 2.0
-"""The shortest time between two listings of the directory."""
+"""The pause between two passes over the directory."""
 
 _BATCH = 25
-"""The number of journals checked per tick, so that thousands of them cause no burst of requests."""
+"""The number of journals checked at once, so that thousands of them cause no burst of requests."""
 
 
 class JournalCollector:
-    """The journal collector of one node.
+    """The journal collector of one node."""
 
-    Args:
-        stored: returns the actors that have a journal in this node's directory.
-        owner_node_of: returns the node to ask about an actor, or b"" or None if there is none now.
-        is_alive_here: returns whether an actor that this node owns is alive.
-        query: RemoteActors.query().
-        remove: deletes the journal of an actor.
-    """
-
-    def __init__(
-        self,
-        membership: Membership,
-        *,
-        stored: Callable[[], list[ActorId]],
-        owner_node_of: Callable[[ActorId], NodeId | None],
-        is_alive_here: Callable[[ActorId], bool],
-        query: Callable[[ActorId, OnSettled], None],
-        remove: Callable[[ActorId], None],
-    ) -> None:
-        self._membership = membership
-        self._stored = stored
-        self._owner_node_of = owner_node_of
-        self._is_alive_here = is_alive_here
-        self._query = query
-        self._remove = remove
-        self._queue: list[ActorId] = []
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node = cluster, cluster.node
         self._pending: set[ActorId] = set()
-        self._next_round = 0.0
+        self._node.loop.spawn(self._run())
 
-    def tick(self, now: float) -> None:
-        """Check the next journals; called a few times a second."""
-        if not self._queue and now >= self._next_round:
-            self._next_round = now + ROUND_S
-            self._queue = self._stored()
-        for _ in range(min(_BATCH, len(self._queue))):
-            self._check(self._queue.pop())
+    async def _run(self) -> None:
+        loop = self._node.loop
+        while True:
+            await loop.sleep(ROUND_S)
+            for count, actor in enumerate(self._cluster.journals.stored(), 1):
+                loop.spawn(self._collect(actor))
+                if count % _BATCH == 0:
+                    await loop.sleep(SWEEP_S)
 
-    def _check(self, actor: ActorId) -> None:
-        membership, owner_node = self._membership, self._owner_node_of(actor)
+    async def _collect(self, actor: ActorId) -> None:
+        if await self._is_dead(actor):
+            self._cluster.journals.on_actor_died(self._node.node_id, actor)
+
+    async def _is_dead(self, actor: ActorId) -> bool:
+        cluster, membership = self._cluster, self._cluster.membership
         if membership.is_dead(membership.owner_node_of(actor)):
-            self._remove(actor)  # The owner node died without a successor.
-        elif owner_node == membership.own:
-            if not self._is_alive_here(actor):
-                self._remove(actor)
-        elif owner_node and actor not in self._pending:
-            self._pending.add(actor)
-            self._query(actor, partial(self._on_reply, actor, owner_node))
-
-    def _on_reply(
-        self, actor: ActorId, owner_node: NodeId, incarnations: int, error: Exception | None
-    ) -> None:
-        self._pending.discard(actor)
+            return True  # The owner node died without a successor.
+        owner_node = cluster.successors.owner_node_of(actor)
+        if owner_node == membership.own:
+            return actor not in self._node.actor_manager.actors
+        if not owner_node or actor in self._pending:
+            return False
+        self._pending.add(actor)
+        try:
+            incarnations = await cluster.remote_actors.incarnations(owner_node, actor)
+        except ActorUnavailableError:
+            return False
+        finally:
+            self._pending.remove(actor)
         # A lost link to the owner node is also reported as "dead", and proves nothing.
-        if not incarnations and error is None and self._owner_node_of(actor) == owner_node:
-            self._remove(actor)
+        return not incarnations and cluster.successors.owner_node_of(actor) == owner_node

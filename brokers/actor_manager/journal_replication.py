@@ -20,14 +20,14 @@ import errno
 import os
 import re
 import shutil
-from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from zray.host.fsync import sync_directory
 from zray.protocol import messages, peer_messages
-from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
+from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 from zray.protocol.packing import unpackb
 from zray.store.durable_journal import mark_synced, stage_durable_part, sync_replica
 from zray.store.journal import (
@@ -36,31 +36,18 @@ from zray.store.journal import (
     is_partial,
     journal_path,
     read_journal,
-    remove_journal,
 )
 from zray.store.journal_files import JournalPart, drop_partial, read_part, read_progress, write_part
 from zray.store.journal_reader import PINNED_OBJECTS
 
-from ..peers.members import Members
-from ..processes.sender import ProcessSender
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _PART_BYTES = 1 << 20
 _NOT_PLACED_HERE = "that node does not know that the actor runs here"
 _SYNC_FAILED = "syncing the copy has failed"
 _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
-
-
-WhenRecorded = Callable[[ActorId, list[NodeId], Callable[[], None]], None]
-InBackground = Callable[[Callable[[], None], Callable[[Exception | None], None]], None]
-
-
-def _run_inline(job: Callable[[], None], done: Callable[[Exception | None], None]) -> None:
-    try:
-        job()
-    except OSError as error:
-        done(error)
-    else:
-        done(None)
 
 
 class _Replica(Struct):
@@ -85,51 +72,11 @@ class _Replica(Struct):
 
 
 class JournalReplication:
-    """Both sides of journal replication on one node.
+    """Both sides of journal replication on one node."""
 
-    Args:
-        journal_node_of: returns the node that has the journal of an actor of this node, or b"".
-        owner_node_of: returns an actor's current owner node, or None during a failover.
-        successor: returns the node that takes over an actor of this node: b"" if that is not known
-            yet, and None if no node will.
-        is_draining: returns whether another node is draining.
-        on_complete: called on both nodes when a replica is complete, with the sending node.
-        replicate_objects: replicates the objects that a journal refers to.
-        when_recorded: Revival.when_recorded().
-        in_background: DiskJobs.run().
-        remove: deletes a journal unless a revival may need it.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        directory: str,
-        members: Members,
-        sender: ProcessSender,
-        *,
-        journal_node_of: Callable[[ActorId], NodeId],
-        owner_node_of: Callable[[ActorId], NodeId | None] = node_of,
-        successor: Callable[[ActorId], NodeId | None] = lambda _actor: None,
-        is_draining: Callable[[NodeId], bool] = lambda _node: False,
-        on_complete: Callable[[ActorId, NodeId], None] = lambda _actor, _source: None,
-        replicate_objects: Callable[[list[ObjectId]], object] = lambda _objects: None,
-        when_recorded: WhenRecorded = lambda _actor, _nodes, release: release(),
-        in_background: InBackground = _run_inline,
-        remove: Callable[[ActorId], None] | None = None,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._members = members
-        self._sender = sender
-        self._journal_node_of = journal_node_of
-        self._owner_node_of = owner_node_of
-        self._successor = successor
-        self._is_draining = is_draining
-        self._on_complete = on_complete
-        self._replicate_objects = replicate_objects
-        self._when_recorded = when_recorded
-        self._in_background = in_background
-        self._remove = remove or partial(remove_journal, directory)
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
+        self._node_id, self._directory = cluster.node.node_id, cluster.node.journal_directory
         self._replicas: dict[ActorId, _Replica] = {}
         self._unacknowledged: dict[ActorId, tuple[NodeId, JournalPart]] = {}
         """The received parts whose acknowledgement waits for the disk or the catalog."""
@@ -141,7 +88,7 @@ class JournalReplication:
 
     def request(self, actor: ActorId, source: NodeId) -> None:
         """Have the node with the primary copy of a journal replicate it."""
-        if source == self._node:
+        if source == self._node_id:
             self.start(actor)
         else:
             self._members.send(source, peer_messages.REPLICATE_JOURNAL, actor)
@@ -173,8 +120,12 @@ class JournalReplication:
         self._send_next_part(actor, replica)
 
     def _replica_node(self, actor: ActorId) -> NodeId | None:
-        owner_node = self._owner_node_of(actor)
-        return self._successor(actor) if owner_node == self._node else owner_node or b""
+        owner_node = self._cluster.successors.owner_node_of(actor)
+        return (
+            self._cluster.actor_failover.successor_of(actor)
+            if owner_node == self._node_id
+            else owner_node or b""
+        )
 
     def _send_next_part(self, actor: ActorId, replica: _Replica) -> None:
         replica_node = self._replica_node(actor)
@@ -187,8 +138,10 @@ class JournalReplication:
         try:
             if replica_node is None:
                 replica.is_dirty = False
-                self._commit(actor, replica, [self._node], *read_progress(path))
-                self._on_complete(actor, self._node)  # The actor needs no second copy.
+                self._commit(actor, replica, [self._node_id], *read_progress(path))
+                self._cluster.actor_failover.on_journal_replicated(
+                    actor, self._node_id
+                )  # The actor needs no second copy.
                 return
             part = read_part(path, replica.file, replica.end, _PART_BYTES)
         except FileNotFoundError:
@@ -205,15 +158,15 @@ class JournalReplication:
         """Release the replies that these nodes have, once the catalog lists no other node."""
 
         def release() -> None:
-            if self._replicas.get(actor) is replica and (done or begun or nodes == [self._node]):
+            if self._replicas.get(actor) is replica and (done or begun or nodes == [self._node_id]):
                 self._release_replies(actor, replica, done, begun)
 
-        self._when_recorded(actor, nodes, release)
+        self._node.revival.when_recorded(actor, nodes, release)
 
     def _release_replies(self, actor: ActorId, replica: _Replica, done: int, begun: int) -> None:
         replica.progress = done, begun
         if replica.worker:
-            self._sender.notify(
+            self._node.sender.notify(
                 replica.worker, messages.JournalAck(actor, done, begun, replica.request)
             )
 
@@ -233,7 +186,7 @@ class JournalReplication:
             if not is_partial(journal_path(self._directory, actor)):
                 del self._unwritten[actor]  # The journal is complete, or the actor has ended.
             elif shutil.disk_usage(self._directory).free > nbytes:
-                self._refuse(self._owner_node_of(actor), actor, reason)
+                self._refuse(self._cluster.successors.owner_node_of(actor), actor, reason)
 
     def why_held(self, worker: ProcessId) -> str:
         """Return why the replies of a worker's actors are held back, or "" if they are not."""
@@ -258,12 +211,12 @@ class JournalReplication:
         replica.file, replica.end, replica.in_flight, replica.error = file, end, False, ""
         if replica.is_last_part and not replica.is_complete:
             replica.is_complete = True
-            self._on_complete(actor, self._node)
+            self._cluster.actor_failover.on_journal_replicated(actor, self._node_id)
             if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
                 with contextlib.suppress(OSError, DamagedJournalError):
-                    self._replicate_objects(self.objects_of(actor))
+                    self._node.objects.replication.replicate(self.objects_of(actor))
         if replica.is_last_part:
-            self._commit(actor, replica, [self._node, replica_node], done, begun)
+            self._commit(actor, replica, [self._node_id, replica_node], done, begun)
         self._send_next_part(actor, replica)
 
     def on_refused(self, peer: NodeId, actor: ActorId, reason: str) -> None:
@@ -276,10 +229,12 @@ class JournalReplication:
             replica.in_flight, replica.is_dirty, replica.error = False, True, reason
             if reason.startswith(_SYNC_FAILED):
                 replica.file = 0  # Any unsynced part may be lost, so replication starts over.
-            is_from_owner = reason == _NOT_PLACED_HERE and peer == self._owner_node_of(actor)
-            if is_from_owner and self._sender.process_of(replica.worker) is None:
+            is_from_owner = (
+                reason == _NOT_PLACED_HERE and peer == self._cluster.successors.owner_node_of(actor)
+            )
+            if is_from_owner and self._node.sender.process_of(replica.worker) is None:
                 self.stop(actor)  # The actor has moved, or else its owner node will ask again.
-        elif self._journal_node_of(actor) == peer:
+        elif self._node.actor_manager.journal_node_of(actor) == peer:
             self.transfer(actor, peer)
 
     def _refuse(self, node: NodeId | None, actor: ActorId, reason: str) -> None:
@@ -312,7 +267,7 @@ class JournalReplication:
         """Handle JOURNAL_DELETE: delete the journal of a dead actor."""
         self._replicas.pop(actor, None)
         self._unacknowledged.pop(actor, None)
-        self._remove(actor)
+        self._node.revival.remove_journal(actor)
 
     # -- on the owner node or its successor ------------------------------------------------------
 
@@ -336,8 +291,7 @@ class JournalReplication:
         try:
             if part.page.startswith(DURABLE_MAGIC):
                 staged = stage_durable_part(path, part)
-                synced = partial(self._on_synced, actor, part, staged)
-                self._in_background(partial(sync_replica, staged), synced)
+                self._node.loop.spawn(self._sync(actor, part, staged))
                 return
             write_part(path, part)
         except OSError as error:  # The file's length is unchanged, so the part can be resent.
@@ -347,7 +301,10 @@ class JournalReplication:
         self._on_stored(actor, part)
 
     def _is_source(self, node: NodeId, actor: ActorId) -> bool:
-        return node in (self._journal_node_of(actor), self._owner_node_of(actor))
+        return node in (
+            self._node.actor_manager.journal_node_of(actor),
+            self._cluster.successors.owner_node_of(actor),
+        )
 
     def _source_of(self, actor: ActorId, part: JournalPart) -> NodeId:
         """Return the node that waits for a part's acknowledgement, or b"" if none does any more."""
@@ -360,27 +317,24 @@ class JournalReplication:
             return b""
         return source
 
-    def _on_synced(
-        self, actor: ActorId, part: JournalPart, staged: str, error: Exception | None
-    ) -> None:
-        """Acknowledge a synced part. A new replica first replaces the old one, durably."""
-        path, source = journal_path(self._directory, actor), self._source_of(actor, part)
-        if not source:
-            return
+    async def _sync(self, actor: ActorId, part: JournalPart, staged: str) -> None:
+        """Sync a part and acknowledge it. A new replica first replaces the old one, durably."""
+        path, disk = journal_path(self._directory, actor), self._node.replica_syncs
         try:
-            if error is not None:
-                raise error
+            await disk.run(partial(sync_replica, staged))
+            if not self._source_of(actor, part):
+                return
             mark_synced(staged, part.begin + len(part.data))
             if staged != path:
                 os.replace(staged, path)
-                synced = partial(self._on_synced, actor, part, path)
-                self._in_background(partial(sync_directory, self._directory), synced)
-                return
-        except OSError as failure:
-            del self._unacknowledged[actor]
-            self._refuse(source, actor, f"{_SYNC_FAILED}: {failure}")
+                await disk.run(partial(sync_directory, self._directory))
+        except OSError as error:
+            if source := self._source_of(actor, part):
+                del self._unacknowledged[actor]
+                self._refuse(source, actor, f"{_SYNC_FAILED}: {error}")
             return
-        self._on_stored(actor, part)
+        if self._source_of(actor, part):
+            self._on_stored(actor, part)
 
     def _on_stored(self, actor: ActorId, part: JournalPart) -> None:
         def acknowledge() -> None:
@@ -391,14 +345,16 @@ class JournalReplication:
 
         source, _part = self._unacknowledged[actor]
         if part.page:
-            self._on_complete(actor, source)
-            self._when_recorded(actor, [source, self._node], acknowledge)
+            self._cluster.actor_failover.on_journal_replicated(actor, source)
+            self._node.revival.when_recorded(actor, [source, self._node_id], acknowledge)
         else:
             acknowledge()
 
     def is_available(self, node: NodeId) -> bool:
         """Return whether an actor can restart on this node: it is reachable and not draining."""
-        return node == self._node or (node in self._members and not self._is_draining(node))
+        return node == self._node_id or (
+            node in self._members and node not in self._cluster.draining.others
+        )
 
     def transfer(self, actor: ActorId, executing_node: NodeId) -> None:
         """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
@@ -408,9 +364,9 @@ class JournalReplication:
         """
         file, end, path = 0, 0, journal_path(self._directory, actor)
         self._unacknowledged.pop(actor, None)
-        if executing_node == self._node:
+        if executing_node == self._node_id:
             drop_partial(path)  # The node that was to complete the copy is dead.
-        while executing_node != self._node and os.path.exists(path):
+        while executing_node != self._node_id and os.path.exists(path):
             part = read_part(path, file, end, _PART_BYTES)
             self._send(executing_node, peer_messages.JOURNAL_RESTORE, actor, part)
             file, end = part.file, part.begin + len(part.data)

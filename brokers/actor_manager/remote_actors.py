@@ -7,102 +7,69 @@ owner node replies once no termination is in progress (termination.py).
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from msgspec import Struct
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
 
-from ..peers.members import Members
-from .termination import OnSettled
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 OWNER_NODE_TIMEOUT_S = 10.0
 """The longest wait for an unreachable owner node to reconnect or to fail over."""
-
-OnOwnerNode = Callable[[Exception | None], None]
-
-
-class _Waiter(Struct):
-    actor: ActorId
-    deadline: float
-    callback: OnOwnerNode
+_POLL_S = 0.05
 
 
 class RemoteActors:
-    """This node's queries about the actors of other nodes.
+    """This node's queries about the actors of other nodes, and its replies to theirs."""
 
-    Args:
-        owner_node_of: returns an actor's owner node: b"" if it has none, and None if that is not
-            known yet.
-    """
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node = cluster, cluster.node
 
-    def __init__(self, members: Members, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
-        self._members = members
-        self._owner_node_of = owner_node_of
-        self._pending: dict[int, tuple[ActorId, NodeId, OnSettled]] = {}
-        self._last_request = 0
-        self._waiting: list[_Waiter] = []
+    async def owner_node(self, actor: ActorId) -> NodeId:
+        """Wait until an actor's owner node is reachable. Return b"" if the actor has none.
 
-    def await_owner_node(
-        self, actor: ActorId, now: float, callback: OnOwnerNode, *, extra_wait_s: float
-    ) -> None:
-        """Call back once the actor's owner node is known, or with an error after a timeout."""
-        if self._owner_node_of(actor) is None:
-            deadline = now + OWNER_NODE_TIMEOUT_S + extra_wait_s
-            self._waiting.append(_Waiter(actor, deadline, callback))
-        else:
-            callback(None)
+        Raises:
+            ActorUnavailableError: the node has neither reconnected nor failed over in time.
+        """
+        cluster, loop = self._cluster, self._node.loop
+        deadline = loop.now + OWNER_NODE_TIMEOUT_S + cluster.membership.extra_wait_s
+        while (owner_node := cluster.successors.owner_node_of(actor)) is None:
+            if loop.now >= deadline:
+                raise _unreachable_error(actor, cluster.membership.owner_node_of(actor))
+            await loop.sleep(_POLL_S)
+        return owner_node
 
-    def tick(self, now: float) -> None:
-        """Complete or time out the waits for owner nodes. Called a few times a second."""
-        waiting, self._waiting = self._waiting, []
-        for waiter in waiting:
-            if self._owner_node_of(waiter.actor) is not None:
-                waiter.callback(None)
-            elif now < waiter.deadline:
-                self._waiting.append(waiter)
-            else:
-                waiter.callback(_unreachable_error(waiter.actor))
+    async def incarnations(self, owner_node: NodeId, actor: ActorId) -> int:
+        """Return an actor's number of incarnations, or 0 if it is dead or has no owner node.
 
-    def query(self, actor: ActorId, callback: OnSettled) -> None:
-        """Ask the actor's owner node whether the actor is alive."""
-        owner_node = self._owner_node_of(actor)
-        if owner_node is None or owner_node not in self._members:
-            callback(0, _unreachable_error(actor) if owner_node is None else None)
-            return
-        self._last_request += 1
-        self._pending[self._last_request] = actor, owner_node, callback
-        self._members.send(owner_node, peer_messages.ACTOR_REQUEST, self._last_request, actor)
-
-    def on_reply(
-        self, owner_node: NodeId, request: int, incarnations: int, error_text: str
-    ) -> None:
-        """Handle ACTOR_REPLY."""
-        pending = self._pending.get(request)
-        if pending is None or pending[1] != owner_node:
-            return  # The link was lost meanwhile, and the callback has already been called.
-        actor, _owner_node, callback = self._pending.pop(request)
-        error = (
-            errors.ActorUnavailableError(error_text, actor_id=actor.hex()) if error_text else None
-        )
-        callback(incarnations, error)
-
-    def node_lost(self, node: NodeId) -> None:
-        """Fail the queries to a lost node. An actor without a successor is reported as dead."""
-        for request, (actor, owner_node, callback) in list(self._pending.items()):
-            if owner_node == node:
-                del self._pending[request]
-                callback(
-                    0, None if self._owner_node_of(actor) == b"" else _unreachable_error(actor)
-                )
+        Raises:
+            ActorUnavailableError: the link has ended, or the actor's termination takes too long.
+        """
+        cluster, node = self._cluster, self._node
+        if owner_node == node.node_id:
+            await cluster.gcs.tables.wait_registered(actor)
+            return await node.actor_terminations.settled(actor, node.loop.now)
+        try:
+            count, error = await cluster.members.request(
+                owner_node, peer_messages.ACTOR_REQUEST, actor
+            )
+        except errors.ClusterError:
+            if cluster.successors.owner_node_of(actor) == b"":
+                return 0
+            raise _unreachable_error(actor, owner_node) from None
+        if error:
+            raise errors.ActorUnavailableError(error, actor_id=actor.hex())
+        return int(count)
 
 
-def _unreachable_error(actor: ActorId) -> Exception:
+def _unreachable_error(actor: ActorId, owner_node: NodeId) -> Exception:
     text = (
-        f"the owner node of actor {actor.hex()} can't be reached now, and no other node"
-        " knows whether the actor is alive; try again"
+        f"node {owner_node.hex()}, which owns actor {actor.hex()}, can't be reached now, and no"
+        " other node knows whether the actor is alive; look at the network between the nodes, then"
+        " try again"
     )
     return errors.ActorUnavailableError(
         text, actor_id=actor.hex(), reason="its owner node is unreachable"

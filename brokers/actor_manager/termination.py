@@ -7,13 +7,12 @@ a timeout.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from msgspec import Struct
 
 from zray.errors import ActorUnavailableError
 from zray.protocol.ids import ActorId
 
+from ..processes.futures import Future
 from .manager import ActorManager
 
 TERMINATION_TIMEOUT_S = 30.0
@@ -21,40 +20,39 @@ TERMINATION_TIMEOUT_S = 30.0
 CONFIRM_TIMEOUT_S = 1.0
 """The time that a program has to confirm the kill of an actor that it serves."""
 
-OnSettled = Callable[[int, Exception | None], None]
-"""Called once, with (the number of incarnations so far, None), with (0, None) if the actor is dead,
-or with (0, error)."""
-
 
 class _Waiter(Struct):
     deadline: float
-    callback: OnSettled
+    incarnations: Future[int]
 
 
 class ActorTerminations:
-    """The callbacks that wait for the termination of actors."""
+    """The requests that wait for the termination of actors."""
 
     def __init__(self, actor_manager: ActorManager) -> None:
         self._actor_manager = actor_manager
         self._waiting: dict[ActorId, list[_Waiter]] = {}
         self._changed: set[ActorId] = set()
 
-    def when_settled(self, actor: ActorId, now: float, callback: OnSettled) -> None:
-        """Call back now, or after the termination that is in progress."""
-        if self._actor_manager.is_ending(actor):
-            self._waiting.setdefault(actor, []).append(
-                _Waiter(now + TERMINATION_TIMEOUT_S, callback)
-            )
-        else:
-            callback(self._incarnations(actor), None)
+    async def settled(self, actor: ActorId, now: float) -> int:
+        """Wait for a termination in progress. Return the number of incarnations, or 0 if dead.
 
-    def when_published(self, actor: ActorId, now: float, callback: OnSettled) -> None:
-        """Like when_settled(), but call back only after the watchers have been notified.
+        Raises:
+            ActorUnavailableError: the termination takes too long.
+        """
+        if not self._actor_manager.is_ending(actor):
+            return self._incarnations(actor)
+        return await self.published(actor, now)
+
+    async def published(self, actor: ActorId, now: float) -> int:
+        """Do as settled() does, but return only after the watchers have been notified.
 
         The process that gets the reply may have another process call the actor a moment later.
         """
-        self._waiting.setdefault(actor, []).append(_Waiter(now + TERMINATION_TIMEOUT_S, callback))
+        waiter = _Waiter(now + TERMINATION_TIMEOUT_S, Future())
+        self._waiting.setdefault(actor, []).append(waiter)
         self._changed.add(actor)
+        return await waiter.incarnations
 
     def _incarnations(self, actor_id: ActorId) -> int:
         actor = self._actor_manager.actors.get(actor_id)
@@ -71,13 +69,13 @@ class ActorTerminations:
         self.actor_changed(actor)
 
     def serve(self) -> bool:
-        """Call the callbacks whose wait has ended. Return whether there were any."""
+        """Resume the requests whose wait has ended. Return whether there were any."""
         changed, self._changed = self._changed, set()
         settled = [actor for actor in sorted(changed) if not self._actor_manager.is_ending(actor)]
         for actor in settled:
             incarnations = self._incarnations(actor)
-            for waiter in self._waiting.pop(actor):
-                waiter.callback(incarnations, None)
+            for waiter in self._waiting.pop(actor, ()):
+                waiter.incarnations.complete(incarnations)
         return bool(settled)
 
     def tick(self, now: float) -> None:
@@ -101,7 +99,7 @@ class ActorTerminations:
             )
             for waiter in late:
                 error = ActorUnavailableError(text, actor_id=actor.hex(), reason="it is ending")
-                waiter.callback(0, error)
+                waiter.incarnations.complete(error=error)
 
     def check(self) -> None:
         for actor, waiters in self._waiting.items():

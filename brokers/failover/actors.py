@@ -48,8 +48,6 @@ class ActorFailover:
         the GCS."""
         self._taken_over: set[ActorId] = set()
         """The actors that this node has taken over."""
-        self._free_names_at: dict[NodeId, float] = {}
-        """By dead owner node: the time at which the names of its unknown actors can be freed."""
 
     # -- as the owner node -----------------------------------------------------------------------
 
@@ -138,7 +136,6 @@ class ActorFailover:
     def refresh_owners(self) -> None:
         """Re-resolve the owners of remote actors after a change of membership or a failover."""
         self._cluster.actor_subscriptions.tick()
-        self._cluster.remote_actors.tick(self._node.loop.now)
         self._cluster.journals.tick()
         self._node.restart_pins.release_ownerless(self._cluster.successors.owner_node_of)
 
@@ -201,7 +198,7 @@ class ActorFailover:
             self._taken_over.add(actor.actor)
         self.worker_failover.replay_messages()
         self._end_orphans()
-        self._free_names_at[owner_node] = self._membership.dead_leases_end_at + _MARGIN_S
+        node.loop.call_at(self._membership.dead_leases_end_at + _MARGIN_S, self._free_names)
         print(f"{len(actors)} actors of node {owner_node.hex()} go on under this one", flush=True)
 
     def finish_takeover(self) -> None:
@@ -209,6 +206,11 @@ class ActorFailover:
         own = self._node.node_id
         self._cluster.successors.announced(own, self._membership.nodes_represented_by(own))
         self.refresh_owners()
+
+    def _free_names(self) -> None:
+        _own, *inherited = self._membership.nodes_represented_by(self._node.node_id)
+        for owner_node in inherited:
+            self._node.loop.spawn(self._cluster.gcs.tables.end_unknown_actors(owner_node))
 
     def _end_orphans(self) -> None:
         """Kill the actors that were taken over and whose driver is gone.
@@ -235,7 +237,7 @@ class ActorFailover:
         """Run the periodic cleanup after failovers. Call this a few times a second."""
         self.refresh_owners()
         self.worker_failover.tick()
-        membership, now = self._membership, self._node.loop.now
+        membership = self._membership
         if self._taken_over:
             self._end_orphans()
         for owner_node in [
@@ -248,13 +250,6 @@ class ActorFailover:
                 if actor.journal_node == owner_node:
                     self._node.revival.remove_journal(actor.actor)
         gcs = self._cluster.gcs
-        due = [owner_node for owner_node, free_at in self._free_names_at.items() if free_at <= now]
-        for owner_node in due:
-            del self._free_names_at[owner_node]
-        if due:
-            _own, *inherited = membership.nodes_represented_by(membership.own)
-            for owner_node in inherited:
-                gcs.tables.end_unknown_actors(owner_node)
         if self._jobs:
             actors = self._node.actor_manager.actors.values()
             unused_jobs = self._jobs - {actor.details["env"][JOB_VARIABLE] for actor in actors}

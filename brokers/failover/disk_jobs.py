@@ -2,44 +2,35 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from ..objects.spill_thread import SpillThread
-
-OnDone = Callable[[Exception | None], None]
+from ..processes.futures import Future
+from ..processes.loop import Loop
 
 
 class DiskJobs:
-    """A queue of jobs that must not touch the node's state.
+    """A queue of jobs that must not touch the node's state."""
 
-    Args:
-        wake: interrupts the event loop's poll.
-    """
-
-    def __init__(self, wake: Callable[[], None]) -> None:
-        self._wake = wake
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
         self._thread = SpillThread()
-        self.finished: deque[tuple[OnDone, Exception | None]] = deque()
 
-    def run(self, job: Callable[[], None], done: OnDone) -> None:
-        """Queue a job. serve() passes its exception, or None, to `done`."""
+    async def run(self, job: Callable[[], None]) -> None:
+        """Run a job after the earlier ones. Its exception propagates."""
+        finished: Future[None] = Future()
 
         def work() -> None:
             try:
                 job()
             except Exception as error:
-                self.finished.append((done, error))
+                self._loop.call_from_thread(partial(finished.complete, error=error))
             else:
-                self.finished.append((done, None))
-            self._wake()
+                self._loop.call_from_thread(finished.complete)
 
         self._thread.run(work)
-
-    def serve(self) -> None:
-        while self.finished:
-            done, error = self.finished.popleft()
-            done(error)
+        await finished
 
     def close(self) -> None:
         self._thread.close()

@@ -9,7 +9,6 @@ only writer of its record.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -17,8 +16,8 @@ from msgspec import Struct
 from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder
 
-Write = Callable[[ActorId, dict[str, Any], Callable[[bool], None]], None]
-"""Changes fields of an actor's record, and reports whether the change is known to be committed."""
+Write = Callable[[ActorId, dict[str, Any]], None]
+"""Starts to change fields of an actor's record. The writer then calls on_written()."""
 
 
 class _Entry(Struct):
@@ -27,7 +26,7 @@ class _Entry(Struct):
     committed: dict[str, Any]
     """The fields that it is known to have, whatever becomes of a write in flight."""
     waiting: list[Callable[[], None]]
-    is_writing: bool = False
+    in_flight: dict[str, Any] | None = None
 
 
 class InSyncSets:
@@ -83,17 +82,19 @@ class InSyncSets:
     def _advance(self, actor: ActorId, entry: _Entry) -> None:
         while entry.waiting and entry.committed.get("holders") == entry.wanted["holders"]:
             entry.waiting.pop(0)()
-        if not entry.is_writing and (changes := _changes(entry)):
-            entry.is_writing = True
+        if entry.in_flight is None and (changes := _changes(entry)):
+            entry.in_flight = changes
             for name in changes:
                 entry.committed.pop(name, None)
-            self._write(actor, changes, partial(self._on_written, actor, entry, changes))
+            self._write(actor, changes)
 
-    def _on_written(
-        self, actor: ActorId, entry: _Entry, changes: dict[str, Any], is_committed: bool
-    ) -> None:
-        entry.is_writing = False
-        if is_committed and self._entries.get(actor) is entry:
+    def on_written(self, actor: ActorId, changes: dict[str, Any], *, is_committed: bool) -> None:
+        """End a write. A write that is not known to be committed is repeated by tick()."""
+        entry = self._entries.get(actor)
+        if entry is None or entry.in_flight is not changes:
+            return
+        entry.in_flight = None
+        if is_committed:
             entry.committed.update(changes)
             self._advance(actor, entry)
 

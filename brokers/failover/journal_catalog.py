@@ -20,9 +20,7 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import packb, unpackb
 
-from ..gcs.commands import Command
 from ..gcs_client.session import REQUEST_TIMEOUT_S, GcsSession
-from ..gcs_client.shared_tables import Done
 from ..gcs_client.watches import RangeUpdate
 from .revival_policy import is_sole_copy
 
@@ -39,28 +37,27 @@ class Snapshot(NamedTuple):
 
 
 class Catalog:
-    """An empty catalog that has not been loaded. `done` is called with (result, error)."""
+    """An empty catalog that has not been loaded."""
 
     def __init__(self) -> None:
         self.catalog_id = ""
         self.records: dict[bytes, JournalRecord] = {}
         self.is_loaded = False
 
-    def read(self, key: bytes, done: Done) -> None:
-        """Pass the current Snapshot to `done`."""
-        done(Snapshot(self.catalog_id, self.records.get(key), 0), None)
+    async def read(self, key: bytes) -> Snapshot:
+        """Return the current entry."""
+        return Snapshot(self.catalog_id, self.records.get(key), 0)
 
-    def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None, done: Done) -> None:
-        """Replace or delete a record unless it has changed. `done` gets whether it was replaced."""
-        done(False, None)
+    async def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None) -> bool:
+        """Replace or delete a record unless it has changed. Return whether it was replaced."""
+        return False
 
-    def update(self, key: bytes, actor: ActorId, changes: dict[str, Any], done: Done) -> None:
-        """Change an actor's record. `done` gets False if the name has no record of that actor."""
+    async def update(self, key: bytes, actor: ActorId, changes: dict[str, Any]) -> bool:
+        """Change an actor's record. Return False if the name has no record of that actor."""
         record = self.records.get(key)
         if record is None or record.actor != actor:
-            done(False, None)
-        else:
-            self.swap(key, Snapshot(self.catalog_id, record, 0), record.updated(changes), done)
+            return False
+        return await self.swap(key, Snapshot(self.catalog_id, record, 0), record.updated(changes))
 
 
 class LocalCatalog(Catalog):
@@ -77,10 +74,9 @@ class LocalCatalog(Catalog):
         records.sort(key=lambda record: (store.has_journal(record.actor), record.generation))
         self.records = {record.key: record for record in records}
 
-    def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None, done: Done) -> None:
+    async def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None) -> bool:
         if self.records.get(key) is not seen.record:
-            done(False, None)
-            return
+            return False
         try:
             if record is not None:
                 self._store.write_manifest(Manifest(self.catalog_id, record))
@@ -89,10 +85,9 @@ class LocalCatalog(Catalog):
                 self._store.remove_all(key)
                 del self.records[key]
         except OSError as error:
-            done(None, errors.DurabilityError(f"a manifest cannot be written: {error}"))
-            return
-        done(True, None)
+            raise errors.DurabilityError(f"a manifest cannot be written: {error}") from None
         self._on_change([key])
+        return True
 
 
 class GcsCatalog(Catalog):
@@ -119,32 +114,25 @@ class GcsCatalog(Catalog):
                 self.records[change.key] = JournalRecord.unpack(change.value)
         self._on_change([change.key for change in update.changes])
 
-    def _request(self, command: Command, done: Done, timeout_s: float = float("inf")) -> None:
-        try:
-            self._session.request(command, done, timeout_s=timeout_s)
-        except errors.ZrayError as error:
-            done(None, error)
+    async def _request(self, name: str, *fields: Any, timeout_s: float = float("inf")) -> Any:
+        reply = self._session.call(name, *fields, timeout_s=timeout_s)
         self._session.flush()
+        return await reply
 
-    def read(self, key: bytes, done: Done) -> None:
+    async def read(self, key: bytes) -> Snapshot:
         new_id = self._new_id()
-
-        def on_reply(result: Any, error: Exception | None) -> None:
-            if error is not None:
-                done(None, error)
-                return
-            has_id, (row, *id_rows) = result
-            catalog_id = id_rows[0][0].decode() if has_id else new_id
-            packed, _created, revision = row or (None, 0, 0)
-            done(Snapshot(catalog_id, packed and JournalRecord.unpack(packed), revision), None)
-
         get = ["get", "cluster", key]
         create = [["put", "cluster", CATALOG_ID_KEY, new_id.encode()]] if new_id else []
-        has_id = ["cluster", CATALOG_ID_KEY, "exists", None]
-        fields = ([has_id], [get, ["get", "cluster", CATALOG_ID_KEY]], [get, *create])
-        self._request(Command("TRANSACT", fields), on_reply, REQUEST_TIMEOUT_S)
+        id_exists = ["cluster", CATALOG_ID_KEY, "exists", None]
+        fields = ([id_exists], [get, ["get", "cluster", CATALOG_ID_KEY]], [get, *create])
+        has_id, (row, *id_rows) = await self._request(
+            "TRANSACT", *fields, timeout_s=REQUEST_TIMEOUT_S
+        )
+        catalog_id = id_rows[0][0].decode() if has_id else new_id
+        packed, _created, revision = row or (None, 0, 0)
+        return Snapshot(catalog_id, packed and JournalRecord.unpack(packed), revision)
 
-    def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None, done: Done) -> None:
+    async def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None) -> bool:
         unchanged = [
             ["cluster", key, "revision", seen.revision],
             ["cluster", CATALOG_ID_KEY, "value", seen.catalog_id.encode()],
@@ -153,10 +141,8 @@ class GcsCatalog(Catalog):
         if record is not None:
             write = ["put", "cluster", key, record.pack()]
         # There is no timeout, because the caller could not tell whether the swap has happened.
-        self._request(
-            Command("TRANSACT", (unchanged, [write], [])),
-            lambda result, error: done(result and result[0], error),
-        )
+        is_swapped, _results = await self._request("TRANSACT", unchanged, [write], [])
+        return bool(is_swapped)
 
-    def update(self, key: bytes, actor: ActorId, changes: dict[str, Any], done: Done) -> None:
-        self._request(Command("JOURNAL_UPDATE", (key, actor, unpackb(packb(changes)))), done)
+    async def update(self, key: bytes, actor: ActorId, changes: dict[str, Any]) -> bool:
+        return bool(await self._request("JOURNAL_UPDATE", key, actor, unpackb(packb(changes))))

@@ -7,11 +7,8 @@ Both wait for a bounded time.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Any
-
-from msgspec import Struct
+import contextlib
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol.ids import ActorId, NodeId
@@ -25,11 +22,10 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.specs import ActorSpec
 
-from ..gcs_client.shared_tables import AddRef, Done
+from ..gcs_client.shared_tables import AddRef, FoundActor
 from . import revival_policy as policy
 from .journal_catalog import GcsCatalog, Snapshot
 from .journal_claims import Claim
-from .revival import Revival
 from .revival_policy import Creation
 from .revival_texts import delete_advice, why_away, why_foreign
 
@@ -39,32 +35,12 @@ if TYPE_CHECKING:
 REVIVAL_WAIT_S = 10.0
 """After a restart of all nodes, the leases of their previous incarnations must expire first."""
 
-OnRegistered = Callable[[bool, Exception | None, NodeId], None]
-"""Called with whether the name was free, an error, and the node that has the actor's journal."""
-
-
-class _Request(Struct, frozen=True):
-    actor: ActorId
-    class_id: bytes
-    job: str
-    details: ActorSpec
-    deadline: float
-    done: OnRegistered
-
 
 class JournaledNames:
     """The creations, lookups and deletions of one node's processes."""
 
-    def __init__(self, node: Node, revival: Revival) -> None:
-        self._node, self._revival = node, revival
-        self._waiting: list[Callable[[], None]] = []
-        revival.on_change = self.retry
-
-    def retry(self) -> None:
-        """Repeat the requests that wait. Called twice a second, and when the catalog changes."""
-        waiting, self._waiting = self._waiting, []
-        for request in waiting:
-            request()
+    def __init__(self, node: Node) -> None:
+        self._node, self._revival = node, node.revival
 
     def _new_deadline(self) -> float:
         cluster = self._node.cluster
@@ -100,21 +76,22 @@ class JournaledNames:
 
     # -- lookups ---------------------------------------------------------------------------------
 
-    def find(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
+    async def find(self, name: str, namespace: str, add_ref: AddRef) -> FoundActor | None:
         """Do as SharedTables.find_actor() does, but wait for a revival that is under way."""
-        node, key = self._node, record_key(namespace, name)
-        deadline = self._new_deadline()
+        node, key, deadline = self._node, record_key(namespace, name), self._new_deadline()
 
-        def on_result(result: Any, error: Exception | None) -> None:
-            if result is None and node.loop.now < deadline and self._may_return_soon(key):
-                self._waiting.append(look_up)
-            else:
-                done(result, error)
+        def should_wait() -> bool:
+            return node.loop.now < deadline and self._may_return_soon(key)
 
-        def look_up() -> None:
-            node.shared_tables.find_actor(name, namespace, add_ref, on_result)
-
-        look_up()
+        while True:
+            try:
+                found = await node.shared_tables.find_actor(name, namespace, add_ref)
+                if found is not None or not should_wait():
+                    return found
+            except errors.ZrayError:
+                if not should_wait():
+                    raise
+            await self._revival.changed.wait()
 
     def why_missing(self, name: str, namespace: str) -> str:
         """Return why a name with a journal has no actor, or "" if it has no journal."""
@@ -129,15 +106,30 @@ class JournaledNames:
 
     # -- creation --------------------------------------------------------------------------------
 
-    def register(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: OnRegistered
-    ) -> None:
-        """Register a named actor, and give it the name's journal. This may add to `details`."""
-        deadline = self._new_deadline()
+    async def register(
+        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
+    ) -> NodeId | None:
+        """Register a named actor, and give it the name's journal. This may add to `details`.
+
+        Returns the node that has the journal, b"" for no journal, or None if the name is taken.
+        """
         if is_node_durable(details) and (refusal := self._why_not_durable(details)):
-            done(False, errors.OptionError(refusal, option="durable"), b"")
-        else:
-            self._register(_Request(actor, class_id, job, details, deadline, done))
+            raise errors.OptionError(refusal, option="durable")
+        revival, key = self._revival, key_of(details)
+        if self._is_undecided(key) or key in revival.catalog.records or self._is_cataloged(details):
+            seen = await self._read_when_decided(details)
+            if seen is None:
+                return None
+            source = self._source_node(seen.record, details)
+            if source or self._is_cataloged(details):
+                record = policy.next_record(
+                    seen.record if source else None,
+                    *(actor, class_id, details, revival.job_details(job)),
+                    holder=revival.present().get(source),
+                )
+                return source if await self._claim(Claim(seen, record, source), details) else None
+        is_free = await self._node.shared_tables.register_actor(actor, class_id, job, details)
+        return b"" if is_free else None
 
     def _why_not_durable(self, details: ActorSpec) -> str:
         node, store = self._node, self._revival.store
@@ -156,150 +148,94 @@ class JournaledNames:
             )
         return ""
 
-    def _register(self, request: _Request) -> None:
-        revival, key = self._revival, key_of(request.details)
-        if self._is_loading:  # The read waits for the GCS, and fails like any other request.
-            revival.catalog.read(key, partial(self._on_read, request))
-        elif self._is_undecided(key):
-            self._wait(request)
-        elif key in revival.catalog.records or self._is_cataloged(request.details):
-            revival.catalog.read(key, partial(self._on_read, request))
-        else:
-            self._register_name(request)
-
     def _is_cataloged(self, details: ActorSpec) -> bool:
         revival = self._revival
         return is_revivable(details) and revival.store is not None and revival.catalog.is_loaded
 
-    def _register_name(self, request: _Request) -> None:
-        spec = (request.actor, request.class_id, request.job, request.details)
-        self._node.shared_tables.register_actor(
-            *spec, lambda is_free, error: request.done(is_free, error, b"")
-        )
+    async def _read_when_decided(self, details: ActorSpec) -> Snapshot | None:
+        """Return a name's catalog entry once no revival is pending, or None if its actor lives."""
+        node, revival, key = self._node, self._revival, key_of(details)
+        name, namespace = details["name"] or "", details["namespace"] or ""
+        deadline = self._new_deadline()
+        while True:
+            seen = await revival.catalog.read(key)
+            is_foreign = seen.record is None and bool(revival.foreign_copies(key))
+            has_changed = False
+            if not self._is_undecided(key) and not is_foreign:
+                if policy.on_creation(seen.record, details, revival.present()) is not Creation.WAIT:
+                    return seen
+                with contextlib.suppress(errors.ZrayError):  # The owner node may be lost.
+                    if await node.shared_tables.find_actor(name, namespace, lambda _actor: None):
+                        return None
+                # The actor may have ended since the read, or the cache may not have its record yet.
+                cached = revival.catalog.records.get(key)
+                has_changed = cached is None or cached.state == ENDED
+            if node.loop.now >= deadline or not (has_changed or self._may_return_soon(key)):
+                reason = self.why_missing(name, namespace) or "the GCS does not answer"
+                raise _not_created_error(details, reason)
+            await revival.changed.wait()
 
-    def _on_read(self, request: _Request, seen: Snapshot, error: Exception | None) -> None:
-        if error is not None:
-            request.done(False, error, b"")
-            return
-        revival, details, record = self._revival, request.details, seen.record
-        key, present = key_of(details), revival.present()
+    def _source_node(self, record: JournalRecord | None, details: ActorSpec) -> NodeId:
+        """Return the node with the journal that a new actor resumes, or b"" for a fresh start."""
+        present = self._revival.present()
         creation = policy.on_creation(record, details, present)
-        if self._is_undecided(key) or (record is None and revival.foreign_copies(key)):
-            self._wait(request)
-        elif creation is Creation.WAIT:
-            self._wait_unless_alive(request)
-        elif creation is Creation.FRESH:
-            if self._is_cataloged(details):
-                self._claim(request, seen, b"")
-            else:
-                self._register_name(request)
-        elif creation is Creation.RESUME:
-            assert record is not None
-            if nodes := policy.usable_nodes(record, present):
-                self._claim(request, seen, nodes[0])
-            else:
-                self._fail(request, why_away(record, present))
-        else:
-            assert record is not None
+        if creation is Creation.FRESH:
+            return b""
+        assert record is not None
+        if creation is not Creation.RESUME:
             text = (
                 f"{record.label} has durable state: create it with durable=True to resume that,"
                 f" choose another name, or else {delete_advice(record)}"
             )
-            request.done(False, errors.OptionError(text, option="durable"), b"")
+            raise errors.OptionError(text, option="durable")
+        if nodes := policy.usable_nodes(record, present):
+            return nodes[0]
+        raise _not_created_error(details, why_away(record, present))
 
-    def _wait_unless_alive(self, request: _Request) -> None:
-        def on_result(result: Any, _error: Exception | None) -> None:
-            if result is None:
-                self._wait(request, is_retry_due=True)
-            else:
-                request.done(False, None, b"")
-
-        name, namespace = request.details["name"] or "", request.details["namespace"] or ""
-        self._node.shared_tables.find_actor(name, namespace, lambda _actor: None, on_result)
-
-    def _wait(self, request: _Request, *, is_retry_due: bool = False) -> None:
-        """Repeat a creation later, or fail it if waiting is of no use."""
-        details, key = request.details, key_of(request.details)
-        record = self._revival.catalog.records.get(key)
-        # The actor may have ended since the read, or the cache may not have its record yet.
-        has_changed = is_retry_due and (record is None or record.state == ENDED)
-        if self._node.loop.now < request.deadline and (has_changed or self._may_return_soon(key)):
-            self._waiting.append(partial(self._register, request))
-        else:
-            reason = self.why_missing(details["name"] or "", details["namespace"] or "")
-            self._fail(request, reason or "the GCS does not answer")
-
-    def _fail(self, request: _Request, reason: str) -> None:
-        text = f"actor {request.details['name']!r} is not created, to protect its state: {reason}"
-        request.done(False, errors.ActorUnavailableError(text, reason=reason), b"")
-
-    def _claim(self, request: _Request, seen: Snapshot, source: NodeId) -> None:
+    async def _claim(self, claim: Claim, details: ActorSpec) -> bool:
         revival = self._revival
         assert revival.claims is not None
-
-        def claimed(record: JournalRecord | None, error: Exception | None) -> None:
-            if record is not None:
-                request.details.update(record.details)
-                revival.track(record)
-            request.done(record is not None, error, source)
-            if record is not None and record.actor not in self._node.actor_manager.actors:
-                revival.given_up(record.actor)
-            self.retry()
-
-        record = policy.next_record(
-            seen.record if source else None,
-            *(request.actor, request.class_id, request.details, revival.job_details(request.job)),
-            holder=revival.present().get(source),
-        )
-        revival.claims.claim(Claim(seen, record, source), claimed)
+        record = await revival.claims.claim(claim)
+        if record is not None:
+            details.update(record.details)
+            revival.track(record)
+        revival.changed.notify_all()
+        return record is not None
 
     # -- ending and deleting ---------------------------------------------------------------------
 
-    def end_if_lost(self, actor: ActorId, done: Callable[[Exception | None], None]) -> None:
+    async def end_if_lost(self, actor: ActorId) -> None:
         """Prevent the revival of a dead actor that a program has asked to kill."""
         catalog = self._revival.catalog
         for key, record in catalog.records.items():
             if record.actor == actor and record.state != ENDED:
-                catalog.update(key, actor, {"state": ENDED}, lambda _result, error: done(error))
+                await catalog.update(key, actor, {"state": ENDED})
                 return
-        done(None)
 
-    def has_state(self, namespace: str, name: str, done: Done) -> None:
+    async def has_state(self, namespace: str, name: str) -> bool:
         """Handle HAS_DURABLE_STATE."""
         revival, key = self._revival, record_key(namespace, name)
+        seen = await revival.catalog.read(key)
+        if seen.record is None:
+            return any(copy.record.is_durable for copy in revival.foreign_copies(key))
+        return seen.record.is_durable
 
-        def on_read(seen: Snapshot, error: Exception | None) -> None:
-            if error is not None:
-                done(None, error)
-            elif seen.record is None:
-                done(any(copy.record.is_durable for copy in revival.foreign_copies(key)), None)
-            else:
-                done(seen.record.is_durable, None)
-
-        revival.catalog.read(key, on_read)
-
-    def delete_state(self, namespace: str, name: str, done: Done) -> None:
+    async def delete_state(self, namespace: str, name: str) -> None:
         """Handle DELETE_DURABLE_STATE. Other nodes delete their copies when they see the change."""
         revival, key = self._revival, record_key(namespace, name)
-
-        def on_read(seen: Snapshot, error: Exception | None) -> None:
-            record = seen.record
-            if error is not None or record is None:
-                on_swapped(True, error)
-            elif record.state == ENDED or revival.is_away(record):
-                revival.catalog.swap(key, seen, None, on_swapped)
-            else:
-                on_swapped(False, None)
-
-        def on_swapped(is_deleted: Any, error: Exception | None) -> None:
-            if error is None and not is_deleted:
+        seen = await revival.catalog.read(key)
+        if seen.record is not None:
+            is_dead = seen.record.state == ENDED or revival.is_away(seen.record)
+            if not is_dead or not await revival.catalog.swap(key, seen, None):
                 text = f"actor {name!r} is alive, so its state is not deleted: zray.kill() it first"
-                error = errors.UserError(text)
-            try:
-                if error is None and revival.store is not None:
-                    revival.store.remove_all(key)
-            except OSError as failure:
-                error = errors.DurabilityError(f"the state of {name!r} is not deleted: {failure}")
-            done(None, error)
+                raise errors.UserError(text)
+        try:
+            if revival.store is not None:
+                revival.store.remove_all(key)
+        except OSError as error:
+            raise errors.DurabilityError(f"the state of {name!r} is not deleted: {error}") from None
 
-        revival.catalog.read(key, on_read)
+
+def _not_created_error(details: ActorSpec, reason: str) -> errors.ActorUnavailableError:
+    text = f"actor {details['name']!r} is not created, to protect its state: {reason}"
+    return errors.ActorUnavailableError(text, reason=reason)

@@ -9,7 +9,7 @@ this node's lineage. brokers/objects/reconstruction.py decides when it runs.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from zray.protocol.ids import (
@@ -26,13 +26,12 @@ from zray.protocol.ids import (
 from zray.protocol.packing import unpackb
 
 from ..lineage.inherited_index import LineageIndex
-from ..lineage.replicas import LineageReplicas
 from ..objects.reconstruction import LineageBatch
 from ..scheduling.types import Range, TaskClass
 from .object_recovery import batch_of
 
 if TYPE_CHECKING:
-    from ..node import Node
+    from ..cluster import Cluster
 
 _STEPS_PER_ITERATION = 4
 """The steps per event loop iteration. Each takes a millisecond or two."""
@@ -41,47 +40,34 @@ _OBJECTS_PER_STEP = 20
 
 
 class LineageFailover:
-    """Recovers the tasks of the dead owner nodes that this node has taken over.
+    """Recovers the tasks of the dead owner nodes that this node has taken over."""
 
-    Args:
-        replicas: the replicas of other nodes' lineage.
-        on_done: called with the dead nodes once their lost objects can be requested.
-    """
-
-    def __init__(
-        self,
-        node: Node,
-        replicas: LineageReplicas,
-        on_done: Callable[[list[NodeId]], None],
-    ) -> None:
-        self._node = node
-        self._replicas = replicas
-        self._on_done = on_done
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node, self._replicas = cluster, cluster.node, cluster.lineage
         self._work: deque[Iterator[None]] = deque()
         self._classes: dict[tuple[ProcessId, int], TaskClass] = {}
         self._late_lookups: set[ObjectId] = set()
         """The objects that were requested after the failover, and whose tasks are being looked up.
         """
-        node.objects.reconstruction.recover_lineage = self._start_late_lookup
+        self._node.objects.reconstruction.recover_lineage = self._start_late_lookup
 
-    @property
-    def has_work(self) -> bool:
-        """Whether serve() has work to do."""
-        return bool(self._work)
+    def _enqueue(self, lookup: Iterator[None]) -> None:
+        self._work.append(lookup)
+        if len(self._work) == 1:
+            self._node.loop.spawn(self._run())
 
-    def serve(self) -> None:
-        """Run a few steps of the pending lookups."""
-        for _ in range(_STEPS_PER_ITERATION):
-            if not self._work:
-                return
-            try:
-                next(self._work[0])
-            except StopIteration:
-                self._work.popleft()
+    async def _run(self) -> None:
+        """Run the lookups in order, a few steps in each iteration of the event loop."""
+        while self._work:
+            await self._node.loop.sleep(0)
+            for step, _ in enumerate(self._work[0], 1):
+                if step % _STEPS_PER_ITERATION == 0:
+                    await self._node.loop.sleep(0)
+            self._work.popleft()
 
     def on_reports_complete(self, dead_nodes: list[NodeId]) -> None:
         """Start the lookups, now that all nodes have reported on these dead nodes' objects."""
-        self._work.append(self._find_all(dead_nodes))
+        self._enqueue(self._find_all(dead_nodes))
 
     def _find_all(self, dead_nodes: list[NodeId]) -> Iterator[None]:
         objects = self._node.objects
@@ -98,7 +84,7 @@ class LineageFailover:
             for result_id in needed[low : low + _OBJECTS_PER_STEP]:
                 self._find(result_id)
             yield
-        self._on_done(dead_nodes)
+        self._cluster.remote_objects.ownership_transfer.finish_failover(dead_nodes)
 
     def _build_indexes(self, dead_nodes: list[NodeId]) -> Iterator[None]:
         for dead_node in dead_nodes:
@@ -123,7 +109,7 @@ class LineageFailover:
         if object_id in self._late_lookups:
             return False
         self._late_lookups.add(object_id)
-        self._work.append(self._find_late(object_id))
+        self._enqueue(self._find_late(object_id))
         return True
 
     def _find_late(self, object_id: ObjectId) -> Iterator[None]:

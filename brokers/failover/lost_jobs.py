@@ -10,13 +10,16 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable
-from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol.detached_jobs import NAMESPACE, RETRY_PREFIX
 
-from ..gcs_client.shared_tables import SharedTables
+from ..processes.loop import SWEEP_S
+
+if TYPE_CHECKING:
+    from ..node import Node
+
 
 Restart = Callable[[list[str]], "subprocess.Popen[bytes]"]
 
@@ -37,44 +40,54 @@ class LostJobs:
         restart: None on a node that restarts no jobs.
     """
 
-    def __init__(self, restart: Restart | None) -> None:
+    def __init__(self, node: Node, restart: Restart | None) -> None:
         self.may_need_code = restart is not None
         """Whether a retry may need the uploaded files in the code table."""
-        self._restart = restart
+        self._node = node
         self._child: subprocess.Popen[bytes] | None = None
-        self._is_reading = False
-        self._check_at = 0.0
+        if restart is not None:
+            node.loop.spawn(self._run(restart))
 
-    def tick(self, now: float, tables: SharedTables, *, is_leader: bool) -> None:
-        if self._child is not None:
-            if (status := self._child.poll()) is None:
-                return
-            self._child, self._check_at = None, now + (_BACKOFF_S if status else _CHECK_S)
-        if self._restart is None or not is_leader or self._is_reading or now < self._check_at:
-            return
-        self._is_reading, self._check_at = True, now + _CHECK_S
+    async def _run(self, restart: Restart) -> None:
+        loop = self._node.loop
+        await loop.sleep(SWEEP_S)
+        while True:
+            while not self._is_leader:
+                await loop.sleep(SWEEP_S)
+            lost = await self._find()
+            has_failed = bool(lost) and not await self._restart(restart, lost)
+            await loop.sleep(_BACKOFF_S if has_failed else _CHECK_S)
+
+    @property
+    def _is_leader(self) -> bool:
+        cluster = self._node.cluster
+        return cluster is None or (
+            cluster.gcs.is_joined and cluster.gcs.leader_tracker.is_leader_local
+        )
+
+    async def _find(self) -> list[str]:
+        tables = self._node.shared_tables
         try:
-            tables.kv("keys", [NAMESPACE, RETRY_PREFIX], partial(self._on_keys, tables))
+            keys = await tables.kv("keys", [NAMESPACE, RETRY_PREFIX])
+            names = await tables.actor_names(NAMESPACE) if keys else []
         except errors.GcsError:
-            self._is_reading = False  # The next check reads again.
+            self.may_need_code = True
+            return []  # The next check reads again.
+        self.may_need_code = bool(keys)
+        job_ids = {key.removeprefix(RETRY_PREFIX).decode(errors="replace") for key in keys}
+        return sorted(job_ids - {name for _namespace, name in names})
 
-    def _on_keys(self, tables: SharedTables, keys: Any, error: Exception | None) -> None:
-        self.may_need_code = error is not None or bool(keys)
-        if keys:
-            job_ids = {key.removeprefix(RETRY_PREFIX).decode(errors="replace") for key in keys}
-            tables.actor_names(NAMESPACE, partial(self._on_names, job_ids))
-        else:
-            self._is_reading = False
-
-    def _on_names(self, job_ids: set[str], names: Any, error: Exception | None) -> None:
-        self._is_reading = False
-        if error is None and (lost := sorted(job_ids - {name for _namespace, name in names})):
-            assert self._restart is not None
-            print(f"these jobs have lost their supervisors: {', '.join(lost)}", flush=True)
-            try:
-                self._child = self._restart(lost)
-            except (OSError, ValueError) as failure:
-                print(f"the jobs can't be restarted now: {failure}", flush=True)
+    async def _restart(self, restart: Restart, lost: list[str]) -> bool:
+        """Run the child process, and return whether it has succeeded."""
+        print(f"these jobs have lost their supervisors: {', '.join(lost)}", flush=True)
+        try:
+            self._child = restart(lost)
+        except (OSError, ValueError) as error:
+            print(f"the jobs can't be restarted now: {error}", flush=True)
+            return False
+        while (status := self._child.poll()) is None:
+            await self._node.loop.sleep(SWEEP_S)
+        return status == 0
 
     def close(self) -> None:
         if self._child is not None:

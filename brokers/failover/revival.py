@@ -30,6 +30,7 @@ from zray.store.journal_reader import CREATION
 
 from ..actor_manager.manager import Actor, Start
 from ..gcs_client.session import GcsSession
+from ..processes.loop import Condition
 from . import revival_policy as policy
 from .in_sync_sets import InSyncSets
 from .journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
@@ -62,16 +63,16 @@ class Revival:
     def __init__(self, node: Node, store: JournalStore | None) -> None:
         self._node, self.store = node, store
         self.catalog = Catalog()
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when the catalog has changed or an actor has been revived."""
-        self.claims = None if store is None else JournalClaims(node, store, lambda: self.catalog)
+        self.changed = Condition(node.loop)
+        """Notified when the catalog has changed, after a claim, and at each tick."""
+        self.claims = None if store is None else JournalClaims(node, store)
         if store is not None and node.settings.get("cluster") is None:
             self.catalog = LocalCatalog(store, self._on_records_changed)
-        self._sets = InSyncSets(self._write_record)
+        self._sets = InSyncSets(lambda actor, changes: node.loop.spawn(self._write(actor, changes)))
         self._keys: dict[ActorId, bytes] = {}
         """The catalog keys of the actors that this node owns."""
-        self._final_writes: dict[ActorId, tuple[bytes, dict[str, Any]]] = {}
-        """The last changes to the records of dead actors, where the write has failed."""
+        self._final_writes: set[ActorId] = set()
+        """The dead actors whose end the catalog has not recorded yet."""
         self._attempts: dict[bytes, _Attempts] = {}
         self._reading: set[bytes] = set()
         self._catalog_id = ""
@@ -110,8 +111,9 @@ class Revival:
 
     def given_up(self, actor: ActorId) -> None:
         """End the record of an actor whose creator has given it up after its claim."""
-        self._sets.forget(actor)
-        self._write_final(actor, self._keys.pop(actor), {"state": ENDED})
+        if actor in self._keys:
+            self._sets.forget(actor)
+            self._node.loop.spawn(self._write_final(actor, {"state": ENDED}))
 
     def actor_changed(self, actor_id: ActorId) -> None:
         """Record a changed spec, a failover or a death, before the actor's name is released."""
@@ -127,53 +129,50 @@ class Revival:
             is_lost = death is None or death.is_lost
             is_lost = is_lost or (death is not None and death.crashed and self._is_stopping)
             changes = {**self._sets.forget(actor_id), "state": LOST if is_lost else ENDED}
-            self._write_final(actor_id, self._keys.pop(actor_id), changes)
+            self._node.loop.spawn(self._write_final(actor_id, changes))
 
     @property
     def _is_stopping(self) -> bool:
         return self._node.loop.stopping is not None
 
-    def _write_final(self, actor: ActorId, key: bytes, changes: dict[str, Any]) -> None:
-        def written(_is_written: Any, error: Exception | None) -> None:
-            if error is not None:
+    async def _write_final(self, actor: ActorId, changes: dict[str, Any]) -> None:
+        key = self._keys.pop(actor)
+        self._final_writes.add(actor)
+        while actor in self._final_writes:
+            try:
+                await self.catalog.update(key, actor, changes)
+                self._final_writes.discard(actor)
+            except errors.ZrayError as error:
                 self._log(f"the end of actor {actor.hex()} is not recorded yet: {error}")
-                self._final_writes[actor] = key, changes
+                await self._node.loop.sleep(_RETRY_S)
 
-        self.catalog.update(key, actor, changes, written)
+    async def _write(self, actor: ActorId, changes: dict[str, Any]) -> None:
+        try:
+            is_committed, reason = await self._update_record(actor, changes), "another actor has it"
+        except errors.ZrayError as error:
+            is_committed, reason = False, str(error)
+        if not is_committed and actor in self._keys:
+            self._log(f"actor {actor.hex()} cannot update its journal's record: {reason}")
+        self._sets.on_written(actor, changes, is_committed=is_committed)
 
-    def _write_record(
-        self, actor: ActorId, changes: dict[str, Any], done: Callable[[bool], None]
-    ) -> None:
-        key = self._keys[actor]
-
-        def updated(is_updated: Any, error: Exception | None) -> None:
-            if is_updated or error is not None:
-                finish(is_updated, error)
-            else:
-                self.catalog.read(key, recreate)
-
-        def recreate(seen: Snapshot, error: Exception | None) -> None:
-            # The GCS has lost its tables while the actor was running.
-            owned = self._node.actor_manager.actors.get(actor)
-            if error is None and seen.record is None and owned is not None:
-                record = self._record_of(owned)._replace(**changes)
-                self.catalog.swap(key, seen, record, finish)
-                self._sets.invalidate()
-            else:
-                finish(False, error)
-
-        def finish(is_written: Any, error: Exception | None) -> None:
-            if not is_written and actor in self._keys:
-                reason = error or "another actor has it"
-                self._log(f"actor {actor.hex()} cannot update its journal's record: {reason}")
-            done(bool(is_written))
-
-        if "class_id" in changes and self.claims is not None:
-            owned = self._node.actor_manager.actors.get(actor)
-            if owned is not None and (problem := self.claims.save_code(self._record_of(owned))):
-                finish(False, errors.DurabilityError(problem))
-                return
-        self.catalog.update(key, actor, changes, updated)
+    async def _update_record(self, actor: ActorId, changes: dict[str, Any]) -> bool:
+        key, actors, claims = self._keys[actor], self._node.actor_manager.actors, self.claims
+        has_new_code = "class_id" in changes and actor in actors
+        if (
+            has_new_code
+            and claims
+            and (problem := claims.save_code(self._record_of(actors[actor])))
+        ):
+            raise errors.DurabilityError(problem)
+        if await self.catalog.update(key, actor, changes):
+            return True
+        seen = await self.catalog.read(key)
+        if seen.record is not None or actor not in actors:
+            return False
+        # The GCS has lost its tables while the actor was running.
+        self._sets.invalidate()
+        record = self._record_of(actors[actor])._replace(**changes)
+        return await self.catalog.swap(key, seen, record)
 
     def job_details(self, job: str) -> dict[str, Any]:
         return self._node.processes.jobs.get(job) or {"job": job, "cwd": None, "path": []}
@@ -203,28 +202,32 @@ class Revival:
         if actor.survives_node or actor.actor not in self._sets:
             return True
         node, holder = self._node, self.present().get(actor.journal_node)
-        incarnation = actor.incarnation
-
-        def start(problem: str = "") -> None:
-            if problem:
-                node.actor_manager.kill(actor.actor, problem, no_restart=True, lost=True)
-            elif actor.incarnation == incarnation:
-                actor.has_replica = False
-                node.actor_manager.commands.append(Start(actor.actor))
-
         if holder is None:
             return False  # The worker is lost with its node.
         if actor.has_replica and actor.journal_node != node.node_id:
             # A revived actor has moved. This node stays the holder until the copy is verified.
-            assert self.claims is not None
-            record = self._record_of(actor)._replace(previous=actor.actor)
-            self.claims.link(actor.journal_node, Manifest(self.catalog.catalog_id, record), start)
+            node.loop.spawn(self._verify_and_start(actor))
             return False
         actor.has_replica = False
         if self._sets.is_recorded(actor.actor, {holder}):
             return True
-        self._sets.require(actor.actor, {holder}, start)
+        self._sets.require(actor.actor, {holder}, partial(self._start, actor, actor.incarnation))
         return False
+
+    async def _verify_and_start(self, actor: Actor) -> None:
+        assert self.claims is not None
+        incarnation = actor.incarnation
+        record = self._record_of(actor)._replace(previous=actor.actor)
+        manifest = Manifest(self.catalog.catalog_id, record)
+        if problem := await self.claims.link(actor.journal_node, manifest):
+            self._node.actor_manager.kill(actor.actor, problem, no_restart=True, lost=True)
+        else:
+            self._start(actor, incarnation)
+
+    def _start(self, actor: Actor, incarnation: int) -> None:
+        if actor.incarnation == incarnation:
+            actor.has_replica = False
+            self._node.actor_manager.commands.append(Start(actor.actor))
 
     # -- as a holder of copies -------------------------------------------------------------------
 
@@ -276,36 +279,22 @@ class Revival:
             record = self.catalog.records.get(key)
             if self.store is not None and record is not None and self._node.cluster is not None:
                 self._check_record(self.store, record)
-        self.on_change()
-
-    def serve(self) -> None:
-        if self.claims is not None:
-            self.claims.repairs.serve()
+        self.changed.notify_all()
 
     def on_link_request(self, peer: NodeId, *fields: Any) -> None:
         if self.claims is not None:
-            self.claims.on_link_request(peer, *fields)
-
-    def on_linked(self, peer: NodeId, actor: ActorId, problem: str) -> None:
-        if self.claims is not None:
-            self.claims.on_linked(peer, actor, problem)
-
-    def node_lost(self, node: NodeId) -> None:
-        if self.claims is not None:
-            self.claims.node_lost(node)
+            self._node.loop.spawn(self.claims.on_link_request(peer, *fields))
 
     def tick(self) -> None:
         """Retry failed writes, and check every record and copy. Called twice a second."""
         self._sets.tick()
-        final_writes, self._final_writes = self._final_writes, {}
-        for actor, (key, changes) in final_writes.items():
-            self._write_final(actor, key, changes)
         self._sweep()
         for key, attempts in list(self._attempts.items()):
             if self._node.loop.now > attempts.next_at + 2 * _RETRY_MAX_S:
                 del self._attempts[key]
         for problem in self.problems():
             self._log(problem)
+        self.changed.notify_all()
 
     def close(self) -> None:
         """Write the manifests that are still missing, before the node deletes stale journals."""
@@ -323,7 +312,7 @@ class Revival:
         for copy in list(store.manifests.values()):
             key = copy.record.key
             if policy.is_obsolete(copy, catalog.catalog_id, catalog.records.get(key)):
-                self._read(key, partial(self._remove_obsolete, store))
+                self._node.loop.spawn(self._remove_obsolete(store, key))
             elif copy.catalog_id != catalog.catalog_id and self.can_adopt(key):
                 self._revive_when_due(store, key)
 
@@ -345,7 +334,7 @@ class Revival:
             if policy.is_usable(record, store.holder):
                 self._revive_when_due(store, record.key)
         elif record.state == LIVE and node.cluster is not None and self._is_forgotten(record):
-            self.catalog.update(record.key, record.actor, {"state": LOST}, lambda *_reply: None)
+            node.loop.spawn(self._mark_lost(record))
 
     def _is_forgotten(self, record: JournalRecord) -> bool:
         """Return whether this node is responsible for an actor that it does not have."""
@@ -360,27 +349,33 @@ class Revival:
             and record.key not in self.claims.busy
         )
 
-    def _read(self, key: bytes, then: Callable[[bytes, Snapshot], None]) -> None:
+    async def _mark_lost(self, record: JournalRecord) -> None:
+        with contextlib.suppress(errors.GcsError):  # The next tick tries again.
+            await self.catalog.update(record.key, record.actor, {"state": LOST})
+
+    async def _read(self, key: bytes) -> Snapshot | None:
         """Read a record for a decision, unless another decision about it is in progress."""
-        claims = self.claims
-        assert claims is not None
+        assert self.claims is not None
+        if key in self._reading or key in self.claims.busy:
+            return None
+        self._reading.add(key)
+        try:
+            seen = await self.catalog.read(key)
+        except errors.GcsError:
+            return None  # The next tick tries again.
+        finally:
+            self._reading.remove(key)
+        return None if key in self.claims.busy else seen
 
-        def on_read(seen: Snapshot, error: Exception | None) -> None:
-            self._reading.discard(key)
-            try:
-                if error is None and key not in claims.busy:
-                    then(key, seen)
-            except OSError as failure:
-                self._log(f"a retained journal cannot be accessed: {failure}")
-
-        if key not in self._reading and key not in claims.busy:
-            self._reading.add(key)
-            self.catalog.read(key, on_read)
-
-    def _remove_obsolete(self, store: JournalStore, key: bytes, seen: Snapshot) -> None:
+    async def _remove_obsolete(self, store: JournalStore, key: bytes) -> None:
+        if (seen := await self._read(key)) is None:
+            return
         for actor, copy in list(store.manifests.items()):
             if copy.record.key == key and policy.is_obsolete(copy, seen.catalog_id, seen.record):
-                store.remove(actor)
+                try:
+                    store.remove(actor)
+                except OSError as error:
+                    self._log(f"a retained journal cannot be accessed: {error}")
 
     # -- reviving --------------------------------------------------------------------------------
 
@@ -416,9 +411,20 @@ class Revival:
             return
         attempts = self._attempts.setdefault(key, _Attempts(next_at=node.loop.now))
         if node.loop.now >= attempts.next_at:
-            self._read(key, partial(self._revive, store, attempts))
+            node.loop.spawn(self._try_to_revive(store, attempts, key))
 
-    def _revive(self, store: JournalStore, attempts: _Attempts, key: bytes, seen: Snapshot) -> None:
+    async def _try_to_revive(self, store: JournalStore, attempts: _Attempts, key: bytes) -> None:
+        try:
+            if (seen := await self._read(key)) is not None:
+                await self._revive(store, attempts, key, seen)
+        except errors.ZrayError as error:
+            attempts.problem = str(error)
+        except OSError as error:
+            self._log(f"a retained journal cannot be accessed: {error}")
+
+    async def _revive(
+        self, store: JournalStore, attempts: _Attempts, key: bytes, seen: Snapshot
+    ) -> None:
         node, record = self._node, seen.record
         if record is not None and record.state == LIVE and not self.is_away(record):
             return
@@ -427,11 +433,11 @@ class Revival:
         source = self._source_of(store, key, record)
         if source is None:
             if record and record.state != ENDED and policy.is_usable(record, store.holder):
-                self._on_journal_missing(store, attempts, seen, record)
+                await self._on_journal_missing(store, attempts, seen, record)
             return
         if source.state == ENDED:  # A foreign copy, which only a new creation resumes.
             ended = source._replace(holders=(store.holder,))
-            self.catalog.swap(key, seen, ended, lambda *_reply: None)
+            await self.catalog.swap(key, seen, ended)
             return
         # The old job belongs to a dead node, so the actor gets a new one that has no driver.
         job = external_process_id(node.node_id, node.random_bytes(4))
@@ -439,27 +445,23 @@ class Revival:
         spec = (object_id(job, 1), source.class_id, details, {**source.job, "job": job.hex()})
         claim = Claim(seen, policy.next_record(source, *spec, holder=store.holder), node.node_id)
         assert self.claims is not None
-        self.claims.claim(claim, partial(self._on_claimed, store, attempts))
+        claimed = await self.claims.claim(claim)
+        attempts.problem = ""
+        if claimed is not None:
+            self._create_actor(store, attempts, claimed)
 
-    def _on_journal_missing(
+    async def _on_journal_missing(
         self, store: JournalStore, attempts: _Attempts, seen: Snapshot, record: JournalRecord
     ) -> None:
         if policy.may_lack_journal(record):
-            self.catalog.swap(record.key, seen, None, lambda *_reply: None)
+            await self.catalog.swap(record.key, seen, None)
         else:
             path = store.path(record.actor)
             attempts.problem = f"{path} is missing; {delete_advice(record)}"
 
-    def _on_claimed(
-        self,
-        store: JournalStore,
-        attempts: _Attempts,
-        record: JournalRecord | None,
-        error: Exception | None,
+    def _create_actor(
+        self, store: JournalStore, attempts: _Attempts, record: JournalRecord
     ) -> None:
-        attempts.problem = "" if error is None else str(error)
-        if record is None:
-            return
         node, job = self._node, record.job["job"]
         node.processes.jobs[job] = record.job
         with contextlib.suppress(OSError):
@@ -477,7 +479,7 @@ class Revival:
             may_move=record.details.get("survives") == "node" or not fits or attempts.count > 2,
         )
         print(f"{record.label} is revived from its journal as {record.actor.hex()}", flush=True)
-        self.on_change()
+        self.changed.notify_all()
 
     # -- reporting -------------------------------------------------------------------------------
 

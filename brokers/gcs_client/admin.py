@@ -6,95 +6,67 @@ does not check whether a change is safe: the leader refuses one that would lose 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from zray.errors import GcsError, RemoteProtocolError, ZrayError
+from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.ids import NodeId
 
-from ..gcs.commands import Command, VoterStatus
-from .session import Done
+from ..gcs.commands import VoterStatus
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _CHANGES = {"remove": "VOTER_REMOVE", "lead": "VOTER_LEAD"}
-
-Reply = Callable[[Any, Exception | None], None]
+_OPERATOR_TIMEOUT_S = 8.0
+"""The timeout for an operator's request to the GCS. It must be below the 10 s after which
+zray/launch/admin_client.py considers this node dead."""
 
 
 class VoterAdmin:
-    """Runs the operator's commands on one node.
+    """Runs the operator's commands on one node."""
 
-    Args:
-        request: GcsSession.request().
-        address_of: returns the address of a living node, or "" if there is no such node.
-        set_voter: tells a living node whether to run a GCS process, now and after its restarts.
-    """
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
 
-    def __init__(
-        self,
-        request: Callable[[Command, Done], None],
-        address_of: Callable[[NodeId], str],
-        set_voter: Callable[[NodeId, bool], None],
-    ) -> None:
-        self._set_voter = set_voter
-        self._request = request
-        self._address_of = address_of
-
-    def execute(self, op: str, node: NodeId | None, reply: Reply) -> None:
-        """List the members, or change the membership of one node's GCS process.
+    async def execute(self, op: str, node: NodeId | None) -> list[dict[str, Any]]:
+        """Change the membership of one node's GCS process, and return the list of members.
 
         Args:
             op: "list", "add", "remove" or "lead".
             node: the node's id or the voter id; None for "list".
-            reply: receives the list of members after the change, or an error.
 
         Raises:
             RemoteProtocolError: the operation is unknown or lacks its node.
         """
-        if op != "list" and (op not in (*_CHANGES, "add") or node is None):
-            raise RemoteProtocolError(f"invalid voter operation {op!r}")
+        living, service = self._cluster.membership.living, self._cluster.gcs_service
         if op == "add" and node is not None:
-            if not self._address_of(node):
-                reply(None, GcsError(f"node {node.hex()} is not there"))
-                return
-            self._set_voter(node, True)
-            op = "list"
+            if node not in living:
+                raise GcsError(f"node {node.hex()} is not there")
+            service.request_replica(node, True)
+        elif op in _CHANGES and node is not None:
+            await self._request(_CHANGES[op], await self._voter_id(node))
+            if op == "remove" and node in living:
+                service.request_replica(node, False)
+        elif op != "list":
+            raise RemoteProtocolError(f"invalid voter operation {op!r}")
+        return [_row(each) for each in await self._request("VOTERS")]
 
-        def on_members(rows: Any, error: GcsError | None) -> None:
-            if error is not None or node is None or op == "list":
-                reply(None if error else [_row(each) for each in rows], error)
-                return
-            address = self._address_of(node)
-            members = map(VoterStatus._make, rows)
-            matches = [
-                member.voter_id
-                for member in members
-                if member.address == address or member.voter_id == node
-            ]
-            if not matches:
-                text = f"no GCS process beside node {node.hex()} shares the tables"
-                reply(None, GcsError(f"{text}: `zray-node gcs` shows those that do"))
-                return
-            self._try_request(Command(_CHANGES[op], (matches[0],)), on_changed, reply)
+    async def _voter_id(self, node: NodeId) -> bytes:
+        members = map(VoterStatus._make, await self._request("VOTERS"))
+        row = self._cluster.membership.living.get(node)
+        for member in members:
+            if member.voter_id == node or (row is not None and member.address == row.address):
+                return member.voter_id
+        text = f"no GCS process beside node {node.hex()} shares the tables"
+        raise GcsError(f"{text}: `zray-node gcs` shows those that do")
 
-        def on_changed(_result: Any, error: GcsError | None) -> None:
-            if error is None:
-                if op == "remove" and node is not None and self._address_of(node):
-                    self._set_voter(node, False)
-                self.execute("list", None, reply)
-            else:
-                reply(None, error)
+    async def backup(self, cursor: bytes) -> Any:
+        """Return one part of a backup; see brokers/gcs/backup.py."""
+        return await self._request("BACKUP", cursor)
 
-        self._try_request(Command("VOTERS", ()), on_members, reply)
-
-    def backup(self, cursor: bytes, reply: Reply) -> None:
-        """Request one part of a backup; see brokers/gcs/backup.py."""
-        self._try_request(Command("BACKUP", (cursor,)), reply, reply)
-
-    def _try_request(self, command: Command, done: Done, reply: Reply) -> None:
-        try:
-            self._request(command, done)
-        except ZrayError as error:
-            reply(None, error)
+    async def _request(self, name: str, *fields: Any) -> Any:
+        return await self._cluster.gcs.session.call(name, *fields, timeout_s=_OPERATOR_TIMEOUT_S)
 
 
 def _row(voter: list[Any]) -> dict[str, Any]:

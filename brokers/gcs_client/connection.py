@@ -312,7 +312,6 @@ class GcsConnection:
             self.successor_registration.tick()
             self.session.tick(now)
             self._update_lease()
-            self.tables.tick(now)
         self._perform()
 
     def _update_lease(self) -> None:

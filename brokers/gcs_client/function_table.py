@@ -8,21 +8,17 @@ itself is stored in brokers/lineage/local_tables.py.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, node_of
 
 from ..gcs.records import code_hash
-from ..lineage.local_tables import LocalTables
-from ..peers.members import Members
-from ..peers.membership import Membership
-from ..processes.loop import Loop
-from ..processes.registry import Process, Processes
-from ..processes.sender import ProcessSender
-from .shared_tables import Done
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _OWNER_TIMEOUT_S = 1.0
 """The time to wait for the job's owner node before falling back to the GCS."""
@@ -33,46 +29,11 @@ _TRIES_MAX = 5
 
 
 class RemoteFunctions:
-    """Exchanges function code with other nodes.
+    """Exchanges function code with other nodes."""
 
-    Args:
-        node: this node's id.
-        members: the linked nodes.
-        membership: knows the nodes that are unreachable but may be alive.
-        sender: sends to this node's processes.
-        local_tables: the code that is stored on this node.
-        job_of: returns the job of a local process, in hex.
-        has_ended: returns whether a job has ended.
-        find: SharedTables.get_function().
-        on_code: called with a function's id and its code, for which workers may be waiting.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        membership: Membership,
-        *,
-        loop: Loop,
-        sender: ProcessSender,
-        processes: Processes,
-        local_tables: LocalTables,
-        job_of: Callable[[Process], str],
-        has_ended: Callable[[str], bool],
-        find: Callable[[bytes, str, Done], None],
-        on_code: Callable[[bytes, bytes], None],
-    ) -> None:
-        self._node = node
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._sender = sender
-        self._processes = processes
-        self._local_tables = local_tables
-        self._job_of = job_of
-        self._has_ended = has_ended
-        self._find = find
-        self._on_code = on_code
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
+        self._loop, self._processes = cluster.node.loop, cluster.node.processes
         self._incoming_requests: dict[bytes, dict[tuple[NodeId, str], float]] = {}
         """The requests of other nodes: by function, the time of each (node, job) request."""
         self._outgoing_requests: dict[tuple[bytes, str], float] = {}
@@ -82,7 +43,7 @@ class RemoteFunctions:
 
     def is_remote_job(self, job: str) -> bool:
         """Return whether another node owns a job."""
-        return bool(job) and node_of(bytes.fromhex(job)) != self._node
+        return bool(job) and node_of(bytes.fromhex(job)) != self._node.node_id
 
     # -- code for and from local processes -------------------------------------------------------
 
@@ -94,7 +55,7 @@ class RemoteFunctions:
         if job and (function, job) not in self._outgoing_requests:
             self._outgoing_requests[function, job] = self._loop.now
             if not self._request_from_owner(function, job):
-                self._request_from_gcs(function, job)
+                self._loop.spawn(self._request_from_gcs(function, job))
 
     def put(self, function: bytes, code: bytes, job: str) -> None:
         """Send code that a local worker has defined to the job's owner node, which serves it."""
@@ -116,7 +77,7 @@ class RemoteFunctions:
         """Expire requests, and fall back to the GCS. Call this a few times a second."""
         for (function, job), since in list(self._outgoing_requests.items()):
             if self._loop.now - since > _OWNER_TIMEOUT_S:
-                self._request_from_gcs(function, job)
+                self._loop.spawn(self._request_from_gcs(function, job))
         for function, requesters in list(self._incoming_requests.items()):
             for requester, requested_at in list(requesters.items()):
                 if self._loop.now - requested_at > _REQUEST_EXPIRY_S:
@@ -128,7 +89,7 @@ class RemoteFunctions:
 
     def handle_code_request(self, peer: NodeId, function: bytes, job: str) -> None:
         """Handle CODE_REQUEST: a worker on another node needs this function."""
-        code = self._local_tables.code_of(function)
+        code = self._node.local_tables.code_of(function)
         # Keep the request: code that a remote task has defined may still be in transit.
         self._incoming_requests.setdefault(function, {})[peer, job] = self._loop.now
         if code is not None:
@@ -146,7 +107,7 @@ class RemoteFunctions:
             self._processes.jobs[job["job"]] = job
             self._outgoing_requests.pop((function, job["job"]), None)
             self._tries.pop((function, job["job"]), None)
-        self._on_code(function, code)
+        self._node.code_arrived(function, code)
 
     # -- outgoing requests -----------------------------------------------------------------------
 
@@ -157,36 +118,36 @@ class RemoteFunctions:
         self._members.send(owner_node, peer_messages.CODE_REQUEST, function, job)
         return True
 
-    def _request_from_gcs(self, function: bytes, job: str) -> None:
+    async def _request_from_gcs(self, function: bytes, job: str) -> None:
         """Request the code from the GCS, where the owner node has stored a copy."""
-
-        def on_reply(result: Any, error: Exception | None) -> None:
-            if self._outgoing_requests.pop((function, job), None) is None:
-                return  # The owner node has replied after all.
-            code, details = result if error is None else (None, None)
-            details = details or self._processes.jobs.get(job)  # They may have come with OWNED_JOB.
-            if code is None or details is None:
-                self._retry_or_fail(function, job, error)
-                return
-            self._tries.pop((function, job), None)
-            self._processes.jobs[job] = details
-            self._on_code(function, code)
-
         self._outgoing_requests[function, job] = float("inf")
-        self._find(function, job, on_reply)
+        code = details = error = None
+        try:
+            code, details = await self._cluster.gcs.tables.get_function(function, job)
+        except errors.ZrayError as failure:
+            error = failure
+        if self._outgoing_requests.pop((function, job), None) is None:
+            return  # The owner node has replied after all.
+        details = details or self._processes.jobs.get(job)  # They may have come with OWNED_JOB.
+        if code is None or details is None:
+            self._retry_or_fail(function, job, error)
+            return
+        self._tries.pop((function, job), None)
+        self._processes.jobs[job] = details
+        self._node.code_arrived(function, code)
 
     def _retry_or_fail(self, function: bytes, job: str, error: Exception | None) -> None:
         """Retry if neither the owner node nor the GCS has the code, or fail the waiting workers."""
         owner_node = node_of(bytes.fromhex(job))
         self._tries[function, job] += 1
         has_tries = self._tries[function, job] < _TRIES_MAX
-        has_ended = self._has_ended(job)
-        if owner_node == self._node:
+        has_ended = job in self._node.scheduler.ended_jobs
+        if owner_node == self._node.node_id:
             # A local process may be about to upload the code, so a running job never gives up.
             retries = has_tries or not has_ended
         else:
             has_ended = has_ended or not (
-                owner_node in self._members or self._membership.is_partitioned(owner_node)
+                owner_node in self._members or self._cluster.membership.is_partitioned(owner_node)
             )
             retries = has_tries and not has_ended
         if retries:
@@ -203,8 +164,8 @@ class RemoteFunctions:
         print(failure, flush=True)
         waiting = self._processes.waiting_for_function.pop(function, [])
         for process in waiting:
-            if self._job_of(process) == job:
-                self._sender.reply(process, None, failure)
-        others = [process for process in waiting if self._job_of(process) != job]
+            if self._node.job_of(process) == job:
+                self._node.sender.reply(process, None, failure)
+        others = [process for process in waiting if self._node.job_of(process) != job]
         if others:
             self._processes.waiting_for_function[function] = others

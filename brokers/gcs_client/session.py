@@ -45,6 +45,7 @@ from ..gcs.wire import (
     pack,
     unpack,
 )
+from ..processes.futures import Future
 from .watches import RANGES_MAX, OnRange, WatchedRanges
 
 REQUEST_TIMEOUT_S = 30.0
@@ -199,6 +200,12 @@ class GcsSession:
         else:
             self._held.append(request)
             self._held_bytes += len(request.packed)
+
+    def call(self, name: str, *fields: Any, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
+        """Queue a command as request() does, for a coroutine that awaits the result."""
+        reply: Future[Any] = Future()
+        self.request(Command(name, fields), reply.complete, timeout_s=timeout_s)
+        return reply
 
     def _enqueue(self, command: Command, done: Done | None, deadline: float) -> None:
         self._append(_new_request(command, done, deadline))

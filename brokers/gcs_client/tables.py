@@ -11,11 +11,10 @@ is reachable. Every request gets exactly one reply, which may be an error.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import contextlib
+import math
 from functools import partial
-from typing import Any
-
-from msgspec import Struct
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol.ids import ActorId, NodeId, ProcessId
@@ -25,106 +24,58 @@ from zray.protocol.specs import ActorSpec, HandleSpec
 
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
 from ..gcs.code_gc import detached_key
-from ..gcs.commands import PAGE_LEN_MAX, Command
+from ..gcs.commands import PAGE_LEN_MAX
 from ..gcs.permissions import may_issue
 from ..gcs.records import ActorRecord, new_job
-from ..lineage.local_tables import KV_COMMANDS, STATES, LocalTables
-from ..peers.members import Members
-from ..peers.membership import Membership
+from ..lineage.local_tables import KV_COMMANDS, STATES
+from ..processes.futures import Future
 from ..processes.jobs import JOB_VARIABLE
-from ..processes.loop import Loop
-from ..processes.registry import Processes
 from .session import REQUEST_TIMEOUT_S, GcsSession
-from .shared_tables import AddRef, Done, LocalActor, LocalNames, Settled
+from .shared_tables import (
+    AddRef,
+    FoundActor,
+    find_owned_actor,
+)
 
-_OWNER_TIMEOUT_S = 5.0
+if TYPE_CHECKING:
+    from ..actor_manager.manager import Actor
+    from ..cluster import Cluster
+
+
 _RETRY_S = 0.1
 """The delay before retrying a name that a dead actor is about to free."""
 
 
-class _OwnerQuery(Struct):
-    """A request about an actor whose owner node is not linked yet."""
-
-    actor: ActorId
-    callback: Callable[[Exception | None], None]
-    """Called with None once the owner node is linked or dead, or with an error on timeout."""
-    deadline: float
-
-
 class GcsTables:
-    """The tables that all nodes of a cluster share.
+    """The tables that all nodes of a cluster share."""
 
-    Args:
-        node: this node's id.
-        session: the GCS session, which may be replaced by a new one at any time.
-        role: this node's role.
-        members: the linked nodes.
-        membership: knows the nodes that are unreachable but may be alive.
-        actors: the living actors that this node owns.
-        when_settled: calls back once no termination of such an actor is in progress.
-        query_remote: asks the owner node of any other actor whether it is alive.
-        owner_node: returns the node that manages an actor: b"" for none, None if not yet known.
-        local_names: answers the lookups of this node's own actors.
-        kill: ends such an actor, with a cause.
-        on_name_freed: called with a dead actor once lookups by name no longer find it.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        session: GcsSession,
-        *,
-        role: Role,
-        members: Members,
-        membership: Membership,
-        loop: Loop,
-        local_tables: LocalTables,
-        processes: Processes,
-        actors: Mapping[ActorId, LocalActor],
-        when_settled: Callable[[ActorId, float, Settled], None],
-        query_remote: Callable[[ActorId, Settled], None],
-        owner_node: Callable[[ActorId], NodeId | None],
-        local_names: LocalNames,
-        kill: Callable[[ActorId, str], None],
-        on_name_freed: Callable[[ActorId], None],
-    ) -> None:
-        self._node = node
-        self._session = session
-        self._role = role
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._local_tables = local_tables
-        self._processes = processes
-        self._actors = actors
-        self._when_settled = when_settled
-        self._query_remote = query_remote
-        self._owner_node = owner_node
-        self._local_names = local_names
-        self._kill = kill
-        self._on_name_freed = on_name_freed
-        self._registering: dict[ActorId, list[Callable[[], None]]] = {}
+    def __init__(self, cluster: Cluster, session: GcsSession) -> None:
+        self._cluster, self._node, self._session = cluster, cluster.node, session
+        self._registering: dict[ActorId, list[Future[None]]] = {}
+        """The actors that are being registered, each with the requests that wait for it."""
         self._registered: dict[ActorId, dict[str, Any]] = {}
         """The records, as sent to the GCS, of the living named actors that this node owns."""
         self._unnamed_detached: set[ActorId] = set()
         self._reserved_names: dict[ActorId, tuple[str, str]] = {}
         """The names of dead actors that may still be running on their executing nodes."""
-        self._retries: list[tuple[float, Callable[[], None]]] = []
-        """The registrations that wait for a name to become free, with the time of their retry."""
-        self._owner_queries: list[_OwnerQuery] = []
         self.failures = 0
         """The number of failed updates that no caller was waiting for."""
 
     def _request(
-        self, name: str, *fields: Any, done: Done, timeout_s: float = REQUEST_TIMEOUT_S
-    ) -> None:
-        if not may_issue(self._role, name):
-            done(None, errors.SecurityError(f"a {self._role} may not ask for {name}"))
-            return
-        try:
-            self._session.request(Command(name, fields), done, timeout_s=timeout_s)
-        except errors.ZrayError as error:
-            done(None, error)
+        self, name: str, *fields: Any, timeout_s: float = REQUEST_TIMEOUT_S
+    ) -> Future[Any]:
+        if not may_issue(self._node.role, name):
+            raise errors.SecurityError(f"a {self._node.role} may not ask for {name}")
+        return self._session.call(name, *fields, timeout_s=timeout_s)
+
+    async def _list(self, name: str, *fields: Any) -> list[Any]:
+        """Return the rows of all pages of a listing."""
+        rows: list[Any] = []
+        cursor: bytes | None = b""
+        while cursor is not None:
+            page, cursor = await self._request(name, *fields, PAGE_LEN_MAX, cursor)
+            rows += page
+        return rows
 
     def _update(self, name: str, *fields: Any, frees: ActorId = b"") -> None:
         """Send an update that no caller waits for. It is retransmitted without a deadline.
@@ -133,17 +84,20 @@ class GcsTables:
             frees: the dead actor whose name this update releases.
         """
 
-        def on_reply(result: Any, error: Exception | None) -> None:
-            self._on_update_reply(result, error)
+        async def update() -> None:
+            try:
+                await self._request(name, *fields, timeout_s=math.inf)
+            except errors.ZrayError as error:
+                self._update_failed(error)
             if frees:
-                self._on_name_freed(frees)
+                self._node.actor_terminations.name_released(frees)
 
-        self._request(name, *fields, done=on_reply, timeout_s=float("inf"))
+        self._node.loop.spawn(update())
         # Updates are issued at the end of an event loop iteration, after the session's flush.
         self._session.flush()
 
-    def _on_update_reply(self, _result: Any, error: Exception | None) -> None:
-        if error is None or isinstance(error, errors.GcsSessionLostError):
+    def _update_failed(self, error: Exception) -> None:
+        if isinstance(error, errors.GcsSessionLostError):
             return  # After a lost session, on_joined() sends the current state again.
         self.failures += 1
         if self.failures < 20:
@@ -151,51 +105,46 @@ class GcsTables:
 
     # -- named actors ----------------------------------------------------------------------------
 
-    def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec, done: Done
-    ) -> None:
-        record = self._record(actor, class_id, job, details)
+    async def register_actor(
+        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
+    ) -> bool:
+        node, record = self._node, self._record(actor, class_id, job, details)
         self._registering[actor] = []
-        deadline = self._loop.now + REQUEST_TIMEOUT_S
+        try:
+            if not await self._claim_name(record):
+                return False
+        except errors.GcsUnavailableError:
+            # The registration may have succeeded or may still, and would hold the name forever.
+            with contextlib.suppress(errors.GcsUnavailableError):
+                self._request("ACTOR_UPDATE", actor, {"state": "dead"})
+            raise
+        finally:
+            # The timer lets the caller create the actor before the waiting requests look for it.
+            node.loop.call_at(node.loop.now, partial(self._end_registration, actor))
+        self._registered[actor] = record
+        return node.local_tables.actor_created(actor, class_id, job, details) is None
 
-        def on_reply(holder: Any, error: Exception | None) -> None:
-            if error is None and holder is not None and self._loop.now < deadline:
-                if holder == b"":
-                    retry_later()
-                else:
-                    self._query_owner(
-                        holder,
-                        lambda incarnations, reason: on_holder_state(holder, incarnations, reason),
-                    )
-                return
-            finish(holder, error)
+    async def _claim_name(self, record: dict[str, Any]) -> bool:
+        """Register a record, and retry while a dead actor has its name."""
+        loop, remote = self._node.loop, self._cluster.remote_actors
+        deadline = loop.now + REQUEST_TIMEOUT_S
+        while (holder := await self._request("ACTOR_REGISTER", record)) is not None:
+            if loop.now >= deadline:
+                return False
+            if holder and await remote.incarnations(await remote.owner_node(holder), holder):
+                return False
+            await loop.sleep(_RETRY_S)
+        return True
 
-        def on_holder_state(holder: ActorId, incarnations: int, error: Exception | None) -> None:
-            if incarnations or error is not None:
-                finish(holder, error)
-            else:
-                retry_later()
+    def _end_registration(self, actor: ActorId) -> None:
+        for waiter in self._registering.pop(actor, ()):
+            waiter.complete()
 
-        def retry_later() -> None:
-            self._retries.append((self._loop.now + _RETRY_S, register))
-
-        def finish(holder: Any, error: Exception | None) -> None:
-            free = error is None and holder is None
-            if free:
-                free = self._local_tables.actor_created(actor, class_id, job, details) is None
-                self._registered[actor] = record
-            elif isinstance(error, errors.GcsUnavailableError):
-                # The registration may have succeeded or may still, and would then hold the name
-                # forever.
-                self._request("ACTOR_UPDATE", actor, {"state": "dead"}, done=_ignore)
-            done(free, error)
-            for callback in self._registering.pop(actor):
-                callback()
-
-        def register() -> None:
-            self._request("ACTOR_REGISTER", record, done=on_reply)
-
-        register()
+    async def wait_registered(self, actor: ActorId) -> None:
+        """Wait for a pending registration. Another node may learn the actor from the GCS first."""
+        if actor in self._registering:
+            self._registering[actor].append(waiter := Future[None]())
+            await waiter
 
     def _record(
         self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
@@ -207,7 +156,7 @@ class GcsTables:
             "name": details["name"],
             "namespace": details["namespace"] or "",
             "class_name": details["class"],
-            "node_id": self._node,
+            "node_id": self._node.node_id,
             "restarts_left": details["restarts"],
             "detached": details["detached"],
             "outlives_home": bool(details["detached"] or details.get("survives") == "node"),
@@ -216,14 +165,14 @@ class GcsTables:
             },
         }
 
-    def take_over_actor(self, actor: LocalActor) -> None:
+    def take_over_actor(self, actor: Actor) -> None:
         """Take over the GCS's record of a dead node's actor, if it is named or detached."""
         if actor.details["name"] is not None:
             job = actor.details["env"][JOB_VARIABLE]
             self._registered[actor.actor] = self._record(
                 actor.actor, actor.class_id, job, actor.details
             )
-            self._update("ACTOR_UPDATE", actor.actor, {"node_id": self._node})
+            self._update("ACTOR_UPDATE", actor.actor, {"node_id": self._node.node_id})
         elif actor.details["detached"]:
             self.mark_detached(actor.actor)
 
@@ -231,26 +180,21 @@ class GcsTables:
         self._unnamed_detached.add(actor)
         self._update("TRANSACT", [], [["put", "cluster", detached_key(actor), b""]], [])
 
-    def end_unknown_actors(self, owner_node: NodeId) -> None:
+    async def end_unknown_actors(self, owner_node: NodeId) -> None:
         """End the actors of a dead owner node that this node does not know, to free their names."""
-
-        def request_page(after: bytes) -> None:
-            self._request(
-                "RANGE", "actors", owner_node[:NODE_PREFIX_BYTES], PAGE_LEN_MAX, after, done=on_page
-            )
-
-        def on_page(page: Any, error: Exception | None) -> None:
-            if error is not None:
-                self._on_update_reply(None, error)
+        prefix, known = owner_node[:NODE_PREFIX_BYTES], self._node.actor_manager.actors
+        cursor, has_more = b"", True
+        while has_more:
+            try:
+                page = await self._request("RANGE", "actors", prefix, PAGE_LEN_MAX, cursor)
+            except errors.ZrayError as error:
+                self._update_failed(error)
                 return
-            _revision, rows, more = page
+            _revision, rows, has_more = page
             for actor, packed, *_revisions in rows:
-                if actor not in self._actors and ActorRecord.field_of(packed, "state") != "dead":
+                if actor not in known and ActorRecord.field_of(packed, "state") != "dead":
                     self._update("ACTOR_END", actor, False)
-            if more:
-                request_page(rows[-1][0])
-
-        request_page(b"")
+                cursor = actor
 
     def actor_changed(
         self, actor: ActorId, state: str, worker: ProcessId, incarnation: int, restarts_left: int
@@ -281,7 +225,7 @@ class GcsTables:
             self._update("TRANSACT", [], [["delete", "cluster", detached_key(actor)]], [])
         record = self._registered.pop(actor, None)
         if record is None:
-            self._on_name_freed(actor)
+            self._node.actor_terminations.name_released(actor)
         elif keeps_name:
             self._update("ACTOR_END", actor, keeps_name)
             self._reserved_names[actor] = (record["namespace"], record["name"])
@@ -293,171 +237,82 @@ class GcsTables:
         if name is not None:
             self._update("NAME_RELEASE", *name, actor, frees=actor)
 
-    def after_registration(self, actor: ActorId, callback: Callable[[], None]) -> None:
-        waiting = self._registering.get(actor)
-        if waiting is None:
-            callback()
-        else:
-            waiting.append(callback)
-
-    def find_actor(self, name: str, namespace: str, add_ref: AddRef, done: Done) -> None:
-        if self._local_names.find(name, namespace, add_ref, done, retry=self.find_actor):
-            return
-
-        def on_holder(holder: Any, error: Exception | None) -> None:
-            if error is not None or holder is None:
-                done(None, error)
-            elif self._owner_node(holder) == self._node:
-                # The actor is being registered, or has died and the GCS does not know yet.
-                self.after_registration(holder, on_registered)
-            else:
-                self._request("ACTOR_LOOKUP", holder, done=on_record)
-
-        def on_registered() -> None:
-            if not self._local_names.find(name, namespace, add_ref, done, retry=self.find_actor):
-                done(None, None)
-
-        def on_record(packed: Any, error: Exception | None) -> None:
-            record = None if error is not None or packed is None else ActorRecord.unpack(packed)
-            if record is None or record.state == "dead":
-                done(None, error)
-                return
-            if self._is_unreachable(self._membership.owner_node_of(record.actor_id)):
-                done(None, errors.ClusterError(_OTHER_DRIVER_TEXT.format(name=name)))
-                return
-            result = [record.actor_id, dict(record.options)]
-
-            def on_state(incarnations: int, reason: Exception | None) -> None:
-                done(result if incarnations else None, reason)
-
-            self._query_owner(record.actor_id, on_state, add_ref)
-
-        self._request("NAME_LOOKUP", namespace, name, done=on_holder)
-
-    def _query_owner(
-        self, actor: ActorId, callback: Settled, add_ref: AddRef = lambda _actor: None
-    ) -> None:
-        """Ask an actor's owner node whether the actor is alive, as soon as that node is linked.
-
-        Args:
-            add_ref: called before the query, so that an actor that is reported alive stays alive.
-        """
-
-        def on_reachable(error: Exception | None) -> None:
-            if error is not None:
-                callback(0, error)
-                return
-            if self._owner_node(actor):  # An ADD_REF to a dead node would hold up other messages.
-                add_ref(actor)
-            if self._owner_node(actor) == self._node:
-                now = self._loop.now
-                self.after_registration(actor, lambda: self._when_settled(actor, now, callback))
-            else:
-                self._query_remote(actor, callback)
-
-        deadline = self._loop.now + _OWNER_TIMEOUT_S + self._membership.extra_wait_s
-        self._owner_queries.append(_OwnerQuery(actor, on_reachable, deadline))
-        self.tick(self._loop.now)
+    async def find_actor(self, name: str, namespace: str, add_ref: AddRef) -> FoundActor | None:
+        node, cluster = self._node, self._cluster
+        if found := await find_owned_actor(node, name, namespace, add_ref):
+            return found
+        actor = await self._request("NAME_LOOKUP", namespace, name)
+        if actor is None:
+            return None
+        if cluster.successors.owner_node_of(actor) == node.node_id:
+            # The actor is being registered, or has died and the GCS does not know yet.
+            await self.wait_registered(actor)
+            return await find_owned_actor(node, name, namespace, add_ref)
+        packed = await self._request("ACTOR_LOOKUP", actor)
+        if packed is None or (record := ActorRecord.unpack(packed)).state == "dead":
+            return None
+        if self._is_unreachable(cluster.membership.owner_node_of(actor)):
+            raise errors.ClusterError(_OTHER_DRIVER_TEXT.format(name=name))
+        owner_node = await cluster.remote_actors.owner_node(actor)
+        if not owner_node:
+            return None  # An ADD_REF to a dead node would hold up other messages.
+        add_ref(actor)  # This comes first, so that an actor that is reported alive stays alive.
+        is_alive = await cluster.remote_actors.incarnations(owner_node, actor)
+        return (actor, dict(record.options)) if is_alive else None
 
     def _is_unreachable(self, owner_node: NodeId) -> bool:
         """Return whether both nodes belong to remote drivers, which have no link to each other."""
-        row = self._membership.living.get(owner_node)
-        return row is not None and Role.NODE not in (row.role, self._role)
+        row = self._cluster.membership.living.get(owner_node)
+        return row is not None and Role.NODE not in (row.role, self._node.role)
 
-    def actor_names(self, namespace: str | None, done: Done) -> None:
-        names: list[list[str]] = []
-
-        def request_page(after: bytes) -> None:
-            self._request("NAME_LIST", namespace, PAGE_LEN_MAX, after, done=on_page)
-
-        def on_page(page: Any, error: Exception | None) -> None:
-            if error is not None:
-                done(None, error)
-                return
-            rows, cursor = page
-            names.extend([space, name] for space, name, _actor in rows)
-            if cursor is None:
-                done(names, None)
-            else:
-                request_page(cursor)
-
-        request_page(b"")
+    async def actor_names(self, namespace: str | None) -> list[list[str]]:
+        return [[space, name] for space, name, _actor in await self._list("NAME_LIST", namespace)]
 
     # -- key-value -------------------------------------------------------------------------------
 
-    def kv(self, op: str, arguments: list[Any], done: Done) -> None:
+    async def kv(self, op: str, arguments: list[Any]) -> Any:
         if op == "keys":
-            namespace, prefix = arguments
-            self._kv_keys(namespace, prefix, done)
-            return
-        name = KV_COMMANDS.get(op)
-        if name is None:
-            done(None, errors.RemoteProtocolError(f"unknown KV operation {op!r}"))
-            return
-
-        def on_reply(result: Any, error: Exception | None) -> None:
-            if isinstance(error, errors.LocalProtocolError):
-                error = errors.GcsError(f"kv.{op}() is refused: {error}")
-            done(result, error)
-
-        self._request(name, *arguments, done=on_reply)
-
-    def _kv_keys(self, namespace: str, prefix: bytes, done: Done) -> None:
-        all_keys: list[bytes] = []
-
-        def request_page(after: bytes) -> None:
-            self._request("KV_KEYS", namespace, prefix, PAGE_LEN_MAX, after, done=on_page)
-
-        def on_page(page: Any, error: Exception | None) -> None:
-            if error is not None:
-                done(None, error)
-                return
-            keys, cursor = page
-            all_keys.extend(keys)
-            if cursor is None:
-                done(all_keys, None)
-            else:
-                request_page(cursor)
-
-        request_page(b"")
+            return await self._list("KV_KEYS", *arguments)
+        if op not in KV_COMMANDS:
+            raise errors.RemoteProtocolError(f"unknown KV operation {op!r}")
+        try:
+            return await self._request(KV_COMMANDS[op], *arguments)
+        except errors.LocalProtocolError as error:
+            raise errors.GcsError(f"kv.{op}() is refused: {error}") from None
 
     # -- code and jobs ---------------------------------------------------------------------------
 
     def put_function(self, function: bytes, code: bytes) -> None:
         """Store code in the GCS, as a fallback for when this node does not respond."""
+        self._node.loop.spawn(self._put_function(code))
+
+    async def _put_function(self, code: bytes) -> None:
+        stored: Future[bool] = Future()
         try:
-            self._session.put_function(code, self._on_update_reply, timeout_s=float("inf"))
+            self._session.put_function(code, stored.complete, timeout_s=math.inf)
+            await stored
         except errors.ZrayError as error:
-            self._on_update_reply(None, error)
+            self._update_failed(error)
 
-    def get_function(self, function: bytes, job: str, done: Done) -> None:
-        details: list[Any] = [None]
-
-        def on_details(row: Any, error: Exception | None) -> None:
-            if error is not None:
-                done(None, error)
-                return
-            details[0] = None if row is None else unpackb(row[0])
-            try:
-                self._session.get_function(function, on_code)
-            except errors.GcsUnavailableError as full:
-                done(None, full)
-
-        def on_code(code: Any, error: Exception | None) -> None:
-            done(None if error is not None else [code, details[0]], error)
-
-        self._request("GET", "cluster", job_key(bytes.fromhex(job)), done=on_details)
+    async def get_function(
+        self, function: bytes, job: str
+    ) -> tuple[bytes | None, dict[str, Any] | None]:
+        """Return a function's code and a job's details, as far as the GCS has them."""
+        row = await self._request("GET", "cluster", job_key(bytes.fromhex(job)))
+        code: Future[bytes | None] = Future()
+        self._session.get_function(function, code.complete)
+        return await code, None if row is None else unpackb(row[0])
 
     def job_started(self, driver: ProcessId, pid: int, hello: dict[str, Any], now: float) -> None:
         """Register a job and its details with the GCS."""
         self._update("JOB_START", new_job(driver, pid, hello, now))
-        if self._role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
-            self.put_job_details(driver, self._processes.jobs[driver.hex()])
+        if self._node.role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
+            self.put_job_details(driver, self._node.processes.jobs[driver.hex()])
 
     def job_ended(self, driver: ProcessId, state: str, now: float, code: int | None) -> None:
         """Record the end of a job in the GCS."""
         self._update("JOB_FINISH", driver, state, now, "", code)
-        if self._role is not Role.GATEWAY:
+        if self._node.role is not Role.GATEWAY:
             self.delete_job_details(driver)
 
     def put_job_details(self, driver: ProcessId, details: dict[str, Any]) -> None:
@@ -468,59 +323,31 @@ class GcsTables:
         """Delete a job's details, because no further worker will start for it."""
         self._update("TRANSACT", [], [["delete", "cluster", job_key(driver)]], [])
 
-    # -- joining and timers ----------------------------------------------------------------------
+    # -- joining ---------------------------------------------------------------------------------
 
     def on_joined(self, now: float) -> None:
         """Send the jobs and named actors to the GCS after this node has joined or rejoined."""
-        for driver, process in self._processes.drivers.items():
+        for driver, process in self._node.processes.drivers.items():
             self.job_started(driver, process.pid, process.details, now)
         for actor in self._registered:
-            self._register_again(actor)
+            self._node.loop.spawn(self._register_again(actor))
 
-    def _register_again(self, actor: ActorId) -> None:
+    async def _register_again(self, actor: ActorId) -> None:
         """Restore an actor's name in a GCS that has lost its tables, or else end the actor."""
-
-        def on_reply(holder: Any, error: Exception | None) -> None:
-            if error is not None:
-                self._on_update_reply(None, error)
-            elif holder == b"":
-                retry = partial(self._register_again, actor)
-                self._retries.append((self._loop.now + _RETRY_S, retry))
-            elif holder is not None and self._registered.pop(actor, None) is not None:
+        while record := self._registered.get(actor):
+            try:
+                holder = await self._request("ACTOR_REGISTER", record, timeout_s=math.inf)
+            except errors.ZrayError as error:
+                self._update_failed(error)
+                return
+            if holder is None:
+                return
+            if holder == b"":
+                await self._node.loop.sleep(_RETRY_S)
+            elif self._registered.pop(actor, None) is not None:
                 cause = f"the GCS lost its tables, and gave the name to actor {holder.hex()}"
                 print(f"actor {actor.hex()} ends: {cause}", flush=True)
-                self._kill(actor, cause)
-
-        if record := self._registered.get(actor):
-            self._request("ACTOR_REGISTER", record, done=on_reply, timeout_s=float("inf"))
-
-    def tick(self, now: float) -> None:
-        """Retry registrations, and resume the requests whose owner nodes are now linked or dead."""
-        retries, self._retries = self._retries, []
-        for retry_at, register in retries:
-            if now >= retry_at:
-                register()
-            else:
-                self._retries.append((retry_at, register))
-        if not self._owner_queries:
-            return
-        queries, self._owner_queries = self._owner_queries, []
-        for query in queries:
-            # If no node manages the actor, the query proceeds too and reports it as dead.
-            if self._owner_node(query.actor) is not None:
-                query.callback(None)
-            elif now < query.deadline:
-                self._owner_queries.append(query)
-            else:
-                owner_node = self._membership.owner_node_of(query.actor)
-                query.callback(errors.ClusterError(_unreachable_text(owner_node)))
-
-
-def _unreachable_text(owner_node: NodeId) -> str:
-    return (
-        f"node {owner_node.hex()}, where the actor lives, is alive and was not reached within"
-        " a lease; look at the network between the nodes, then try again"
-    )
+                self._node.actor_manager.kill(actor, cause, no_restart=True, lost=True)
 
 
 _OTHER_DRIVER_TEXT = (
@@ -528,7 +355,3 @@ _OTHER_DRIVER_TEXT = (
     ' each other: make it with lifetime="detached", or from a task, so that it belongs to'
     " a node of the cluster"
 )
-
-
-def _ignore(_result: Any, _error: Exception | None) -> None:
-    """Ignore the reply to a compensating command."""

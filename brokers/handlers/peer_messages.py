@@ -9,7 +9,7 @@ passed on unopened.
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -246,8 +246,10 @@ def member_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
         link.DRAIN: lambda _peer, timeout_s, force: cluster.draining.begin(timeout_s, force=force),
         link.LEAVING: cluster.draining.on_leaving,
         link.QUERY: partial(_query, cluster),
-        link.QUERY_ROWS: queries.on_query_rows,
-        link.QUERY_NEXT: queries.on_query_next,
+        link.QUERY_ROWS: cluster.members.on_reply,
+        link.QUERY_NEXT: lambda peer, request, cursor: node.loop.spawn(
+            _send_page(cluster, peer, request, queries.on_query_next(peer, cursor))
+        ),
         link.GROUP_REQUEST: partial(_group_request, node),
         link.GROUP_REPLY: groups.election.on_reply,
         link.GROUP_REMOVED: lambda _peer, group, reason: groups.on_group_gone(group, reason),
@@ -292,7 +294,13 @@ def _query(
 ) -> None:
     if query in _NOT_FOR_GATEWAYS and cluster.members[peer].role is Role.GATEWAY:
         raise errors.RemoteProtocolError(f"a gateway asks for {query!r}")
-    cluster.node.queries.on_query(peer, request, query, arguments)
+    cluster.node.loop.spawn(
+        _send_page(cluster, peer, request, cluster.node.queries.on_query(peer, query, arguments))
+    )
+
+
+async def _send_page(cluster: Cluster, peer: bytes, request: int, page: Awaitable[Any]) -> None:
+    cluster.members.send(peer, link.QUERY_ROWS, request, *await page)
 
 
 def _group_request(
@@ -366,14 +374,16 @@ def actor_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
         cluster.actor_subscriptions,
     )
     return {
-        kind_of(messages.WatchActor): partial(_watch_actor, node),
-        kind_of(messages.KillActor): partial(_kill_actor, node),
+        kind_of(messages.WatchActor): lambda *fields: node.loop.spawn(
+            _watch_actor(cluster, *fields)
+        ),
+        kind_of(messages.KillActor): lambda *fields: node.loop.spawn(_kill_actor(cluster, *fields)),
         kind_of(messages.ActorState): lambda _peer, states: subscriptions.on_actor_state(
             convert(states, list[ActorStatus])
         ),
         kind_of(messages.ProcessDied): subscriptions.worker_died,
-        link.ACTOR_REQUEST: partial(_actor_request, cluster),
-        link.ACTOR_REPLY: cluster.remote_actors.on_reply,
+        link.ACTOR_REQUEST: lambda *fields: node.loop.spawn(_actor_request(cluster, *fields)),
+        link.ACTOR_REPLY: cluster.members.on_reply,
         link.RENEW_ACTOR_LEASE: leases.on_renew,
         link.ACTOR_LEASE_RENEWED: leases.on_renewed,
         link.WORKERS_EXITED: leases.on_workers_ended,
@@ -388,18 +398,18 @@ def actor_handlers(cluster: Cluster) -> dict[int, Callable[..., None]]:
         link.JOURNAL_PART_ACK: cluster.journals.on_ack,
         link.JOURNAL_REFUSED: cluster.journals.on_refused,
         link.LINK_JOURNAL: node.revival.on_link_request,
-        link.JOURNAL_LINKED: node.revival.on_linked,
+        link.JOURNAL_LINKED: cluster.members.on_reply,
     }
 
 
-def _watch_actor(node: Node, peer: bytes, actor: bytes) -> None:
-    node.shared_tables.after_registration(actor, lambda: node.actor_manager.watch(peer, actor))
+async def _watch_actor(cluster: Cluster, peer: bytes, actor: bytes) -> None:
+    await cluster.gcs.tables.wait_registered(actor)
+    cluster.node.actor_manager.watch(peer, actor)
 
 
-def _kill_actor(node: Node, _peer: bytes, actor: bytes, no_restart: bool) -> None:
-    node.shared_tables.after_registration(
-        actor, lambda: node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
-    )
+async def _kill_actor(cluster: Cluster, _peer: bytes, actor: bytes, no_restart: bool) -> None:
+    await cluster.gcs.tables.wait_registered(actor)
+    cluster.node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
 
 
 def _journal_delete(cluster: Cluster, owner_node: NodeId, actor: ActorId) -> None:
@@ -418,16 +428,12 @@ def _journal_part(
     take(peer, actor, part)
 
 
-def _actor_request(cluster: Cluster, peer: bytes, request: int, actor: bytes) -> None:
-    node = cluster.node
-
-    def settled(incarnations: int, error: Exception | None) -> None:
-        error_text = "" if error is None else str(error)
-        cluster.members.send(peer, link.ACTOR_REPLY, request, incarnations, error_text)
-
-    node.shared_tables.after_registration(
-        actor, lambda: node.actor_terminations.when_settled(actor, node.loop.now, settled)
-    )
+async def _actor_request(cluster: Cluster, peer: bytes, request: int, actor: bytes) -> None:
+    try:
+        reply = await cluster.remote_actors.incarnations(cluster.node.node_id, actor), ""
+    except errors.ActorUnavailableError as error:
+        reply = 0, str(error)
+    cluster.members.send(peer, link.ACTOR_REPLY, request, *reply)
 
 
 # -- spillback -----------------------------------------------------------------------------------

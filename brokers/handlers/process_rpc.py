@@ -5,7 +5,7 @@ A handler takes the node, the calling process and its RPC.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -40,6 +40,21 @@ RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
 
 def _handles(kind: type[R]) -> Callable[[Handler[R]], Handler[R]]:
     return partial(RPC_HANDLERS.setdefault, kind)
+
+
+def _reply_with(node: Node, process: Process, work: Awaitable[object]) -> None:
+    """Start a request that may wait, and reply with its result or its error."""
+
+    async def run() -> None:
+        try:
+            node.sender.reply(process, await work)
+        except Exception as error:  # A broken client must not take the node down.
+            is_malformed = isinstance(error, errors.RemoteProtocolError)
+            if is_malformed or not isinstance(error, errors.ZrayError):
+                node.refuse(process, error)
+            node.sender.reply(process, None, error)
+
+    node.loop.spawn(run())
 
 
 @_handles(messages.ActorUpgraded)
@@ -296,22 +311,32 @@ def _create_actor(node: Node, process: Process, rpc: messages.CreateActor) -> No
         begin()
         return
 
-    def registered(is_free: bool, error: Exception | None, journal_node: NodeId) -> None:
-        if not is_free:
-            node.objects.actor_ended(actor_id)
-            node.sender.reply(process, None, error or _name_taken(details))
-        elif not _is_wanted(node, actor_id, details):
-            node.objects.actor_ended(actor_id)
+    async def register_and_begin() -> bool:
+        begin(await _register_name(node, actor_id, class_id, job, details))
+        return True
+
+    _reply_with(node, process, register_and_begin())
+
+
+async def _register_name(
+    node: Node, actor_id: ActorId, class_id: bytes, job: str, details: ActorSpec
+) -> NodeId:
+    """Register a new actor's name, and return the node that has its journal, or b""."""
+    try:
+        journal_node = await node.journaled_names.register(actor_id, class_id, job, details)
+        if journal_node is None:
+            raise _name_taken(details)
+        if not _is_wanted(node, actor_id, details):
             node.local_tables.actor_died(actor_id)
             node.shared_tables.actor_died(actor_id, keeps_name=False)
+            node.revival.given_up(actor_id)
             # An interrupted creator reads this answer before it sends its next request.
             text = f"actor {details['name']!r} was given up by its creator or its job"
-            node.sender.reply(process, None, errors.ActorDiedError(text, actor_id=actor_id.hex()))
-        else:
-            begin(journal_node)
-            node.sender.reply(process, True)
-
-    node.journaled_names.register(actor_id, class_id, job, details, registered)
+            raise errors.ActorDiedError(text, actor_id=actor_id.hex())
+    except errors.ZrayError:
+        node.objects.actor_ended(actor_id)
+        raise
+    return journal_node
 
 
 def _is_wanted(node: Node, actor_id: ActorId, details: ActorSpec) -> bool:
@@ -345,39 +370,26 @@ def _watch_actor(node: Node, process: Process, rpc: messages.WatchActor) -> None
 
 @_handles(messages.KillActor)
 def _kill_actor(node: Node, process: Process, rpc: messages.KillActor) -> None:
-    """Kill an actor. Reply once the incarnation has stopped and, if it is dead, its name is
-    free."""
+    actor = rpc.actor
+    is_own = node.cluster is None or node.cluster.membership.owner_node_of(actor) == node.node_id
+    is_unknown = is_own and not node.actor_manager.knows(actor)
+    if not (is_unknown and node.defer_rpc(process, rpc)):
+        _reply_with(node, process, _kill(node, actor, no_restart=rpc.no_restart))
 
-    actor, no_restart = rpc.actor, rpc.no_restart
 
-    def settled(incarnations: int, error: Exception | None) -> None:
-        reply = partial(node.sender.reply, process, incarnations)
-        if no_restart and not incarnations and error is None:
-            node.journaled_names.end_if_lost(actor, reply)
-        else:
-            reply(error)
-
-    cluster = node.cluster
-    if cluster is not None and cluster.membership.owner_node_of(actor) != node.node_id:
-
-        def reached(error: Exception | None) -> None:
-            owner_node = cluster.successors.owner_node_of(actor)
-            if error is not None or not owner_node:
-                settled(0, error)
-            elif owner_node == node.node_id:  # This node has taken the actor over meanwhile.
-                _kill_actor(node, process, rpc)
-            else:
-                cluster.members.send(owner_node, kind_of(messages.KillActor), actor, no_restart)
-                cluster.remote_actors.query(actor, settled)
-
-        cluster.remote_actors.await_owner_node(
-            actor, node.loop.now, reached, extra_wait_s=cluster.membership.extra_wait_s
-        )
-        return
-    if not node.actor_manager.knows(actor) and node.defer_rpc(process, rpc):
-        return
-    node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
-    node.actor_terminations.when_published(actor, node.loop.now, settled)
+async def _kill(node: Node, actor: ActorId, *, no_restart: bool) -> int:
+    """Kill an actor, and wait until it has stopped and, if it is dead, until its name is free."""
+    cluster, incarnations = node.cluster, 0
+    owner_node = node.node_id if cluster is None else await cluster.remote_actors.owner_node(actor)
+    if cluster is None or owner_node == node.node_id:
+        node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
+        incarnations = await node.actor_terminations.published(actor, node.loop.now)
+    elif owner_node:
+        cluster.members.send(owner_node, kind_of(messages.KillActor), actor, no_restart)
+        incarnations = await cluster.remote_actors.incarnations(owner_node, actor)
+    if no_restart and not incarnations:
+        await node.journaled_names.end_if_lost(actor)
+    return incarnations
 
 
 @_handles(messages.NamedActor)
@@ -395,23 +407,23 @@ def _named_actor(node: Node, process: Process, rpc: messages.NamedActor) -> None
         if entry is not None:
             objects.add_nested_refs(reply_object, entry, [actor])
 
-    node.journaled_names.find(rpc.name, rpc.namespace, hold, partial(node.sender.reply, process))
+    _reply_with(node, process, node.journaled_names.find(rpc.name, rpc.namespace, hold))
 
 
 @_handles(messages.ListNamed)
 def _list_named(node: Node, process: Process, rpc: messages.ListNamed) -> None:
     if not node.defer_rpc(process, rpc):
-        node.shared_tables.actor_names(rpc.namespace, partial(node.sender.reply, process))
+        _reply_with(node, process, node.shared_tables.actor_names(rpc.namespace))
 
 
 @_handles(messages.HasDurableState)
 def _has_durable_state(node: Node, process: Process, rpc: messages.HasDurableState) -> None:
-    node.journaled_names.has_state(rpc.namespace, rpc.name, partial(node.sender.reply, process))
+    _reply_with(node, process, node.journaled_names.has_state(rpc.namespace, rpc.name))
 
 
 @_handles(messages.DeleteDurableState)
 def _delete_durable_state(node: Node, process: Process, rpc: messages.DeleteDurableState) -> None:
-    node.journaled_names.delete_state(rpc.namespace, rpc.name, partial(node.sender.reply, process))
+    _reply_with(node, process, node.journaled_names.delete_state(rpc.namespace, rpc.name))
 
 
 @_handles(messages.ActorLoadFailed)
@@ -444,14 +456,14 @@ def _actor_killed(node: Node, process: Process, rpc: messages.ActorKilled) -> No
 
 @_handles(messages.Kv)
 def _kv(node: Node, process: Process, rpc: messages.Kv) -> None:
-    node.shared_tables.kv(rpc.op, rpc.arguments, partial(node.sender.reply, process))
+    _reply_with(node, process, node.shared_tables.kv(rpc.op, rpc.arguments))
 
 
 @_handles(messages.Inspect)
 def _inspect(node: Node, process: Process, rpc: messages.Inspect) -> None:
     from ..state_api import cluster_queries  # Imported lazily: it is large and rarely used.
 
-    cluster_queries.inspect(node, process, rpc.what, rpc.arguments)
+    _reply_with(node, process, cluster_queries.inspect(node, rpc.what, rpc.arguments))
 
 
 @_handles(messages.Metrics)
@@ -496,13 +508,13 @@ def _drain_node(node: Node, _process: Process, rpc: messages.DrainNode) -> None:
 @_handles(messages.Voters)
 def _voters(node: Node, process: Process, rpc: messages.Voters) -> None:
     voters = _cluster(node).gcs_service.voters
-    voters.execute(rpc.op, rpc.node, partial(node.sender.reply, process))
+    _reply_with(node, process, voters.execute(rpc.op, rpc.node))
 
 
 @_handles(messages.Backup)
 def _backup(node: Node, process: Process, rpc: messages.Backup) -> None:
     voters = _cluster(node).gcs_service.voters
-    voters.backup(rpc.cursor, partial(node.sender.reply, process))
+    _reply_with(node, process, voters.backup(rpc.cursor))
 
 
 @_handles(messages.Goodbye)

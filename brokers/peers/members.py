@@ -7,11 +7,13 @@ brokers/cluster.py then treats it as lost.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, Protocol
 
 from msgspec import Struct
 
+from zray.errors import ClusterError
 from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import Payload
 from zray.protocol import frames, peer_messages
@@ -20,6 +22,7 @@ from zray.protocol.link_packets import Lane
 from zray.protocol.roles import Role
 
 from ..processes.loop import Loop
+from ..processes.requests import PendingRequests
 
 _CONGESTED_MESSAGES = 100
 _CONGESTED_BYTES = 1 << 20
@@ -86,6 +89,7 @@ class Members(dict[NodeId, Member]):
         self.overflowed: set[NodeId] = set()
         """The nodes whose link has rejected a message. Later messages would be invalid without it.
         """
+        self.requests = PendingRequests(loop)
         self._loop = loop
 
     @property
@@ -101,6 +105,23 @@ class Members(dict[NodeId, Member]):
         if kind in peer_messages.BARRIER_EXEMPT:
             return self.deliver(node, header, payloads, _LANES.get(kind, Lane.WORK))
         return self.send_header(node, header, payloads)
+
+    async def request(
+        self, node: NodeId, kind: int, *fields: Any, timeout_s: float = math.inf
+    ) -> Any:
+        """Send a request to a member, and return its reply.
+
+        Raises:
+            ClusterError: the node has no link, its link has ended, or the timeout has expired.
+        """
+        if node not in self:
+            raise ClusterError("there is no link to it")
+        return await self.requests.request(
+            node, lambda request: self.send(node, kind, request, *fields), timeout_s
+        )
+
+    def on_reply(self, node: NodeId, request: int, *fields: Any) -> None:
+        self.requests.on_reply(node, request, fields)
 
     def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
         """Send a packed message, after earlier references have been counted by their owner

@@ -1,16 +1,31 @@
-"""The poller, clock and wakeup of a node's event loop. brokers/node.py runs the loop itself."""
+"""The poller, clock, timers and coroutines of a node's event loop.
+
+brokers/node.py runs the loop itself, and futures.py explains when a coroutine runs.
+"""
 
 from __future__ import annotations
 
+import heapq
+import itertools
+import math
 import select
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
 
 from zray.net.poller import READABLE
 from zray.net.wakeup_fd import WakeupFd
 
+from .futures import Future, resume, start
+
+T = TypeVar("T")
+
+SWEEP_S = 0.5
+"""The interval of the components' periodic work, which thus shares one wakeup."""
+
 
 class Loop:
-    """The descriptors that a node polls, and the time of the current iteration.
+    """The descriptors that a node polls, its timers, and the time of the current iteration.
 
     Args:
         poller: a poller from new_poller().
@@ -34,6 +49,11 @@ class Loop:
         self.register, self.modify = poller.register, poller.modify
         self.callbacks: dict[int, Callable[[], None]] = {}
         self._poller = poller
+        self._heap: list[tuple[float, int]] = []
+        """The (time, id) of each timer. A cancelled timer stays until it reaches the top."""
+        self._timers: dict[int, Callable[[], None]] = {}
+        self._timer_ids = itertools.count()
+        self._from_threads: deque[Callable[[], None]] = deque()
         self.watch(wakeup.fileno(), wakeup.clear)
 
     def watch(
@@ -70,3 +90,91 @@ class Loop:
 
     def close(self) -> None:
         self._poller.close()
+
+    # -- timers ----------------------------------------------------------------------------------
+
+    def call_at(self, when: float, callback: Callable[[], None]) -> int:
+        """Start a timer, and return its id. Timers with the same time fire in FIFO order."""
+        timer = next(self._timer_ids)
+        self._timers[timer] = callback
+        heapq.heappush(self._heap, (when, timer))
+        return timer
+
+    def cancel(self, timer: int) -> None:
+        self._timers.pop(timer, None)
+
+    def call_every(self, interval_s: float, callback: Callable[[], None]) -> None:
+        """Start a periodic timer. A late node does not make up for the calls that it missed."""
+
+        def fire() -> None:
+            self.call_at(self.now + interval_s, fire)
+            callback()
+
+        self.call_at(self.now + interval_s, fire)
+
+    def call_from_thread(self, callback: Callable[[], None]) -> None:
+        """Have the loop's own thread call back with its next timers."""
+        self._from_threads.append(callback)
+        self.wakeup.set()
+
+    @property
+    def next_timer_at(self) -> float:
+        heap = self._heap
+        while heap and heap[0][1] not in self._timers:
+            heapq.heappop(heap)
+        return heap[0][0] if heap else math.inf
+
+    def run_timers(self) -> None:
+        """Fire the due timers. A timer that they start waits at least for the next iteration."""
+        while self._from_threads:
+            self._from_threads.popleft()()
+        heap, due = self._heap, []
+        while heap and heap[0][0] <= self.now:
+            due.append(heapq.heappop(heap))
+        for _when, timer in due:
+            if (callback := self._timers.pop(timer, None)) is not None:
+                callback()
+
+    # -- coroutines ------------------------------------------------------------------------------
+
+    def spawn(self, coroutine: Coroutine[Any, None, None]) -> None:
+        """Start a coroutine that nobody awaits.
+
+        The coroutine must handle the errors that it expects. Any other exception propagates into
+        the handler or timer that has resumed it.
+        """
+        resume(coroutine)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for a timer. With 0, the node first handles the messages of this iteration."""
+        future: Future[None] = Future()
+        self.call_at(self.now + seconds, future.complete)
+        await future
+
+    async def wait_for(self, work: Awaitable[T], timeout_s: float, error: Exception) -> T:
+        """Return the result of some work, or raise `error` and leave the work running."""
+        if timeout_s == math.inf:
+            return await work
+        future = start(work)
+        timer = self.call_at(self.now + timeout_s, lambda: future.complete(error=error))
+        try:
+            return await future
+        finally:
+            self.cancel(timer)
+
+
+class Condition:
+    """A condition variable. Its waiters resume after the notifier has finished its own step."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._waiters: list[Future[None]] = []
+
+    async def wait(self) -> None:
+        self._waiters.append(future := Future[None]())
+        await future
+
+    def notify_all(self) -> None:
+        for waiter in self._waiters:
+            self._loop.call_at(self._loop.now, waiter.complete)
+        self._waiters.clear()

@@ -15,7 +15,6 @@ from zray.protocol.codec import matches
 from zray.protocol.fields import ActorId, ProcessId
 
 from .incremental import Steps
-from .peer_queries import Done
 from .task_rows import EVENTS_SCANNED_MAX, ProcessStates, is_span
 
 if TYPE_CHECKING:
@@ -25,29 +24,23 @@ CALLS_MAX, RUNNING_MAX = 20, 20
 Row = dict[str, Any]
 
 
-def actor_activity(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def actor_activity(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle the query. `workers` are those of the actor's current and earlier incarnations."""
     actor, workers, class_name = (arguments.get(name) for name in ("actor", "workers", "class"))
     if not matches((actor, workers, class_name), tuple[ActorId, list[ProcessId], str]):
         raise errors.RemoteProtocolError("the query needs an actor, its workers and its class")
     actor, workers, class_name = arguments["actor"], arguments["workers"], arguments["class"]
-
-    def on_states(states: ProcessStates, missing: Mapping[bytes, str]) -> None:
-        def rows() -> Steps[list[Any]]:
-            calls = yield from _recent_calls(node, {each.hex() for each in workers}, class_name)
-            row = {
-                "silent": {each.hex(): why for each, why in missing.items() if each in workers},
-                **_pending_calls(actor, states),
-                "timers": [*_timers(states)],
-                "calls": calls,
-                "log": [[*line] for each in workers for line in node.log_forwarder.recent(each)],
-            }
-            return [row]
-
-        node.queries.compute(rows(), done)
-
     processes = [key for key, each in node.processes.by_id.items() if each.role != "observer"]
-    node.process_queries.query(processes, actor, on_states)
+    states, missing = await node.process_queries.query(processes, actor)
+    calls = _recent_calls(node, {each.hex() for each in workers}, class_name)
+    row = {
+        "silent": {each.hex(): why for each, why in missing.items() if each in workers},
+        **_pending_calls(actor, states),
+        "timers": [*_timers(states)],
+        "calls": await node.queries.slicer.run(calls),
+        "log": [[*line] for each in workers for line in node.log_forwarder.recent(each)],
+    }
+    return [row]
 
 
 def _pending_calls(actor: bytes, states: ProcessStates) -> Row:

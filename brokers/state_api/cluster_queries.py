@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import chain
 from operator import itemgetter
@@ -23,20 +23,18 @@ from zray.protocol.limits import QUERY_ROWS_MAX, WHY_STEPS_MAX
 from zray.protocol.packing import packb
 from zray.protocol.roles import Role
 
-from ..processes.registry import Process
+from ..processes.futures import gather
 from . import gcs_rows, node_status, state_rows
-from .detached_job_rows import DetachedJobsRead
+from .detached_job_rows import read_detached_jobs
 from .filters import StateQuery, parse_query
 from .incremental import Steps, in_steps
 from .local_handlers import MATCHES_MAX
+from .peer_queries import GCS
 from .scatter_gather import GatherResult, merge_rows
 from .wait_graph import WaitGraphWalk, WaitTarget
 
 if TYPE_CHECKING:
     from ..node import Node
-
-Done = Callable[[Any, Exception | None], None]
-Handler = Callable[["Node", dict[str, Any], Done], None]
 
 _NUMBERED = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 _HEX = re.compile(r"[0-9a-f]+")
@@ -46,23 +44,15 @@ _MERGE_STEP_ROWS = 500
 _PACK_STEP_ROWS = 100
 
 
-def inspect(node: Node, process: Process, name: str, arguments: dict[str, Any]) -> None:
-    """Handle INSPECT. The reply is sent at once, or after the other nodes have replied.
+async def inspect(node: Node, name: str, arguments: dict[str, Any]) -> Any:
+    """Return the reply to INSPECT.
 
     Raises:
         RemoteProtocolError: the query is unknown or its arguments are invalid.
     """
-    handler = HANDLERS.get(name)
-    if handler is None:
-        reply = partial(node.sender.reply, process)
-        node.queries.slicer.start(node_status.inspect(node, name, arguments), reply)
-        return
-
-    def done(value: Any, error: Exception | None) -> None:
-        if node.processes.by_id.get(process.process_id) is process:
-            node.sender.reply(process, value, error)
-
-    handler(node, arguments, done)
+    if name in HANDLERS:
+        return await HANDLERS[name](node, arguments)
+    return await node.queries.slicer.run(node_status.inspect(node, name, arguments))
 
 
 def all_nodes(node: Node) -> list[NodeId]:
@@ -76,51 +66,45 @@ def all_nodes(node: Node) -> list[NodeId]:
     return [node.node_id, *sorted({*cluster.members, *nodes} - {node.node_id})]
 
 
-def _query_all(
+async def _query_all(
     node: Node,
     name: str,
     arguments: dict[str, Any],
-    done: Callable[[GatherResult], None],
     *,
     rows_max: int = QUERY_ROWS_MAX,
     table: str = "",
     per_node: dict[NodeId, dict[str, Any]] | None = None,
-) -> None:
+) -> GatherResult:
     """Query every node, and also the GCS if it has rows of the table."""
-    cluster, nodes = node.cluster, all_nodes(node)
-    gcs = None if cluster is None or table not in gcs_rows.GCS_TABLES else cluster.gcs
-    has_shared_rows = gcs is not None or table == "jobs"
-    sources = [*nodes, gcs_rows.SOURCE] if has_shared_rows else nodes
-    number = node.queries.query(
-        sources, name, arguments, done, rows_max=rows_max, per_node=per_node
+    is_shared = table == "jobs" or (node.cluster is not None and table in gcs_rows.GCS_TABLES)
+    read_gcs = partial(_shared_rows, node, table) if is_shared else None
+    return await node.queries.query(
+        all_nodes(node), name, arguments, rows_max=rows_max, per_node=per_node, read_gcs=read_gcs
     )
-    if cluster is not None:
-        for each in nodes[1:]:
-            if each not in cluster.members:
-                error = errors.ClusterError("it is alive, and there is no link to it")
-                node.queries.add_reply(number, each, [], error)
-    reply = partial(node.queries.add_reply, number, gcs_rows.SOURCE)
 
-    def on_rows(rows: list[Any], error: Exception | None) -> None:
-        if error is None and table == "jobs":
-            DetachedJobsRead(node.shared_tables, lambda more, why: reply([*more, *rows], why))
-        else:
-            reply(rows, error)
 
-    if gcs is not None:
-        gcs_rows.read_table(gcs, table, on_rows)
-    elif has_shared_rows:
-        on_rows([], None)
+async def _shared_rows(node: Node, table: str) -> list[dict[str, Any]]:
+    rows = [] if node.cluster is None else await gcs_rows.read_table(node.cluster.gcs, table)
+    return [*await read_detached_jobs(node.shared_tables), *rows] if table == "jobs" else rows
+
+
+async def _query_one(node: Node, source: NodeId, name: str, arguments: dict[str, Any]) -> Any:
+    """Return the only row of one node's reply, or raise ClusterError."""
+    result = await node.queries.query([source], name, arguments, rows_max=1)
+    if rows := result.rows.get(source):
+        return rows[0]
+    reason = result.missing.get(source, "it sent an empty reply")
+    raise errors.ClusterError(f"node {source.hex()}: {reason}")
 
 
 def _missing(gathered: GatherResult) -> dict[str, str]:
     """Return the nodes, processes and GCS that did not reply, each with the reason."""
     missing = {
-        "gcs" if source == gcs_rows.SOURCE else source.hex(): reason
+        "gcs" if source == GCS else source.hex(): reason
         for source, reason in gathered.missing.items()
     }
     for source, rows in gathered.rows.items():
-        if source != gcs_rows.SOURCE and rows and isinstance(rows[0], dict) and "silent" in rows[0]:
+        if source != GCS and rows and isinstance(rows[0], dict) and "silent" in rows[0]:
             for process, reason in rows[0]["silent"].items():
                 missing[process] = f"a process of node {source.hex()}: {reason}"
     return missing
@@ -137,7 +121,7 @@ def _parse(arguments: dict[str, Any]) -> StateQuery:
     return query
 
 
-def _state(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _state(node: Node, arguments: dict[str, Any]) -> Any:
     query = _parse(arguments)
     table = query.table.name
     node_query = query
@@ -146,29 +130,23 @@ def _state(node: Node, arguments: dict[str, Any], done: Done) -> None:
         # and the limit are therefore applied here instead of on each node.
         node_query = StateQuery(query.table, [], QUERY_ROWS_MAX, detail=True)
         node_query.at_once = query.at_once
-
-    def build_reply(result: GatherResult) -> Steps[Raw]:
-        rows = yield from _merged(node, query, result)
-        metadata = {
-            "missing": _missing(result),
-            "is_truncated": result.is_truncated or len(rows) > query.limit,
-            "clocks": {
-                each.hex(): clock.ahead_s
-                for each, clock in node.queries.clocks.items()
-                if clock.is_significant
-            },
-        }
-        return (yield from _packed(rows[: query.limit], metadata))
-
-    def on_gathered(result: GatherResult) -> None:
-        node.queries.slicer.start(build_reply(result), done)
-
     rows_max = min(QUERY_ROWS_MAX, node_query.limit + 1) + len(all_nodes(node))
     if table == "events":
         rows_max = QUERY_ROWS_MAX
     elif table in gcs_rows.GCS_TABLES:
         rows_max = QUERY_ROWS_MAX + gcs_rows.ROWS_MAX
-    _query_all(node, "rows", node_query.fields(), on_gathered, rows_max=rows_max, table=table)
+    result = await _query_all(node, "rows", node_query.fields(), rows_max=rows_max, table=table)
+    rows = await node.queries.slicer.run(_merged(node, query, result))
+    metadata = {
+        "missing": _missing(result),
+        "is_truncated": result.is_truncated or len(rows) > query.limit,
+        "clocks": {
+            each.hex(): clock.ahead_s
+            for each, clock in node.queries.clocks.items()
+            if clock.is_significant
+        },
+    }
+    return await node.queries.slicer.run(_packed(rows[: query.limit], metadata))
 
 
 def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Raw]:
@@ -187,7 +165,7 @@ def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Raw]:
 def _merged(node: Node, query: StateQuery, result: GatherResult) -> Steps[list[dict[str, Any]]]:
     """Merge the rows of all sources without duplicates. A node's row overrides the GCS's."""
     table, key = query.table.name, query.table.key
-    parts = [rows[1:] for source, rows in result.rows.items() if source != gcs_rows.SOURCE]
+    parts = [rows[1:] for source, rows in result.rows.items() if source != GCS]
     if table == "events":
         # Workers report late, so even the events of one node are out of order.
         return sorted(chain.from_iterable(parts), key=itemgetter("time"), reverse=True)
@@ -205,7 +183,7 @@ def _merged(node: Node, query: StateQuery, result: GatherResult) -> Steps[list[d
     if table == "nodes":
         _complete_nodes(node, rows, result)
         return [query.project(row) for row in rows.values() if query.matches(row)]
-    for row in result.rows.get(gcs_rows.SOURCE, ()):
+    for row in result.rows.get(GCS, ()):
         if query.matches(row):
             rows.setdefault(row[key], query.project(row))
     return list(rows.values())
@@ -218,9 +196,9 @@ def _complete_nodes(node: Node, rows: dict[str, dict[str, Any]], result: GatherR
         if row is not None:
             row["clock_ahead_s"] = round(clock.ahead_s, 6) if clock.is_significant else 0.0
     for source, reason in result.missing.items():
-        if source != gcs_rows.SOURCE:
+        if source != GCS:
             rows[source.hex()] = state_rows.silent_node_row(node, source, reason)
-    for row in result.rows.get(gcs_rows.SOURCE, ()):
+    for row in result.rows.get(GCS, ()):
         rows.setdefault(row["node_id"], row)
     for name, row in list(rows.items()):
         role = row.pop("role", None) or _role_of(node, bytes.fromhex(name))
@@ -237,121 +215,91 @@ def _role_of(node: Node, node_id: NodeId) -> Role:
     return Role.NODE if known is None else known.role
 
 
-def _summary(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _summary(node: Node, arguments: dict[str, Any]) -> Any:
     query = _parse({**arguments, "limit": 0})
-
-    def on_gathered(result: GatherResult) -> None:
-        counts: Counter[tuple[str, ...]] = Counter()
-        oldest: dict[tuple[str, ...], list[Any]] = {}
-        for source, rows in result.rows.items():
-            for group, count, since, task_id in rows[1:] if source != gcs_rows.SOURCE else ():
-                counts[tuple(group)] += count
-                known = oldest.setdefault(tuple(group), [since, task_id])
-                if since is not None and (known[0] is None or since < known[0]):
-                    oldest[tuple(group)] = [since, task_id]
-        replied = {source.hex() for source in result.rows}
-        for row in filter(query.matches, result.rows.get(gcs_rows.SOURCE, ())):
-            if row["is_detached"] or row["node_id"] not in replied:  # No node has counted this job.
-                counts[row["status"],] += 1
-                oldest.setdefault((row["status"],), [None, None])
-        done(
-            {
-                "by": list(query.table.counted_by),
-                "counts": [[list(group), count] for group, count in sorted(counts.items())],
-                "oldest": [oldest[group] for group in sorted(counts)],
-                "missing": _missing(result),
-            },
-            None,
-        )
-
     table = "jobs" if query.table.name == "jobs" else ""
-    _query_all(node, "counts", query.fields(), on_gathered, table=table)
+    result = await _query_all(node, "counts", query.fields(), table=table)
+    counts: Counter[tuple[str, ...]] = Counter()
+    oldest: dict[tuple[str, ...], list[Any]] = {}
+    for source, rows in result.rows.items():
+        for group, count, since, task_id in rows[1:] if source != GCS else ():
+            counts[tuple(group)] += count
+            known = oldest.setdefault(tuple(group), [since, task_id])
+            if since is not None and (known[0] is None or since < known[0]):
+                oldest[tuple(group)] = [since, task_id]
+    replied = {source.hex() for source in result.rows}
+    for row in filter(query.matches, result.rows.get(GCS, ())):
+        if row["is_detached"] or row["node_id"] not in replied:  # No node has counted this job.
+            counts[row["status"],] += 1
+            oldest.setdefault((row["status"],), [None, None])
+    return {
+        "by": list(query.table.counted_by),
+        "counts": [[list(group), count] for group, count in sorted(counts.items())],
+        "oldest": [oldest[group] for group in sorted(counts)],
+        "missing": _missing(result),
+    }
 
 
-def _events_since(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _events_since(node: Node, arguments: dict[str, Any]) -> Any:
     """Return each node's event batches since its cursor. The caller decodes them."""
     cursors = arguments.get("marks")
     if type(cursors) is not dict:
         raise errors.RemoteProtocolError("marks must be a dict that maps node ids to numbers")
-
-    def on_gathered(result: GatherResult) -> None:
-        nodes = {
-            source.hex(): {**rows[0], "batches": rows[1:]} for source, rows in result.rows.items()
-        }
-        done({"nodes": nodes, "missing": _missing(result)}, None)
-
     per_node = {each: {"mark": cursors.get(each.hex())} for each in all_nodes(node)}
-    _query_all(
-        node, "news", {"limit": arguments.get("limit", 1000)}, on_gathered, per_node=per_node
+    result = await _query_all(
+        node, "news", {"limit": arguments.get("limit", 1000)}, per_node=per_node
     )
+    nodes = {source.hex(): {**rows[0], "batches": rows[1:]} for source, rows in result.rows.items()}
+    return {"nodes": nodes, "missing": _missing(result)}
 
 
-def _metrics(node: Node, _arguments: dict[str, Any], done: Done) -> None:
+async def _metrics(node: Node, _arguments: dict[str, Any]) -> Any:
     """Return the user-defined metrics of each node."""
-
-    def on_gathered(result: GatherResult) -> None:
-        done({"rows": list(result.rows.values()), "missing": _missing(result)}, None)
-
-    _query_all(node, "metrics", {}, on_gathered)
+    result = await _query_all(node, "metrics", {})
+    return {"rows": list(result.rows.values()), "missing": _missing(result)}
 
 
-def _actor_activity(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _actor_activity(node: Node, arguments: dict[str, Any]) -> Any:
     """Return each node's row about one actor. Any process may have calls or timers for it."""
-
-    def on_gathered(result: GatherResult) -> None:
-        rows = [row for node_rows in result.rows.values() for row in node_rows]
-        done({"rows": rows, "missing": _missing(result)}, None)
-
-    _query_all(node, "actor_activity", arguments, on_gathered)
+    result = await _query_all(node, "actor_activity", arguments)
+    rows = [row for node_rows in result.rows.values() for row in node_rows]
+    return {"rows": rows, "missing": _missing(result)}
 
 
-def _demand(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _demand(node: Node, arguments: dict[str, Any]) -> Any:
     """Return each node's report for the autoscaler, and the nodes that have sent none."""
-
-    def on_gathered(result: GatherResult) -> None:
-        reports = [row for rows in result.rows.values() for row in rows]
-        done({"reports": reports, "silent": list(result.missing)}, None)
-
     own = {node.node_id: {"with_groups": True}}
-    _query_all(node, "demand", arguments, on_gathered, per_node=own)
+    result = await _query_all(node, "demand", arguments, per_node=own)
+    reports = [row for rows in result.rows.values() for row in rows]
+    return {"reports": reports, "silent": list(result.missing)}
 
 
 # -- cluster status ------------------------------------------------------------------------------
 
 
-def _cluster_status(node: Node, _arguments: dict[str, Any], done: Done) -> None:
+async def _cluster_status(node: Node, _arguments: dict[str, Any]) -> Any:
     # A remote driver may leave or sleep at any time, and the cluster is healthy without it.
     members = () if node.cluster is None else node.cluster.members.values()
-    optional = {gcs_rows.SOURCE, *(each.node for each in members if each.role is not Role.NODE)}
+    optional = {GCS, *(each.node for each in members if each.role is not Role.NODE)}
     stopped = () if node.cluster is None else node.cluster.draining.stopped
-
-    def on_gathered(result: GatherResult) -> None:
-        statuses = {
-            source: rows[0]
-            for source, rows in result.rows.items()
-            if rows and source != gcs_rows.SOURCE
-        }
-        nodes = {source.hex(): status.pop("row") for source, status in statuses.items()}
-        _complete_nodes(node, nodes, result)
-        problems = [
-            *(
-                f"node {source.hex()}: {reason}"
-                for source, reason in result.missing.items()
-                if source not in optional and source not in stopped
-            ),
-            *_problems(node, statuses),
-        ]
-        done(
-            {
-                "status_of": {source.hex(): status for source, status in statuses.items()},
-                "nodes": list(nodes.values()),
-                "missing": _missing(result),
-                "problems": problems,
-            },
-            None,
-        )
-
-    _query_all(node, "status", {}, on_gathered, table="nodes")
+    result = await _query_all(node, "status", {}, table="nodes")
+    statuses = {source: rows[0] for source, rows in result.rows.items() if rows and source != GCS}
+    nodes = {source.hex(): status.pop("row") for source, status in statuses.items()}
+    _complete_nodes(node, nodes, result)
+    problems = [
+        *(
+            f"node {source.hex()}: {reason}"
+            for source, reason in result.missing.items()
+            if source not in optional and source not in stopped
+        ),
+        *_problems(node, statuses),
+    ]
+    return {
+        "status_of": {source.hex(): status for source, status in statuses.items()},
+        "nodes": list(nodes.values()),
+        "missing": _missing(result),
+        "problems": problems,
+    }
 
 
 def _problems(node: Node, statuses: dict[NodeId, Any]) -> Iterable[str]:
@@ -372,57 +320,44 @@ def _problems(node: Node, statuses: dict[NodeId, Any]) -> Iterable[str]:
 # -- why -------------------------------------------------------------------------------------------
 
 
-def _why(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _why(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
+    target_id = await _identify(node, arguments)
+    if target_id == node_of(target_id):
+        raise errors.UserError(f"{arguments['id']} is a node: see `zray-node status`")
+    walk = WaitGraphWalk(WaitTarget(node_of(target_id), target_id), steps_max=WHY_STEPS_MAX)
+    await _advance(node, walk)
+    return {"steps": walk.result()}
+
+
+async def _identify(node: Node, arguments: dict[str, Any]) -> bytes:
     text = arguments.get("id")
-    if type(text) is not str or not text:
+    if type(text) is not str or not text.strip():
         raise errors.RemoteProtocolError("the id must be given in hex")
-
-    def on_resolved(target_id: bytes | None, error: Exception | None) -> None:
-        if target_id is None:
-            done(None, error)
-        elif target_id == node_of(target_id):
-            done(None, errors.UserError(f"{text} is a node: see `zray-node status`"))
-        else:
-            _WhyQuery(node, WaitTarget(node_of(target_id), target_id), done)
-
-    resolve_id(node, text.strip().lower(), text.strip(), on_resolved)
+    return await _resolve_id(node, text.strip())
 
 
-def resolve_id(
-    node: Node,
-    text: str,
-    name: str,
-    done: Callable[[bytes | None, Exception | None], None],
-) -> None:
+async def _resolve_id(node: Node, name: str) -> bytes:
     """Resolve a full id, an id prefix, PROCESS:NUMBER or an actor's name to one id.
 
-    `done` receives the id, or a UserError if there is no match or more than one.
+    Raises:
+        UserError: there is no match, or more than one.
     """
-    numbered = _NUMBERED.fullmatch(text)
-    if numbered is not None:
+    text = name.lower()
+    if numbered := _NUMBERED.fullmatch(text):
         process, number = numbered.groups()
-
-        def on_owner_resolved(owner: bytes | None, error: Exception | None) -> None:
-            done(None if owner is None else owner[:8] + int(number, 16).to_bytes(8, "big"), error)
-
-        resolve_id(node, process, process, on_owner_resolved)
-        return
+        owner = await _resolve_id(node, process)
+        return owner[:8] + int(number, 16).to_bytes(8, "big")
     if _HEX.fullmatch(text) and len(text) in (_ID_DIGITS, _PROCESS_DIGITS):
-        done(bytes.fromhex(text), None)
-        return
+        return bytes.fromhex(text)
     search_text = text if _HEX.fullmatch(text) else name
-
-    def on_gathered(result: GatherResult) -> None:
-        rows = {row[0]: row for part in result.rows.values() for row in part}
-        # A process id is a prefix of all ids that the process owns, so prefer the process.
-        owners = [each for each in rows if len(each) == _PROCESS_DIGITS]
-        chosen = owners if len(owners) == 1 else list(rows)
-        if len(chosen) == 1:
-            done(bytes.fromhex(chosen[0]), None)
-            return
-        done(None, _no_unique_match(name, list(rows.values())))
-
-    _query_all(node, "find", {"text": search_text}, on_gathered, rows_max=4 * MATCHES_MAX)
+    result = await _query_all(node, "find", {"text": search_text}, rows_max=4 * MATCHES_MAX)
+    rows = {row[0]: row for part in result.rows.values() for row in part}
+    # A process id is a prefix of all ids that the process owns, so prefer the process.
+    owners = [each for each in rows if len(each) == _PROCESS_DIGITS]
+    chosen = owners if len(owners) == 1 else list(rows)
+    if len(chosen) != 1:
+        raise _no_unique_match(name, list(rows.values()))
+    return bytes.fromhex(chosen[0])
 
 
 def _no_unique_match(text: str, rows: list[list[str]]) -> errors.UserError:
@@ -436,55 +371,33 @@ def _no_unique_match(text: str, rows: list[list[str]]) -> errors.UserError:
     return errors.UserError(f"{text!r} is ambiguous: give more of the id\n{shown}{more}")
 
 
-class _WhyQuery:
-    """The I/O layer of one `why` query, which asks the nodes for each step of the walk."""
+async def _advance(node: Node, walk: WaitGraphWalk) -> None:
+    """Explain the pending steps of a walk concurrently, and then the steps that they lead to."""
 
-    def __init__(self, node: Node, target: WaitTarget, done: Done) -> None:
-        self._node = node
-        self._done = done
-        self._walk = WaitGraphWalk(target, steps_max=WHY_STEPS_MAX)
-        self._advance()
-
-    def _advance(self) -> None:
-        commands, self._walk.commands = self._walk.commands, []
-        for command in commands:
-            self._query_step(command.step, command.target)
-        if self._walk.is_complete and not self._walk.commands:
-            done, self._done = self._done, _ignore
-            done({"steps": self._walk.result()}, None)
-
-    def _query_step(self, step: int, target: WaitTarget) -> None:
-        node = self._node
-        arguments = {"id": target.target_id, "about": target.about}
-        cluster = node.cluster
-        owner_node = (
-            target.node if cluster is None else cluster.membership.owner_node_of(target.node)
-        )
-        if owner_node not in all_nodes(node):
-            self._walk.failed(
-                step, f"node {owner_node.hex()}, which would know, is not in the cluster"
-            )
-            return
-        if not _is_reachable(node, owner_node):
-            text = (
-                f"node {owner_node.hex()} is alive, but node {node.node_id.hex()} has no link to it"
-            )
-            self._walk.failed(step, text)
-            return
-
-        def on_gathered(result: GatherResult) -> None:
-            rows = result.rows.get(owner_node)
-            if not rows:
-                reason = result.missing.get(owner_node, "it sent an empty reply")
-                self._walk.failed(step, f"node {owner_node.hex()}: {reason}")
-            else:
-                self._walk.explained(step, *_parse_explanation(rows[0]))
-            self._advance()
-
+    async def visit(step: int, target: WaitTarget) -> None:
         try:
-            node.queries.query([owner_node], "explain", arguments, on_gathered, rows_max=1)
+            walk.explained(step, *_parse_explanation(await _explain(node, target)))
         except errors.ClusterError as error:
-            self._walk.failed(step, str(error))
+            walk.failed(step, str(error))
+        await _advance(node, walk)
+
+    commands, walk.commands = walk.commands, []
+    await gather(*(visit(command.step, command.target) for command in commands))
+
+
+async def _explain(node: Node, target: WaitTarget) -> Any:
+    cluster = node.cluster
+    owner_node = target.node if cluster is None else cluster.membership.owner_node_of(target.node)
+    if owner_node not in all_nodes(node):
+        raise errors.ClusterError(
+            f"node {owner_node.hex()}, which would know, is not in the cluster"
+        )
+    if not _is_reachable(node, owner_node):
+        raise errors.ClusterError(
+            f"node {owner_node.hex()} is alive, but node {node.node_id.hex()} has no link to it"
+        )
+    arguments = {"id": target.target_id, "about": target.about}
+    return await _query_one(node, owner_node, "explain", arguments)
 
 
 def _is_reachable(node: Node, other: NodeId) -> bool:
@@ -509,48 +422,25 @@ def _parse_explanation(row: Any) -> tuple[dict[str, Any], list[WaitTarget]]:
     return {"state": "", **row}, targets
 
 
-def _ignore(_value: Any, _error: Exception | None) -> None:
-    """Replace a callback that has already been called."""
-
-
 # -- logs ------------------------------------------------------------------------------------------
 
 
-def _log(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _log(node: Node, arguments: dict[str, Any]) -> Any:
     text = arguments.get("node", "")
     if type(text) is not str:
         raise errors.RemoteProtocolError("the node must be given as a prefix of its id")
     matching = [each for each in all_nodes(node) if each.hex().startswith(text.lower())]
     if len(matching) != 1:
         known = ", ".join(each.hex() for each in all_nodes(node))
-        done(
-            None,
-            errors.UserError(f"{text!r} does not match exactly one node id; the nodes are {known}"),
+        raise errors.UserError(
+            f"{text!r} does not match exactly one node id; the nodes are {known}"
         )
-        return
-
-    def on_gathered(result: GatherResult) -> None:
-        rows = result.rows.get(matching[0])
-        if rows:
-            done([matching[0].hex(), *rows[0]], None)
-        else:
-            reason = result.missing.get(matching[0], "it has no log")
-            done(None, errors.ClusterError(f"node {matching[0].hex()}: {reason}"))
-
-    node.queries.query(matching, "log", arguments, on_gathered, rows_max=1)
+    return [matching[0].hex(), *await _query_one(node, matching[0], "log", arguments)]
 
 
-def _journal_part(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _journal_part(node: Node, arguments: dict[str, Any]) -> Any:
     """Get the next part of a journal for a backup, from the node that the arguments name."""
-    source = arguments["node"]
-
-    def on_gathered(result: GatherResult) -> None:
-        if rows := result.rows.get(source):
-            done(rows[0], None)
-        else:
-            done(None, errors.ClusterError(f"node {source.hex()}: {result.missing.get(source)}"))
-
-    node.queries.query([source], "journal_part", arguments, on_gathered, rows_max=1)
+    return await _query_one(node, arguments["node"], "journal_part", arguments)
 
 
 # -- lineage ---------------------------------------------------------------------------------------
@@ -558,7 +448,7 @@ def _journal_part(node: Node, arguments: dict[str, Any], done: Done) -> None:
 _LINEAGE_QUERIES = ("ledgers", "ledger", "runs")
 
 
-def _lineage(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _lineage(node: Node, arguments: dict[str, Any]) -> Any:
     """Send a lineage query to some or all nodes, and return the replies by node."""
     part, requested, about = (arguments.get(name) for name in ("part", "nodes", "about"))
     if part not in _LINEAGE_QUERIES or type(requested) is not list or type(about) is not dict:
@@ -567,27 +457,13 @@ def _lineage(node: Node, arguments: dict[str, Any], done: Done) -> None:
         )
     live_nodes = all_nodes(node)
     targets = [each for each in live_nodes if each in requested] if requested else live_nodes
-
-    def on_gathered(result: GatherResult) -> None:
-        rows = {source.hex(): each for source, each in result.rows.items()}
-        missing = {source.hex(): reason for source, reason in result.missing.items()}
-        done({"rows": rows, "missing": missing}, None)
-
-    number = node.queries.query(targets, part, about, on_gathered, rows_max=QUERY_ROWS_MAX)
-    for each in targets:
-        if each != node.node_id and (node.cluster is None or each not in node.cluster.members):
-            error = errors.ClusterError("it is alive, and there is no link to it")
-            node.queries.add_reply(number, each, [], error)
+    result = await node.queries.query(targets, part, about)
+    rows = {source.hex(): each for source, each in result.rows.items()}
+    missing = {source.hex(): reason for source, reason in result.missing.items()}
+    return {"rows": rows, "missing": missing}
 
 
-def _identify(node: Node, arguments: dict[str, Any], done: Done) -> None:
-    text = arguments.get("id")
-    if type(text) is not str or not text.strip():
-        raise errors.RemoteProtocolError("the id must be given in hex")
-    resolve_id(node, text.strip().lower(), text.strip(), done)
-
-
-HANDLERS: dict[str, Handler] = {
+HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[Any]]] = {
     "state": _state,
     "summary": _summary,
     "events_since": _events_since,

@@ -14,7 +14,6 @@ from zray.protocol.ids import node_of
 from ..placement_groups.strategies import STRICT_PACK, STRICT_SPREAD
 from ..resources.node_selection import NodeConstraints
 from ..scheduling.types import TRIAL, Range, SchedulingKey, WorkerState
-from .peer_queries import Done
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 _SAMPLED_RANGES = 1000
 
 
-def report(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def report(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle the autoscaler's poll, which also carries its status."""
     if node.cluster is None:
         raise errors.RemoteProtocolError("this node is in no cluster")
@@ -45,7 +44,7 @@ def report(node: Node, arguments: dict[str, Any], done: Done) -> None:
         needed_nodes=sorted(set(_needed_nodes(node))),
         observers=[key for key, each in node.processes.by_id.items() if each.role == "observer"],
     )
-    done([row], None)
+    return [row]
 
 
 def _pinned_by(node: Node, cluster: Cluster) -> str:

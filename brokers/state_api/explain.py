@@ -26,7 +26,6 @@ from ..actor_manager.manager import ALIVE, STARTING
 from ..processes.registry import Process
 from ..resources.node_resources import read_request
 from . import pending_reasons
-from .peer_queries import Done
 from .pending_reasons import Row, row
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ _FOLLOWED_MAX = 4
 _RUNS_SHOWN_MAX = 4
 
 
-def explain(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def explain(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle the query "explain", with the arguments {"id": bytes, "about": bytes}.
 
     Raises:
@@ -49,17 +48,17 @@ def explain(node: Node, arguments: dict[str, Any], done: Done) -> None:
     if type(target_id) is not bytes or type(about) is not bytes:
         raise RemoteProtocolError("the id to explain must be bytes")
     if target_id == node.node_id:
-        done([pending_reasons.at_this_node(node, _needs(about))], None)
+        return [pending_reasons.at_this_node(node, _needs(about))]
     elif len(target_id) == PROCESS_ID_BYTES:
-        _explain_process(node, target_id, about, done)
+        return await _explain_process(node, target_id, about)
     elif len(target_id) == OBJECT_ID_BYTES:
         actor = node.actor_manager.actors.get(target_id)
         if actor is not None and actor.arguments is not None:
-            done([_placed_actor(node, actor)], None)
+            return [_placed_actor(node, actor)]
         elif target_id in node.actor_manager.dead:
-            done([_dead_actor(node, target_id)], None)
+            return [_dead_actor(node, target_id)]
         else:
-            _query_owner(node, target_id, actor, done)
+            return await _query_owner(node, target_id, actor)
     else:
         raise RemoteProtocolError("an id has 8 or 16 bytes")
 
@@ -79,17 +78,14 @@ def _next_step(target_id: bytes, about: bytes = b"") -> list[bytes]:
 # -- objects, tasks and calls ----------------------------------------------------------------------
 
 
-def _query_owner(node: Node, object_id: bytes, actor: Actor | None, done: Done) -> None:
+async def _query_owner(node: Node, object_id: bytes, actor: Actor | None) -> list[Any]:
     owner = owner_of(object_id)
-
-    def on_states(replies: Mapping[bytes, Mapping[str, Any]], silent: dict[bytes, str]) -> None:
-        about = replies[owner].get("about", {}) if owner in replies else None
-        if actor is not None:
-            done([_unready_actor(actor, about)], None)
-        else:
-            done([_object(node, object_id, about, silent.get(owner, ""))], None)
-
-    node.process_queries.query([owner], object_id, on_states)
+    replies, silent = await node.process_queries.query([owner], object_id)
+    about = replies[owner].get("about", {}) if owner in replies else None
+    if actor is not None:
+        return [_unready_actor(actor, about)]
+    else:
+        return [_object(node, object_id, about, silent.get(owner, ""))]
 
 
 def _object(node: Node, object_id: bytes, about: Mapping[str, Any] | None, silent: str) -> Row:
@@ -333,31 +329,24 @@ def _dead_actor(node: Node, actor_id: bytes) -> Row:
 # -- processes -------------------------------------------------------------------------------------
 
 
-def _explain_process(node: Node, process_id: bytes, about: bytes, done: Done) -> None:
+async def _explain_process(node: Node, process_id: bytes, about: bytes) -> list[Any]:
     process = node.processes.by_id.get(process_id)
     if process is None:
         text = "no such process exists (any more): its work is retried or fails"
-        done([row("process", "DEAD", text)], None)
-        return
-
-    def on_states(replies: Mapping[bytes, Mapping[str, Any]], silent: dict[bytes, str]) -> None:
-        state = replies.get(process_id)
-        kind = process.role
-        if state is None:
-            done([_silent(node, process, silent.get(process_id, ""))], None)
-            return
-        journal_wait = ""
-        if kind == "worker" or (about and "queued" in state):
-            explanation = {**_worker(process.pid, state, about), "kind": kind}
-            journal_wait = (
-                "" if node.cluster is None else node.cluster.journals.why_held(process_id)
-            )
-        else:
-            explanation = _driver(process.pid, state)
-        text = "; ".join(filter(None, (explanation["text"], journal_wait, _gcs_wait(node))))
-        done([{**explanation, "text": text}], None)
-
-    node.process_queries.query([process_id], b"", on_states)
+        return [row("process", "DEAD", text)]
+    replies, silent = await node.process_queries.query([process_id], b"")
+    state = replies.get(process_id)
+    kind = process.role
+    if state is None:
+        return [_silent(node, process, silent.get(process_id, ""))]
+    journal_wait = ""
+    if kind == "worker" or (about and "queued" in state):
+        explanation = {**_worker(process.pid, state, about), "kind": kind}
+        journal_wait = "" if node.cluster is None else node.cluster.journals.why_held(process_id)
+    else:
+        explanation = _driver(process.pid, state)
+    text = "; ".join(filter(None, (explanation["text"], journal_wait, _gcs_wait(node))))
+    return [{**explanation, "text": text}]
 
 
 def _gcs_wait(node: Node) -> str:

@@ -5,21 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from zray import errors
 from zray.protocol.limits import QUERY_REPLY_S
 
-from ..gcs.commands import PAGE_LEN_MAX, Command
+from ..gcs.commands import PAGE_LEN_MAX
 from ..gcs.records import ActorRecord, JobRecord, NodeRecord
 from . import state_rows
 
 if TYPE_CHECKING:
     from ..gcs_client.connection import GcsConnection
 
-SOURCE = b"gcs"
-"""The id of the GCS among the sources of a query."""
 ROWS_MAX = 5000
-
-Done = Callable[[list[Any], Exception | None], None]
 
 
 def _node(packed: bytes) -> dict[str, Any]:
@@ -55,28 +50,14 @@ GCS_TABLES: dict[str, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
 """The tables that the GCS has rows of, each with its list command and its record parser."""
 
 
-def read_table(gcs: GcsConnection, table: str, done: Done) -> None:
-    """Read up to ROWS_MAX rows of a table page by page, and pass them or an error to `done`."""
+async def read_table(gcs: GcsConnection, table: str) -> list[dict[str, Any]]:
+    """Read up to ROWS_MAX rows of a table, page by page."""
     name, row_of = GCS_TABLES[table]
-    rows: list[Any] = []
-
-    def read(after: bytes) -> None:
-        fields = (PAGE_LEN_MAX, after)
-        command = Command(name, (None, None, *fields) if table == "actors" else fields)
-        try:
-            gcs.session.request(command, on_page, timeout_s=QUERY_REPLY_S)
-        except errors.ZrayError as error:
-            done([], error)
-
-    def on_page(page: Any, error: Exception | None) -> None:
-        if error is not None:
-            done([], error)
-            return
-        records, cursor = page
+    filters = (None, None) if table == "actors" else ()
+    rows: list[dict[str, Any]] = []
+    cursor: bytes | None = b""
+    while cursor is not None and len(rows) < ROWS_MAX:
+        fields = (*filters, PAGE_LEN_MAX, cursor)
+        records, cursor = await gcs.session.call(name, *fields, timeout_s=QUERY_REPLY_S)
         rows.extend(map(row_of, records))
-        if cursor is None or len(rows) >= ROWS_MAX:
-            done(rows, None)
-        else:
-            read(cursor)
-
-    read(b"")
+    return rows

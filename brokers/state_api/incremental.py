@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from zray import errors
+from ..processes.futures import Future
+from ..processes.loop import Loop
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
 """A computation that yields wherever it may be paused, and returns a T."""
-Done = Callable[[Any, Exception | None], None]
-"""A callback that is called once, with the result or with an error."""
 
 SLICE_S = 0.003
 """The time that computations may take in each iteration of the event loop."""
@@ -28,40 +27,32 @@ _STEP_ROWS = 64
 class TimeSlicer:
     """Runs the computations of one node round-robin."""
 
-    def __init__(self) -> None:
-        self._running: deque[tuple[Steps[Any], Done]] = deque()
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._turns: deque[Future[None]] = deque()
+        self._is_scheduling = False
 
-    def __bool__(self) -> bool:
-        return bool(self._running)
+    async def run(self, steps: Steps[T]) -> T:
+        """Return the result of a computation. One that never yields does not wait."""
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            self._turns.append(turn := Future[None]())
+            if not self._is_scheduling:
+                self._loop.spawn(self._schedule())
+            await turn
 
-    def start(self, steps: Steps[Any], done: Done) -> None:
-        """Start a computation. One that never yields completes before this returns."""
-        if not self._step(steps, done):
-            self._running.append((steps, done))
-
-    def run_until(self, until: float) -> bool:
-        """Run until a computation completes or time is up. Return whether one completed.
-
-        Args:
-            until: the deadline, in seconds of time.perf_counter().
-        """
-        while self._running and time.perf_counter() < until:
-            steps, done = self._running.popleft()
-            if self._step(steps, done):
-                return True
-            self._running.append((steps, done))
-        return False
-
-    def _step(self, steps: Steps[Any], done: Done) -> bool:
-        try:
-            next(steps)
-        except StopIteration as over:
-            done(over.value, None)
-        except errors.ZrayError as error:  # For example, a disk that cannot be read.
-            done(None, error)
-        else:
-            return False
-        return True
+    async def _schedule(self) -> None:
+        self._is_scheduling = True
+        while self._turns:
+            await self._loop.sleep(0)
+            until = time.perf_counter() + SLICE_S
+            while self._turns and time.perf_counter() < until:
+                self._turns.popleft().complete()
+        self._is_scheduling = False
 
 
 def in_steps(rows: Iterable[T], size: int = _STEP_ROWS) -> Iterator[list[T]]:

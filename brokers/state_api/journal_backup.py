@@ -10,8 +10,6 @@ from zray.store.durable_journal import is_from_this_boot
 from zray.store.journal import DamagedJournalError
 from zray.store.journal_files import read_part
 
-from ..gcs_client.shared_tables import Done
-
 if TYPE_CHECKING:
     from ..node import Node
 
@@ -34,20 +32,18 @@ def _holds(holder: Holder, record: JournalRecord) -> bool:
     return any(each.directory_id == holder.directory_id for each in record.holders)
 
 
-def read_local_part(node: Node, arguments: dict[str, Any], done: Done) -> None:
-    """Reply with the fields of a JournalPart, if this node's copy is still in sync."""
+async def read_local_part(node: Node, arguments: dict[str, Any]) -> list[Any]:
+    """Return the fields of a JournalPart, if this node's copy is still in sync."""
     store, record = node.revival.store, node.revival.catalog.records.get(arguments["key"])
     is_current = record is not None and record.actor == arguments["actor"]
     if store is None or record is None or not is_current or not _holds(store.holder, record):
-        done([], errors.ClusterError("a journal has moved during the backup"))
-        return
+        raise errors.ClusterError("a journal has moved during the backup")
     path = store.path(record.actor)
     try:
         if not is_from_this_boot(path):
             store.repair(record.actor, is_durable=True)
         part = read_part(path, arguments["file"], arguments["end"], _PART_BYTES)
     except (OSError, DamagedJournalError) as error:
-        done([], errors.ClusterError(f"the journal of {record.label} can't be read: {error}"))
-        return
+        raise errors.ClusterError(f"the journal of {record.label} can't be read: {error}") from None
     fields = [part.file, part.is_first, part.begin, part.data, part.page, part.done, part.started]
-    done([fields], None)
+    return [fields]

@@ -20,7 +20,6 @@ from zray.protocol.specs import TaskSpec
 
 from ..storage.lineage_log import LineageLog, unpack_blob
 from .incremental import Steps
-from .peer_queries import Done
 from .task_rows import EVENTS_SCANNED_MAX, is_span, newest_events
 
 if TYPE_CHECKING:
@@ -45,15 +44,13 @@ def _logs_of(node: Node, owner_node: bytes) -> Iterator[tuple[int, str, LineageL
                     yield incarnation, job, copy.log
 
 
-def list_logs(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def list_logs(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle "ledgers" {"home"}: return [incarnation, job, start, end] for each log."""
     owner_node = _bytes_in(arguments, "home", PROCESS_ID_BYTES)
-
-    def on_flushed(*_replies: Any) -> None:
-        node.queries.compute(_log_rows(node, owner_node), done)
-
     # Processes send their buffered lineage records before they reply.
-    node.process_queries.request_events(lambda: node.process_queries.query_all(on_flushed))
+    await node.process_queries.flush_events()
+    await node.process_queries.query_all()
+    return await node.queries.slicer.run(_log_rows(node, owner_node))
 
 
 def _log_rows(node: Node, owner_node: bytes) -> Steps[list[list[Any]]]:
@@ -68,7 +65,7 @@ def _row(incarnation: int, job: str, log: LineageLog) -> list[Any]:
     return [incarnation, job, log.first_position, log.flush()]
 
 
-def read_log(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def read_log(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle "ledger" {"home", "incarnation", "job", "position"}: return a part of a log.
 
     The first row is the position of the next part, or -1 at the end. The others are ["class",
@@ -81,9 +78,8 @@ def read_log(node: Node, arguments: dict[str, Any], done: Done) -> None:
         raise RemoteProtocolError("a part of a lineage log needs an incarnation and a position")
     for incarnation, job, log in _logs_of(node, owner_node):
         if (incarnation, job) == (requested_incarnation, arguments.get("job")):
-            done(_part(log, position), None)
-            return
-    done([-1], None)  # The job has ended in the meantime.
+            return _part(log, position)
+    return [-1]  # The job has ended in the meantime.
 
 
 def _part(log: LineageLog, position: int) -> list[Any]:
@@ -116,14 +112,15 @@ def _without_arguments(record: bytes) -> list[Any] | None:
 # -- runs ----------------------------------------------------------------------------------------
 
 
-def runs(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def runs(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle "runs" {"ids"}: return a row for each task or call that is in the local events."""
     task_ids = arguments.get("ids")
     if type(task_ids) is not list or len(task_ids) > _RUN_IDS_MAX:
         raise RemoteProtocolError(f"ids must be a list of at most {_RUN_IDS_MAX} task ids")
     if not all(type(each) is bytes and len(each) == OBJECT_ID_BYTES for each in task_ids):
         raise RemoteProtocolError("a task id must have 16 bytes")
-    node.process_queries.request_events(lambda: node.queries.compute(_runs(node, task_ids), done))
+    await node.process_queries.flush_events()
+    return await node.queries.slicer.run(_runs(node, task_ids))
 
 
 def _runs(node: Node, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:

@@ -7,7 +7,7 @@ reported their state.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import islice
 from string import hexdigits
 from typing import TYPE_CHECKING, Any
@@ -20,9 +20,8 @@ from ..scheduling.types import Range
 from . import demand, explain, lineage_rows, node_status, state_rows
 from .actor_activity import actor_activity
 from .filters import StateQuery, parse_query
-from .incremental import Steps
 from .journal_backup import read_local_part
-from .peer_queries import Done
+from .process_queries import States
 
 if TYPE_CHECKING:
     from ..node import Node
@@ -40,50 +39,30 @@ def _silent(silent: Mapping[bytes, str]) -> dict[str, Any]:
     return {"silent": {process.hex(): reason for process, reason in silent.items()}}
 
 
-def _with_process_states(node: Node, query: StateQuery, then: Callable[..., None]) -> None:
-    """Collect the process states and events that a query needs, and then call ``then``."""
+async def _process_states(node: Node, query: StateQuery) -> States:
+    """Collect the events and the process states that a query needs."""
     if query.table.name == "tasks":
-        ended = query.may_match("state", "FINISHED") or query.may_match("state", "FAILED")
-
-        def query_processes() -> None:
-            node.process_queries.query_all(then)
-
-        if ended:
-            node.process_queries.request_events(query_processes)
-        else:
-            query_processes()
-    elif query.table.name in ("events", "functions", "errors") and not query.at_once:
-        node.process_queries.request_events(lambda: then({}, {}))
-    else:
-        then({}, {})
+        if query.may_match("state", "FINISHED") or query.may_match("state", "FAILED"):
+            await node.process_queries.flush_events()
+        return await node.process_queries.query_all()
+    if query.table.name in ("events", "functions", "errors") and not query.at_once:
+        await node.process_queries.flush_events()
+    return {}, {}
 
 
-def _rows(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _rows(node: Node, arguments: dict[str, Any]) -> list[Any]:
     query = parse_query(arguments)
-
-    def on_states(states: Any, silent: Mapping[bytes, str]) -> None:
-        def rows() -> Steps[list[Any]]:
-            return [_silent(silent), *(yield from state_rows.select(node, query, states))]
-
-        node.queries.compute(rows(), done)
-
-    _with_process_states(node, query, on_states)
+    states, silent = await _process_states(node, query)
+    return [_silent(silent), *await node.queries.slicer.run(state_rows.select(node, query, states))]
 
 
-def _counts(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _counts(node: Node, arguments: dict[str, Any]) -> list[Any]:
     query = parse_query(arguments)
-
-    def on_states(states: Any, silent: Mapping[bytes, str]) -> None:
-        def counted() -> Steps[list[Any]]:
-            counts = yield from state_rows.count(node, query, states)
-            return [_silent(silent), *counts]
-
-        node.queries.compute(counted(), done)
-
-    _with_process_states(node, query, on_states)
+    states, silent = await _process_states(node, query)
+    return [_silent(silent), *await node.queries.slicer.run(state_rows.count(node, query, states))]
 
 
-def _events_since(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _events_since(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Return {"next", "left_out"}, then [number, packed events] for each batch since a cursor.
 
     Workers are not asked to flush. Their latest events arrive within half a second, and a later
@@ -95,31 +74,28 @@ def _events_since(node: Node, arguments: dict[str, Any], done: Done) -> None:
     if cursor is not None and type(cursor) is not int:
         raise errors.RemoteProtocolError("mark must be a number from an earlier reply")
 
-    def batches_since() -> Steps[list[Any]]:
-        next_cursor, left_out, batches = node.local_tables.events.batches_since(cursor, limit)
-        yield
-        return [{"next": next_cursor, "left_out": left_out}, *map(list, batches)]
-
-    node.queries.compute(batches_since(), done)
+    next_cursor, left_out, batches = node.local_tables.events.batches_since(cursor, limit)
+    return [{"next": next_cursor, "left_out": left_out}, *map(list, batches)]
 
 
-def _status(node: Node, _arguments: dict[str, Any], done: Done) -> None:
-    def status() -> Steps[list[Any]]:
-        result = yield from node_status.inspect(node, "status", {})
-        return [{**result, "row": state_rows.own_node_row(node)}]
+async def _status(node: Node, _arguments: dict[str, Any]) -> list[Any]:
+    status = await node.queries.slicer.run(node_status.inspect(node, "status", {}))
+    return [{**status, "row": state_rows.own_node_row(node)}]
 
-    node.queries.compute(status(), done)
+
+async def _metrics(node: Node, _arguments: dict[str, Any]) -> list[Any]:
+    return node.local_tables.metrics.rows()
 
 
 # -- lookup by id prefix -------------------------------------------------------------------------
 
 
-def _find(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _find(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Return [id, kind, name] for each id with a given prefix, or actor with that name."""
     text = arguments.get("text")
     if type(text) is not str or not text:
         raise errors.RemoteProtocolError("the search text must be a non-empty string")
-    done(list(islice(_matches(node, text), MATCHES_MAX + 1)), None)
+    return list(islice(_matches(node, text), MATCHES_MAX + 1))
 
 
 def _matches(node: Node, text: str) -> Any:
@@ -157,7 +133,7 @@ def _numbers_in(work: Range, text: str) -> range:
 # -- logs ------------------------------------------------------------------------------------------
 
 
-def _log(node: Node, arguments: dict[str, Any], done: Done) -> None:
+async def _log(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Return the end of a log file as [inode, end offset, text].
 
     If ``after`` is the [inode, offset] of an earlier reply, the text is what was added since.
@@ -176,9 +152,8 @@ def _log(node: Node, arguments: dict[str, Any], done: Done) -> None:
             text, end = _part(file, inode, size, lines, after)
     except OSError as error:
         reason = error.strerror or str(error)
-        done([], errors.ClusterError(f"its {name} can't be read: {reason}"))
-        return
-    done([[inode, end, text]], None)
+        raise errors.ClusterError(f"its {name} can't be read: {reason}") from None
+    return [[inode, end, text]]
 
 
 def _part(file: Any, inode: int, size: int, lines: int, after: Any) -> tuple[bytes, int]:
@@ -199,13 +174,13 @@ def _is_log_position(after: Any) -> bool:
     return type(after) is list and len(after) == 2 and all(type(each) is int for each in after)
 
 
-LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any], Done], None]] = {
+LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[list[Any]]]] = {
     "rows": _rows,
     "counts": _counts,
     "status": _status,
     "demand": demand.report,
     "news": _events_since,
-    "metrics": lambda node, _arguments, done: done(node.local_tables.metrics.rows(), None),
+    "metrics": _metrics,
     "explain": explain.explain,
     "actor_activity": actor_activity,
     "find": _find,

@@ -7,12 +7,12 @@ observable. The node collects the replies until all have arrived or the timeout 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from msgspec import Struct, field
 
-from zray.errors import RemoteProtocolError
+from zray.errors import ClusterError, RemoteProtocolError
 from zray.protocol import messages
 from zray.protocol.codec import matches
 from zray.protocol.fields import Count, ObjectId, Seconds
@@ -26,12 +26,12 @@ from zray.protocol.limits import (
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
+from ..processes.requests import PendingRequests
 from ..processes.sender import ProcessSender
 from .scatter_gather import GatherResult, ScatterGather
 
-StatesCallback = Callable[[dict[bytes, Mapping[str, Any]], dict[bytes, str]], None]
-"""A callback that is called once, with the state of each process and the reasons for the
-missing."""
+States = tuple[dict[bytes, Mapping[str, Any]], dict[bytes, str]]
+"""The state of each process that has replied, and the reason for each one that has not."""
 _DIED = "it has died"
 
 
@@ -41,72 +41,54 @@ class ProcessQueries:
     def __init__(self, processes: Processes, sender: ProcessSender, loop: Loop) -> None:
         self._processes = processes
         self._sender = sender
-        self._loop = loop
-        self._scatter_gather = ScatterGather(
-            reply_s=PROCESS_STATE_S, timeout_s=PROCESS_STATE_S, open_max=4 * QUERIES_MAX
-        )
-        self._callbacks: dict[int, StatesCallback] = {}
+        self._requests = PendingRequests(loop)
+        self._scatter_gather = ScatterGather(loop, 4 * QUERIES_MAX)
 
-    def __bool__(self) -> bool:
-        return bool(self._scatter_gather)
+    async def query_all(self) -> States:
+        """Query every driver and worker. One that exits meanwhile is not reported as missing."""
+        processes = [key for key, each in self._processes.by_id.items() if each.role != "observer"]
+        states, missing = await self.query(processes, None)
+        return states, {each: reason for each, reason in missing.items() if reason != _DIED}
 
-    def query_all(self, callback: StatesCallback) -> None:
-        """Query every driver and worker. One that exits meanwhile is not reported as missing.
+    async def query(self, processes: list[bytes], about: bytes | None) -> States:
+        """Query some processes, optionally ``about`` one object (zray/client/debug_state.py)."""
 
-        Raises:
-            ClusterError: too many queries are in progress.
-        """
-        processes = self._processes.by_id.values()
-
-        def on_states(states: dict[bytes, Mapping[str, Any]], missing: dict[bytes, str]) -> None:
-            callback(states, {each: reason for each, reason in missing.items() if reason != _DIED})
-
-        self.query(
-            [each.process_id for each in processes if each.role != "observer"], None, on_states
-        )
-
-    def query(
-        self, processes: Iterable[bytes], about: bytes | None, callback: StatesCallback
-    ) -> None:
-        """Query some processes, optionally ``about`` one object (zray/client/debug_state.py).
-
-        Raises:
-            ClusterError: too many queries are in progress.
-        """
-        sources = list(processes)
-        number = self._scatter_gather.start(sources, rows_max=len(sources), now=self._loop.now)
-        self._callbacks[number] = callback
-        for process_id in sources:
+        async def read(process_id: bytes, result: GatherResult) -> None:
             process = self._processes.by_id.get(process_id)
             if process is None or process.role == "observer":
-                self._scatter_gather.failed(number, process_id, "it does not exist (any more)")
-            elif process.control_channel.outbound_bytes > CONTROL_BACKLOG_BYTES_MAX:
-                self._scatter_gather.failed(
-                    number, process_id, "it is not reading its control channel"
-                )
-            else:
-                self._sender.notify(process_id, messages.StateRequest(number, about))
+                raise ClusterError("it does not exist (any more)")
+            if process.control_channel.outbound_bytes > CONTROL_BACKLOG_BYTES_MAX:
+                raise ClusterError("it is not reading its control channel")
+            state = await self._requests.request(
+                process_id,
+                lambda number: self._sender.notify(
+                    process_id, messages.StateRequest(number, about)
+                ),
+                PROCESS_STATE_S,
+            )
+            if state.get("error") is not None:
+                raise ClusterError(f"it could not report its state: {state['error']}")
+            result.add_page(process_id, [state])
 
-    def request_events(self, then: Callable[[], None]) -> None:
-        """Ask the workers for their events, and call ``then`` on completion or timeout.
+        result = await self._scatter_gather.run(processes, read, rows_max=len(processes))
+        return {source: rows[0] for source, rows in result.rows.items()}, result.missing
 
-        Raises:
-            ClusterError: too many queries are in progress.
-        """
-        processes = self._processes.by_id.values()
-        workers = [each.process_id for each in processes if each.role == "worker"]
-        number = self._scatter_gather.start(
-            workers, rows_max=len(workers), now=self._loop.now, reply_s=EVENTS_REPLY_S
-        )
-        self._callbacks[number] = lambda _states, _missing: then()
-        for process_id in workers:
-            self._sender.notify(process_id, messages.EventsRequest(number))
+    async def flush_events(self) -> None:
+        """Wait until each worker has sent its latest events, has died or has timed out."""
+
+        async def read(worker: bytes, _result: GatherResult) -> None:
+            await self._requests.request(
+                worker,
+                lambda number: self._sender.notify(worker, messages.EventsRequest(number)),
+                EVENTS_REPLY_S,
+            )
+
+        workers = [key for key, each in self._processes.by_id.items() if each.role == "worker"]
+        await self._scatter_gather.run(workers, read, rows_max=0)
 
     def on_events_sent(self, worker: Process, number: int) -> None:
         """Record that a worker has sent the last EVENTS message for a request."""
-        self._scatter_gather.add_page(
-            number, worker.process_id, [{}], more=False, now=self._loop.now
-        )
+        self._requests.on_reply(worker.process_id, number, {})
 
     def on_state(self, process: Process, number: int, state: dict[str, Any]) -> None:
         """Handle STATE.
@@ -114,29 +96,12 @@ class ProcessQueries:
         Raises:
             RemoteProtocolError: the state is malformed.
         """
-        error = state.get("error")
-        if error is not None:
-            self._scatter_gather.failed(
-                number, process.process_id, f"it could not report its state: {error}"
-            )
-            return
         check_state(state)
-        now = self._loop.now
-        self._scatter_gather.add_page(number, process.process_id, [state], more=False, now=now)
+        self._requests.on_reply(process.process_id, number, state)
 
     def process_died(self, process_id: bytes) -> None:
         """Stop waiting for a process that has exited."""
-        self._scatter_gather.source_lost(process_id, _DIED)
-
-    def tick(self, now: float) -> None:
-        """Apply timeouts and complete the finished queries."""
-        self._scatter_gather.tick(now)
-        while self._scatter_gather.commands:
-            commands, self._scatter_gather.commands = self._scatter_gather.commands, []
-            for command in commands:
-                if isinstance(command, GatherResult):
-                    states = {source: rows[0] for source, rows in command.rows.items()}
-                    self._callbacks.pop(command.number)(states, command.missing)
+        self._requests.peer_lost(process_id, _DIED)
 
 
 def check_state(state: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Scatter-gather: collects the paged replies of many nodes or processes to one query.
+"""Scatter-gather: collects the replies of many nodes or processes to one query.
 
 A query is complete when every source has replied, failed or timed out. The result names each
 missing source with the reason, and never has more rows than the query allowed.
@@ -6,12 +6,14 @@ missing source with the reason, and never has more rows than the query allowed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from zray.errors import ClusterError
+from zray.errors import ClusterError, ZrayError
 from zray.protocol.state_schema import StateTable
+
+from ..processes.futures import gather
+from ..processes.loop import Loop
 
 Row = dict[str, Any]
 
@@ -38,144 +40,64 @@ def _merge_two(table: StateTable, first: Row, second: Row) -> Row:
     return merged
 
 
-@dataclass(frozen=True, slots=True)
-class NextPage:
-    """Ask a source for its next page."""
-
-    number: int
-    source: bytes
-
-
-@dataclass(slots=True)
 class GatherResult:
-    """The result of a query.
+    """The result of a query, with a limit on the rows of all sources together."""
 
-    Args:
-        number: the number of the query.
-        rows: the rows of each source, in the order received.
-        missing: the sources whose reply is absent or incomplete, with the reasons.
-        is_truncated: whether there were more rows than the limit.
-    """
+    def __init__(self, rows_max: int) -> None:
+        self.rows: dict[bytes, list[Any]] = {}
+        """The rows of each source, in the order received."""
+        self.missing: dict[bytes, str] = {}
+        """The sources whose reply is absent or incomplete, with the reasons."""
+        self.is_truncated = False
+        self._rows_left = rows_max
 
-    number: int
-    rows: dict[bytes, list[Any]] = field(default_factory=dict)
-    missing: dict[bytes, str] = field(default_factory=dict)
-    is_truncated: bool = False
-
-
-Command = NextPage | GatherResult
-
-
-class _Query:
-    """A query in progress."""
-
-    __slots__ = ("awaited", "result", "rows_left", "until")
-
-    def __init__(self, number: int, rows_max: int, until: float) -> None:
-        self.result = GatherResult(number)
-        self.rows_left = rows_max
-        self.until = until
-        self.awaited: dict[bytes, float] = {}
-        """The deadline of each source that still owes a page."""
+    def add_page(self, source: bytes, rows: list[Any], *, has_more: bool = False) -> bool:
+        """Add a source's rows, and return whether its next page is wanted."""
+        accepted = rows[: self._rows_left]
+        self._rows_left -= len(accepted)
+        self.rows.setdefault(source, []).extend(accepted)
+        if len(accepted) < len(rows) or (has_more and not self._rows_left):
+            self.is_truncated = True
+        return has_more and self._rows_left > 0
 
 
 class ScatterGather:
-    """The queries that one node has in progress.
+    """Runs at most `open_max` queries at a time."""
 
-    Args:
-        reply_s: the timeout for one page from one source.
-        timeout_s: the timeout for a whole query.
-        open_max: the maximum number of concurrent queries.
-    """
+    def __init__(self, loop: Loop, open_max: int) -> None:
+        self._loop = loop
+        self._open, self._open_max = 0, open_max
 
-    def __init__(self, *, reply_s: float, timeout_s: float, open_max: int) -> None:
-        self.reply_s = reply_s
-        self.timeout_s = timeout_s
-        self.open_max = open_max
-        self.commands: list[Command] = []
-        self._open: dict[int, _Query] = {}
-        self._last = 0
-
-    def __bool__(self) -> bool:
-        return bool(self._open or self.commands)
-
-    def start(
-        self, sources: Iterable[bytes], *, rows_max: int, now: float, reply_s: float | None = None
-    ) -> int:
-        """Start a query that the caller is about to send to these sources; return its number.
-
-        Args:
-            rows_max: the limit on the rows of all sources together.
-            reply_s: the timeout for the first page, if it differs from the default.
+    async def run(
+        self,
+        sources: Iterable[bytes],
+        read: Callable[[bytes, GatherResult], Awaitable[None]],
+        *,
+        rows_max: int,
+    ) -> GatherResult:
+        """Read all sources concurrently. A source whose `read` raises counts as missing.
 
         Raises:
             ClusterError: too many queries are in progress.
         """
-        if len(self._open) >= self.open_max:
+        if self._open >= self._open_max:
             raise ClusterError(
-                f"{len(self._open)} queries about the cluster are in progress at this node:"
+                f"{self._open} queries about the cluster are in progress at this node:"
                 " ask again in a moment"
             )
-        self._last += 1
-        query = _Query(self._last, rows_max, now + self.timeout_s)
-        first_s = self.reply_s if reply_s is None else reply_s
-        until = min(now + first_s, query.until)
-        query.awaited = dict.fromkeys(sources, until)
-        self._open[self._last] = query
-        self._complete_if_done(query)
-        return self._last
+        result = GatherResult(rows_max)
 
-    def add_page(
-        self, number: int, source: bytes, rows: list[Any], *, more: bool, now: float
-    ) -> None:
-        """Add a page from a source. A late or unexpected page is ignored."""
-        query = self._open.get(number)
-        if query is None or source not in query.awaited:
-            return
-        result = query.result
-        accepted = rows[: query.rows_left]
-        query.rows_left -= len(accepted)
-        result.rows.setdefault(source, []).extend(accepted)
-        if len(accepted) < len(rows) or (more and not query.rows_left):
-            result.is_truncated = True
-        if more and query.rows_left:
-            query.awaited[source] = min(now + self.reply_s, query.until)
-            self.commands.append(NextPage(number, source))
-        else:
-            del query.awaited[source]
-            self._complete_if_done(query)
+        async def read_source(source: bytes) -> None:
+            try:
+                await read(source, result)
+            except ZrayError as error:
+                result.missing[source] = str(error)
 
-    def failed(self, number: int, source: bytes, reason: str) -> None:
-        """Record that a source cannot answer a query."""
-        query = self._open.get(number)
-        if query is not None and query.awaited.pop(source, None) is not None:
-            query.result.missing[source] = reason
-            self._complete_if_done(query)
-
-    def source_lost(self, source: bytes, reason: str) -> None:
-        """Fail a lost source in all queries."""
-        for number in list(self._open):
-            self.failed(number, source, reason)
-
-    def tick(self, now: float) -> None:
-        """Fail the sources that have timed out."""
-        for number, query in list(self._open.items()):
-            for source, until in list(query.awaited.items()):
-                if now >= until:
-                    waited = min(self.reply_s, self.timeout_s)
-                    self.failed(number, source, f"it has not answered within {waited:g} s")
-
-    def _complete_if_done(self, query: _Query) -> None:
-        if not query.awaited:
-            del self._open[query.result.number]
-            self.commands.append(query.result)
-
-    def check(self) -> None:
-        """Raise AssertionError if an invariant is violated."""
-        assert len(self._open) <= self.open_max
-        for number, query in self._open.items():
-            assert query.result.number == number
-            assert query.awaited, "an open query waits for no source"
-            assert query.rows_left >= 0
-            assert not query.awaited.keys() & query.result.missing.keys()
-            assert all(until <= query.until for until in query.awaited.values())
+        self._open += 1
+        try:
+            await gather(*map(read_source, sources))
+        finally:
+            self._open -= 1
+        # The last source may have ended by dying, and the node is then still cleaning up after it.
+        await self._loop.sleep(0)
+        return result

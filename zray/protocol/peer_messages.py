@@ -419,18 +419,17 @@ LINK_JOURNAL = _row(
     191,
     "LINK_JOURNAL",
     _NODES,
-    {"actor": is_object, "catalog": is_text, "record": is_bytes},
+    {"request": is_count, "actor": is_object, "catalog": is_text, "record": is_bytes},
     "Asks the receiver to verify the journal of the record's previous actor, and to link it to"
     " the id of this actor of the sender.",
-    authorize=sender_owns,
+    authorize=lambda fields, *nodes: sender_owns(fields[1:], *nodes),
 )
 JOURNAL_LINKED = _row(
     192,
     "JOURNAL_LINKED",
     _NODES,
-    {"actor": is_object, "error": is_text},
+    {"request": is_count, "error": is_text},
     "The reply to LINK_JOURNAL. The error is empty if the journal is ready.",
-    authorize=receiver_owns,
 )
 RENEW_ACTOR_LEASE = _row(
     153,
@@ -758,12 +757,12 @@ QUERY_ROWS = _row(
     {
         "request": is_count,
         "rows": list_of(anything),
-        "more": is_flag,
+        "cursor": is_count,
         "error": or_none(is_text),
         "received_at": is_seconds,
         "sent_at": is_seconds,
     },
-    "One page of the reply to QUERY. If more is true, QUERY_NEXT fetches the next page."
+    "One page of the reply to QUERY. Unless cursor is 0, QUERY_NEXT fetches the next page."
     " The times are from the replying node's clock, in seconds since 1970, and are used to"
     " estimate clock skew.",
     uses_barrier=False,
@@ -772,7 +771,7 @@ QUERY_NEXT = _row(
     162,
     "QUERY_NEXT",
     _ALL,
-    {"request": is_count},
+    {"request": is_count, "cursor": is_count},
     "Requests the next page. A node sends pages only on request.",
     uses_barrier=False,
 )

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
+from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.actor_manager.journal_gc import ROUND_S, JournalCollector
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.successors import Successors
+from zray.brokers.processes.futures import Future
+from zray.errors import ActorUnavailableError
 
 OWN, HOME, HEIR = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
 ACTOR = HOME[:4] + bytes(11) + b"a"
@@ -16,35 +20,39 @@ class World:
     """A node with the journal of one actor, whose owner node is also the only voter."""
 
     def __init__(self) -> None:
-        self.now = 0.0
+        self.loop = VirtualLoop()
         self.membership = Membership(OWN)
         self.membership.table_read([NodeRow(each, 1, "", True) for each in (OWN, HOME, HEIR)], 0.0)
         self.linked = {HOME, HEIR}
         self.successors = Successors(self.membership, self.linked, lambda: HOME)
         self.journals, self.own = [ACTOR], set[bytes]()
         self.asked: list[Any] = []
-        self.collector = JournalCollector(
-            self.membership,
-            stored=lambda: list(self.journals),
-            owner_node_of=self.successors.owner_node_of,
-            is_alive_here=self.own.__contains__,
-            query=lambda _actor, then: self.asked.append(then),
-            remove=self.journals.remove,
-        )
+        cluster = Mock(membership=self.membership, successors=self.successors)
+        cluster.node.loop, cluster.node.actor_manager.actors = self.loop, self.own
+        cluster.journals.stored = self.journals.copy
+        cluster.journals.on_actor_died = lambda _node, actor: self.journals.remove(actor)
+        cluster.remote_actors.incarnations = self.ask
+        JournalCollector(cluster)
+
+    def ask(self, _owner_node, _actor):
+        reply = Future()
+        self.asked.append(reply.complete)
+        return reply
 
     def sweep(self) -> list[bytes]:
-        self.now += ROUND_S
-        self.collector.tick(self.now)
+        self.loop.advance(ROUND_S)
         return self.journals
 
     def home_dies(self, successor: bytes = b"") -> None:
         self.linked.discard(HOME)
-        self.membership.table_changed(NodeRow(HOME, 1, "", False, successor=successor), self.now)
+        self.membership.table_changed(
+            NodeRow(HOME, 1, "", False, successor=successor), self.loop.now
+        )
 
 
 def test_the_collector_polls_the_owner_node_until_it_reports_the_actor_dead() -> None:
     world = World()
-    for answer in ((1, None), (0, TimeoutError()), (0, None)):
+    for answer in ((1, None), (0, ActorUnavailableError("late")), (0, None)):
         assert world.sweep() == world.sweep() == [ACTOR]
         (then,) = world.asked
         world.asked.clear()

@@ -7,17 +7,20 @@ from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.actor_manager import journal_replication
 from zray.brokers.actor_manager.journal_replication import JournalReplication
+from zray.brokers.processes.futures import Future
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.protocol.packing import packb
 from zray.store.durable_journal import DurableJournal
-from zray.store.journal import DONE, Journal, is_partial, journal_path, read_journal
+from zray.store.journal import DONE, Journal, is_partial, journal_path, read_journal, remove_journal
 from zray.store.journal_files import JournalPart, write_part
 from zray.store.journal_reader import PINNED_OBJECTS
 
@@ -46,19 +49,21 @@ class World:
         (folder / node.hex()).mkdir()
         others = _Others(self, node)
         directory = str(folder / node.hex())
-        return JournalReplication(
-            node,
-            directory,
-            cast("Any", others),
-            cast("Any", self),
-            journal_node_of=lambda _actor: self.host_of,
-            owner_node_of=lambda _actor: self.owner_node,
-            successor=lambda _actor: HOME,
-            on_complete=lambda _actor, _source: self.completed.append(node),
-            replicate_objects=self.objects.extend,
-            when_recorded=partial(self.when_recorded, node),
-            in_background=lambda job, done: self.disk_jobs.append((job, done)),
-        )
+        own = Mock(node_id=node, journal_directory=directory, sender=self, loop=VirtualLoop())
+        own.actor_manager.journal_node_of = lambda _actor: self.host_of
+        own.objects.replication.replicate = self.objects.extend
+        own.revival.when_recorded = partial(self.when_recorded, node)
+        own.revival.remove_journal = partial(remove_journal, directory)
+        own.replica_syncs.run = self.start_disk_job
+        cluster = Mock(node=own, members=others)
+        cluster.successors.owner_node_of = lambda _actor: self.owner_node
+        cluster.actor_failover.successor_of = lambda _actor: HOME
+        cluster.actor_failover.on_journal_replicated = lambda *_: self.completed.append(node)
+        return JournalReplication(cluster)
+
+    def start_disk_job(self, job):
+        self.disk_jobs.append((job, done := Future()))
+        return done
 
     def when_recorded(self, node: bytes, _actor: bytes, _nodes: list[bytes], release: Any) -> None:
         if self.unrecorded is None or node != self.owner_node:
@@ -69,7 +74,7 @@ class World:
     def finish_disk_job(self, error: OSError | None = None) -> None:
         job, done = self.disk_jobs.popleft()
         job()
-        done(error)
+        done.complete(error=error)
 
     def process_of(self, process: bytes) -> object:
         return process or None

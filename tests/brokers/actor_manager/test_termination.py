@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.brokers.virtual_loop import outcome
 from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.termination import CONFIRM_TIMEOUT_S, ActorTerminations
 
@@ -24,16 +25,16 @@ def test_a_kill_is_answered_after_its_notifications_are_sent() -> None:
     actors = ActorManager(shared_workers_max=1)
     ends = ActorTerminations(actors)
     actors.create(OWNER, ACTOR, b"class", DETAILS, b"arguments")
-    answers: list[tuple[int, Exception | None]] = []
-    ends.when_published(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
+    answers = []
+    outcome(ends.published(ACTOR, 0.0), answers)
     ends.check()
     assert answers == []
     assert ends.serve()  # The node calls this after it has run all commands.
-    assert answers == [(1, None)]
+    assert answers == [1]
     actors.kill(ACTOR, "killed", no_restart=True)
-    ends.when_published(ACTOR, 0.0, lambda lives, error: answers.append((lives, error)))
+    outcome(ends.published(ACTOR, 0.0), answers)
     assert ends.serve()
-    assert answers[1:] == [(0, None)]
+    assert answers[1:] == [0]
 
 
 def test_a_kill_waits_at_most_one_second_for_a_busy_serving_program() -> None:
@@ -42,12 +43,12 @@ def test_a_kill_waits_at_most_one_second_for_a_busy_serving_program() -> None:
     served = {**DETAILS, "isolation": "service", "restarts": 0}
     actors.create(OWNER, ACTOR, b"class", served, b"")
     actors.kill(ACTOR, "killed", no_restart=True)
-    answers: list[tuple[int, Exception | None]] = []
-    ends.when_published(ACTOR, 10.0, lambda lives, error: answers.append((lives, error)))
+    answers = []
+    outcome(ends.published(ACTOR, 10.0), answers)
     assert not ends.serve(), "the worker may be about to start a call"
     ends.tick(10.9)
     assert not ends.serve()
     ends.tick(10.0 + CONFIRM_TIMEOUT_S)
     ends.actor_changed(ACTOR)  # The node calls this when the worker confirms the kill.
     assert ends.serve()
-    assert answers == [(0, None)]
+    assert answers == [0]

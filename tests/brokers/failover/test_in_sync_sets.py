@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -22,19 +21,19 @@ class World:
 
     def __init__(self, committed: dict[str, Any]) -> None:
         self.stored = dict(committed)
-        self.writes: deque[tuple[dict[str, Any], Callable[[bool], None]]] = deque()
+        self.writes: deque[dict[str, Any]] = deque()
         self.released: list[int] = []
-        self.sets = InSyncSets(lambda _actor, changes, done: self.writes.append((changes, done)))
+        self.sets = InSyncSets(lambda _actor, changes: self.writes.append(changes))
         self.sets.track(ACTOR, committed)
 
     def reply(self, number: int, *holders: Holder) -> None:
         self.sets.require(ACTOR, set(holders), partial(self.released.append, number))
 
     def commit(self, *, is_applied: bool = True, is_confirmed: bool = True) -> None:
-        changes, done = self.writes.popleft()
+        changes = self.writes.popleft()
         if is_applied:
             self.stored.update(changes)
-        done(is_applied and is_confirmed)
+        self.sets.on_written(ACTOR, changes, is_committed=is_applied and is_confirmed)
 
 
 def test_a_reply_on_the_recorded_copies_needs_no_write() -> None:

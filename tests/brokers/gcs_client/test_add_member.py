@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tests.brokers.gcs.gcs_world import World
+from tests.brokers.virtual_loop import outcome
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.add_member import MemberRegistration
 from zray.brokers.gcs_client.admin import VoterAdmin
-from zray.brokers.gcs_service import GcsService
+from zray.brokers.processes.futures import Future
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.launch import admin_client
 
@@ -46,6 +48,10 @@ class Leader:
             elif command.name == "VOTER_REMOVE":
                 del self.voters[command.fields[0]]
             done(None, None)
+
+    def call(self, name, *fields, timeout_s):
+        self.ask(Command(name, fields), (reply := Future()).complete)
+        return reply
 
 
 def enrolment(
@@ -117,28 +123,26 @@ def test_a_head_whose_disk_was_damaged_at_startup_also_rejoins() -> None:
 def test_operator_commands_map_node_ids_to_voter_ids() -> None:
     leader = Leader({OTHER: THERE, OWN: HERE})
     told: list[tuple[bytes, bool]] = []
-    questions = VoterAdmin(
-        leader.ask, lambda node: HERE if node == NODE else "", lambda *said: told.append(said)
-    )
-    said: list[tuple[Any, Any]] = []
-    questions.execute("remove", NODE, lambda *answer: said.append(answer))
-    rows, error = said.pop()
-    assert error is None
+    cluster = Mock()
+    cluster.gcs.session.call = leader.call
+    cluster.membership.living = {NODE: SimpleNamespace(address=HERE)}
+    cluster.gcs_service.request_replica = lambda *said: told.append(said)
+    questions, said = VoterAdmin(cluster), []
+    (rows,) = outcome(questions.execute("remove", NODE))
     assert [(row["address"], row["role"]) for row in rows] == [("10.0.0.2:1", "leader")]
-    questions.execute("lead", NODE, lambda *answer: said.append(answer))
-    assert "no GCS process beside node" in str(said.pop()[1])
-    questions.execute("add", NODE, lambda *answer: said.append(answer))
-    assert said.pop()[1] is None
+    outcome(questions.execute("lead", NODE), said)
+    assert "no GCS process beside node" in str(said.pop())
+    outcome(questions.execute("add", NODE), said)
+    assert said.pop() == rows
     assert told == [(NODE, False), (NODE, True)], "each node must persist the change"
     leader.voters[OWN] = "tcp://dead:1"
-    questions.execute("add", OWN, lambda *answer: said.append(answer))
-    assert "is not there" in str(said.pop()[1])
-    questions.execute("remove", OWN, lambda *answer: said.append(answer))
+    outcome(questions.execute("add", OWN), said)
+    assert "is not there" in str(said.pop())
+    outcome(questions.execute("remove", OWN), said)
     assert OWN not in leader.voters, "the operator names a dead node's voter by its voter id"
     assert len(told) == 2
     for op, node in (("remove", None), ("praise", NODE)):
-        with pytest.raises(RemoteProtocolError):
-            questions.execute(op, node, lambda *_: None)
+        assert isinstance(outcome(questions.execute(op, node))[0], RemoteProtocolError)
 
 
 def test_the_operator_sees_the_missing_quorum_before_the_admin_client_times_out(
@@ -148,14 +152,11 @@ def test_the_operator_sees_the_missing_quorum_before_the_admin_client_times_out(
     client = world.client(b"one")
     client.is_connected = False
     client.session.outage_reason = "10.0.0.2:1 is away"
-    own, gcs = SimpleNamespace(address=HERE), SimpleNamespace(session=client.session)
-    node = GcsService(cast(Any, SimpleNamespace(inbox=own, gcs=gcs)))
-    said: list[tuple[Any, Any]] = []
-    node.voters.execute("list", None, lambda *answer: said.append(answer))
+    admin, said = VoterAdmin(Mock(gcs=client)), []
+    outcome(admin.execute("list", None), said)
     world.passes(admin_client._TIMEOUT_S - 1)
     world.close()
-    ((rows, error),) = said
-    assert rows is None
+    (error,) = said
     assert isinstance(error, GcsUnavailableError)
     assert "10.0.0.2:1 is away" in str(error)
 

@@ -6,7 +6,6 @@ Several nodes share one replica over an in-memory network.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,18 +14,20 @@ from unittest.mock import Mock
 import pytest
 
 from tests.brokers.gcs.gcs_world import World
+from tests.brokers.virtual_loop import VirtualLoop, outcome
 from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.remote_actors import RemoteActors
 from zray.brokers.actor_manager.termination import ActorTerminations
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs_client.function_table import RemoteFunctions
-from zray.brokers.gcs_client.shared_tables import LocalNames
 from zray.brokers.gcs_client.tables import GcsTables
 from zray.brokers.handlers.peer_messages import actor_handlers
 from zray.brokers.lineage.local_tables import LocalTables
+from zray.brokers.peers.members import Members
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.successors import Successors
+from zray.brokers.processes.futures import Future
 from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.processes.registry import Processes
 from zray.brokers.resources.node_resources import Grant
@@ -35,10 +36,6 @@ from zray.protocol.ids import object_id, process_id
 from zray.protocol.roles import Role
 
 A, B = b"AAAA" + bytes(4), b"BBBB" + bytes(4)
-
-
-class _Members(dict[bytes, Any]):
-    """A node's members, with a send() that the test supplies."""
 
 
 class Side:
@@ -51,44 +48,23 @@ class Side:
         self.client = world.client(node)
         job = {"job": self.driver.hex(), "path": ["/x"], "namespace": ""}
         self.node: Any = SimpleNamespace(
-            process=node,
+            node_id=node,
+            role=Role.NODE,
             revival=Mock(),
-            loop=SimpleNamespace(now=world.now),
+            loop=VirtualLoop(world.now),
             local_tables=LocalTables(str(folder), node=node, durable=False, resources={}),
             actor_manager=ActorManager(shared_workers_max=1),
             processes=SimpleNamespace(jobs={self.driver.hex(): job}, drivers={}),
         )
         self.node.actor_terminations = ActorTerminations(self.node.actor_manager)
         membership = Membership(node)
-        members: Any = _Members()
+        members: Any = Members(Mock(), self.node.loop)
         members.send = self.send
         cluster: Any = Mock(node=self.node, members=members, membership=membership)
         self.cluster: Any = cluster
-        successors = Successors(membership, members, lambda: b"")
-        cluster.remote_actors = RemoteActors(members, successors.owner_node_of)
-        self.tables = self.node.shared_tables = GcsTables(
-            node,
-            self.client.session,
-            role=Role.NODE,
-            members=members,
-            membership=membership,
-            loop=self.node.loop,
-            local_tables=self.node.local_tables,
-            processes=self.node.processes,
-            actors=self.node.actor_manager.actors,
-            when_settled=self.node.actor_terminations.when_settled,
-            query_remote=cluster.remote_actors.query,
-            owner_node=successors.owner_node_of,
-            kill=partial(self.node.actor_manager.kill, no_restart=True),
-            local_names=LocalNames(
-                self.node.local_tables,
-                self.node.loop,
-                actors=self.node.actor_manager.actors,
-                is_ending=self.node.actor_manager.is_ending,
-                when_settled=self.node.actor_terminations.when_settled,
-            ),
-            on_name_freed=self.node.actor_terminations.name_released,
-        )
+        cluster.successors = Successors(membership, members, lambda: b"")
+        cluster.remote_actors = RemoteActors(cluster)
+        self.tables = cluster.gcs.tables = GcsTables(cluster, self.client.session)
         self.others: dict[bytes, Side] = {}
         self.holds: list[bytes] = []
         """The actors that lookups have referenced, in order."""
@@ -103,14 +79,13 @@ class Side:
 
     def find(self, name: str) -> None:
         """Look up an actor by name, as a process does."""
-        self.tables.find_actor(name, "space", self.holds.append, self.done)
-
-    def done(self, result: Any, error: Exception | None) -> None:
-        self.told.append(error if error is not None else result)
+        outcome(self.tables.find_actor(name, "space", self.holds.append), self.told)
 
     def answer(self) -> Any:
         """Deliver all messages and return the single reply."""
         self.world.settle()
+        for side in (self, *self.others.values()):
+            side.node.loop.advance()
         (told,) = self.told
         self.told.clear()
         return told
@@ -136,12 +111,13 @@ class Side:
         actor = object_id(self.driver, self.made)
         details = self.details(name)
 
-        def registered(is_free: bool, error: Exception | None) -> None:
+        async def create():
+            is_free = await self.tables.register_actor(actor, b"class", self.driver.hex(), details)
             if is_free:
                 self.node.actor_manager.create(self.driver, actor, b"class", details, b"")
-            self.done(is_free, error)
+            return is_free
 
-        self.tables.register_actor(actor, b"class", self.driver.hex(), details, registered)
+        outcome(create(), self.told)
         return actor
 
     def ends(self, actor: bytes, *, keeps_name: bool = False) -> None:
@@ -186,7 +162,7 @@ def test_a_name_is_free_again_when_its_actor_has_ended(sides: tuple[Side, Side])
     assert one.answer() is True
     two.find("n")
     details = {"class": "Class", "methods": {"add": [1]}, "pending": -1, "isolation": "process"}
-    assert two.answer() == [actor, details]
+    assert two.answer() == (actor, details)
     one.ends(actor)
     two.find("n")
     assert two.answer() is None
@@ -203,18 +179,16 @@ def test_the_name_of_a_dead_actor_is_reused_only_after_its_worker_has_stopped(
     one.ends(actor, keeps_name=True)
     two.find("n")
     assert two.answer() is None
-    two.tables.actor_names(None, two.done)
+    outcome(two.tables.actor_names(None), two.told)
     assert two.answer() == []
     two.register("n")
     for _ in range(3):
-        two.node.loop.now += 0.2
-        two.tables.tick(two.node.loop.now)
+        two.node.loop.advance(0.2)
         two.world.settle()
     assert two.told == []
     one.tables.free_name(actor)
     two.world.settle()
-    two.node.loop.now += 0.2
-    two.tables.tick(two.node.loop.now)
+    two.node.loop.advance(0.2)
     assert two.answer() is True
 
 
@@ -254,8 +228,7 @@ def test_a_registration_waits_if_the_gcs_has_not_yet_recorded_the_death_of_the_n
     one.is_recorded(actor)
     one.world.settle()
     assert one.node.actor_terminations.serve()
-    two.node.loop.now += 0.2
-    two.tables.tick(two.node.loop.now)
+    two.node.loop.advance(0.2)
     assert two.answer() is True
 
 
@@ -265,7 +238,7 @@ def test_names_of_all_nodes_are_listed_by_namespace(sides: tuple[Side, Side]) ->
     two.register("b")
     assert one.answer() is True
     for namespace, found in ((None, 2), ("space", 2), ("other", 0)):
-        one.tables.actor_names(namespace, one.done)
+        outcome(one.tables.actor_names(namespace), one.told)
         assert len(one.answer()) == found
     assert two.answer() is True
 
@@ -275,14 +248,10 @@ def test_a_request_to_the_owner_node_waits_for_a_pending_registration(
 ) -> None:
     one, _two = sides
     actor = one.register("n")
-    seen: list[bool] = []
-    one.tables.after_registration(
-        actor, lambda: seen.append(actor in one.node.actor_manager.actors)
-    )
-    assert seen == []
+    incarnations = outcome(one.cluster.remote_actors.incarnations(A, actor))
+    assert incarnations == []
     assert one.answer() is True
-    one.tables.after_registration(actor, lambda: seen.append(True))
-    assert seen == [True, True]
+    assert incarnations == [1]
 
 
 def test_a_lookup_waits_for_the_link_to_the_owner_node(
@@ -297,7 +266,7 @@ def test_a_lookup_waits_for_the_link_to_the_owner_node(
     two.world.settle()
     assert two.told == []
     two.cluster.members[A] = object()
-    two.tables.tick(two.node.loop.now + 0.1)
+    two.node.loop.advance(0.1)
     assert two.answer()[0] == actor
 
 
@@ -314,10 +283,10 @@ def test_a_lookup_ends_if_the_owner_node_dies_or_stays_unreachable(
     two.world.settle()
     if is_dead:
         two.cluster.membership.table_changed(NodeRow(A, 1, "tcp://a", False), 0.0)
-        two.tables.tick(two.node.loop.now + 0.1)
+        two.node.loop.advance(0.1)
         assert two.answer() is None
     else:
-        two.tables.tick(two.node.loop.now + 60)
+        two.node.loop.advance(60)
         assert isinstance(two.answer(), ClusterError)
 
 
@@ -328,7 +297,7 @@ def test_a_lookup_takes_no_reference_to_an_actor_of_a_dead_node(sides: tuple[Sid
     two.cluster.members.clear()
     two.cluster.membership.table_changed(NodeRow(A, 1, "tcp://a", False), 0.0)
     referenced: list[bytes] = []
-    two.tables.find_actor("n", "space", referenced.append, two.done)
+    outcome(two.tables.find_actor("n", "space", referenced.append), two.told)
     assert (two.answer(), referenced) == (None, [])
 
 
@@ -345,7 +314,7 @@ def test_a_timed_out_registration_reserves_no_name(world: World, sides: tuple[Si
     world.takes = lambda _peer: True
     world.passes(5.0)
     # The node was declared dead meanwhile, which also frees the name.
-    two.tables.actor_names(None, two.done)
+    outcome(two.tables.actor_names(None), two.told)
     world.settle()
     assert [each for each in two.told if isinstance(each, list)] == [[]]
 
@@ -354,14 +323,14 @@ def test_nodes_share_one_kv_store(sides: tuple[Side, Side]) -> None:
     one, two = sides
 
     def kv(side: Side, op: str, *arguments: Any) -> Any:
-        side.tables.kv(op, list(arguments), side.done)
+        outcome(side.tables.kv(op, list(arguments)), side.told)
         return side.answer()
 
     assert kv(one, "put", "n", b"k", b"1", True) is True
     assert kv(two, "put", "n", b"k", b"2", False) is False
     assert kv(two, "get", "n", b"k") == b"1"
     for number in range(1500):  # More than one page.
-        one.tables.kv("put", ["n", b"p%04d" % number, b"", True], lambda *_done: None)
+        outcome(one.tables.kv("put", ["n", b"p%04d" % number, b"", True]))
     assert kv(two, "keys", "n", b"p") == [b"p%04d" % number for number in range(1500)]
     assert kv(two, "delete", "n", b"k") is True
     assert kv(one, "exists", "n", b"k") is False
@@ -378,12 +347,12 @@ def test_code_and_job_config_are_found_without_the_node_of_the_driver(
     one.tables.put_function(code_hash(code), code)
     one.client.session.flush()
     world.settle()
-    two.tables.get_function(code_hash(code), one.driver.hex(), two.done)
-    assert two.answer() == [code, one.node.processes.jobs[one.driver.hex()]]
+    outcome(two.tables.get_function(code_hash(code), one.driver.hex()), two.told)
+    assert two.answer() == (code, one.node.processes.jobs[one.driver.hex()])
     one.tables.job_ended(one.driver, "succeeded", 6.0, 0)
     world.settle()
-    two.tables.get_function(code_hash(b"other"), one.driver.hex(), two.done)
-    assert two.answer() == [None, None]
+    outcome(two.tables.get_function(code_hash(b"other"), one.driver.hex()), two.told)
+    assert two.answer() == (None, None)
     assert one.tables.failures == 0
 
 
@@ -399,8 +368,8 @@ def test_the_names_and_jobs_of_a_dead_node_are_removed(
     world.run()
     two.find("n")
     assert two.answer() is None
-    two.tables.get_function(b"f" * 16, one.driver.hex(), two.done)
-    assert two.answer() == [None, None]
+    outcome(two.tables.get_function(b"f" * 16, one.driver.hex()), two.told)
+    assert two.answer() == (None, None)
 
 
 def test_a_node_republishes_its_actors_and_jobs_after_the_gcs_loses_its_data(
@@ -422,7 +391,7 @@ def test_a_node_republishes_its_actors_and_jobs_after_the_gcs_loses_its_data(
     two.find("n")
     world.settle()
     assert two.told[-1][0] == actor
-    two.tables.get_function(b"f" * 16, one.driver.hex(), two.done)
+    outcome(two.tables.get_function(b"f" * 16, one.driver.hex()), two.told)
     world.settle()
     assert two.told[-1][1]["path"] == ["/x"]
 
@@ -471,28 +440,17 @@ def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it
     arrived: list[bytes] = []
     answers: list[Any] = []
 
-    def get_function(function: bytes, job: str, done: Any) -> None:
+    def get_function(function: bytes, job: str):
         asked.append((function, job))
-        answers.append(done)
+        answers.append((reply := Future()).complete)
+        return reply
 
     job = process_id(A, b"drv\0").hex()
-    not_asked: Any = None
-    members: Any = {}
-    loop: Any = SimpleNamespace(now=10.0)
     processes = Processes()
-    code = RemoteFunctions(
-        B,
-        members,
-        Membership(B),
-        loop=loop,
-        sender=not_asked,
-        processes=processes,
-        local_tables=not_asked,
-        job_of=not_asked,
-        has_ended=not_asked,
-        find=get_function,
-        on_code=lambda function, _code: arrived.append(function),
-    )
+    cluster = Mock(members={}, node=Mock(node_id=B, loop=VirtualLoop(), processes=processes))
+    cluster.gcs.tables.get_function = get_function
+    cluster.node.code_arrived = lambda function, _code: arrived.append(function)
+    code = RemoteFunctions(cluster)
     code.fetch(b"f", job)
     code.fetch(b"f", job)
     assert asked == [(b"f", job)]

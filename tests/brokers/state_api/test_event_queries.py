@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import msgpack
 import pytest
 
+from tests.brokers.virtual_loop import VirtualLoop, outcome
 from tests.wire import decode
 from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.state_api.process_queries import ProcessQueries
@@ -29,15 +30,12 @@ class Node:
         self.asker = process(b"driver-1", "driver")
         rows = [self.asker, *(process(identity, "worker") for identity in WORKERS)]
         self.processes = SimpleNamespace(by_id={row.process_id: row for row in rows})
-        self.loop = SimpleNamespace(now=100.0)
+        self.loop = VirtualLoop()
         self.told = []
         self.answers = []
 
     def notify(self, identity, message):
         self.told.append((identity, message))
-
-    def answer(self):
-        self.answers.append("told")
 
 
 @pytest.fixture
@@ -50,56 +48,59 @@ def queries(node):
     return ProcessQueries(node.processes, node, node.loop)
 
 
-def answer(node, queries, identity, question):
-    queries.on_events_sent(node.processes.by_id[identity], question)
+def first_request(node, identity):
+    return next(message.request for each, message in node.told if each == identity)
+
+
+def answer(node, queries, identity):
+    queries.on_events_sent(node.processes.by_id[identity], first_request(node, identity))
 
 
 def test_an_event_query_waits_for_all_workers(node, queries):
-    queries.request_events(node.answer)
-    assert node.told == [(identity, messages.EventsRequest(1)) for identity in WORKERS]
+    outcome(queries.flush_events(), node.answers)
+    assert [each for each, *_request in node.told] == WORKERS
     for identity in WORKERS:
-        queries.tick(node.loop.now)
+        node.loop.advance()
         assert not node.answers
-        assert queries, "the event loop must poll again"
-        answer(node, queries, identity, 1)
-    queries.tick(node.loop.now)
-    assert node.answers == ["told"]
-    assert not queries
+        answer(node, queries, identity)
+    node.loop.advance()
+    assert node.answers == [None]
 
 
 def test_a_silent_worker_delays_a_query_only_until_the_timeout(node, queries):
-    queries.request_events(node.answer)
-    queries.tick(node.loop.now + EVENTS_REPLY_S * 0.9)
+    outcome(queries.flush_events(), node.answers)
+    node.loop.advance(EVENTS_REPLY_S * 0.9)
     assert not node.answers
-    queries.tick(node.loop.now + EVENTS_REPLY_S)
+    node.loop.advance(EVENTS_REPLY_S)
     assert len(node.answers) == 1
 
 
 def test_a_worker_that_dies_is_not_reported_as_missing(node, queries):
-    queries.query_all(lambda said, missing: node.answers.append((said, missing)))
+    outcome(queries.query_all(), node.answers)
     queries.process_died(WORKERS[0])
     for identity in (WORKERS[1], node.asker.process_id):
-        queries.on_state(node.processes.by_id[identity], 1, {"threads": []})
-    queries.tick(node.loop.now)
+        queries.on_state(
+            node.processes.by_id[identity], first_request(node, identity), {"threads": []}
+        )
+    node.loop.advance()
     assert node.answers == [({each: {"threads": []} for each in (WORKERS[1], b"driver-1")}, {})]
 
 
 def test_a_query_does_not_wait_for_a_dead_worker(node, queries):
-    queries.request_events(node.answer)
-    answer(node, queries, WORKERS[0], 1)
+    outcome(queries.flush_events(), node.answers)
+    answer(node, queries, WORKERS[0])
     queries.process_died(WORKERS[1])
-    queries.tick(node.loop.now)
+    node.loop.advance()
     assert len(node.answers) == 1
 
 
 def test_a_reply_to_an_older_query_does_not_complete_a_newer_one(node, queries):
-    queries.request_events(node.answer)
-    queries.request_events(node.answer)
+    outcome(queries.flush_events(), node.answers)
+    outcome(queries.flush_events(), node.answers)
     for identity in WORKERS:
-        answer(node, queries, identity, 1)
-    queries.tick(node.loop.now)
+        answer(node, queries, identity)
+    node.loop.advance()
     assert len(node.answers) == 1
-    assert queries
 
 
 def packed(count):

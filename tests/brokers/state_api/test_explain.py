@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from tests.brokers.virtual_loop import outcome
 from zray.brokers.objects.types import ObjectEntry
 from zray.brokers.state_api.explain import _from_entry, explain
 from zray.protocol.purposes import Purpose
@@ -30,14 +32,10 @@ def test_why_names_the_missing_voters_while_a_gcs_write_is_pending(
     parts: Any = SimpleNamespace(
         node_id=b"nodenode",
         processes=SimpleNamespace(by_id={DRIVER: SimpleNamespace(pid=7, role="driver")}),
-        process_queries=SimpleNamespace(
-            query=lambda asked, _about, answered: answered({asked[0]: {}}, {})
-        ),
+        process_queries=SimpleNamespace(query=AsyncMock(return_value=({DRIVER: {}}, {}))),
         cluster=SimpleNamespace(gcs=SimpleNamespace(session=session)),
     )
-    rows: list[Any] = []
-    explain(parts, {"id": DRIVER}, lambda found, _error: rows.extend(found))
-    (row,) = rows
+    [[row]] = outcome(explain(parts, {"id": DRIVER}))
     assert re.match(said, row["text"])
 
 

@@ -1,16 +1,16 @@
 """Tests time-sliced query evaluation and incremental reading of events."""
 
+import itertools
 import time
 
 import msgpack
 import pytest
 
+from tests.brokers.virtual_loop import VirtualLoop, outcome
 from zray.brokers.state_api.incremental import TimeSlicer, in_steps
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import GcsError
 from zray.protocol.events import decode_events
-
-LATER = float("inf")
 
 
 def counting(steps, value, seen):
@@ -21,25 +21,23 @@ def counting(steps, value, seen):
 
 
 def test_a_short_query_completes_immediately_and_long_queries_interleave():
-    slices, seen, done = TimeSlicer(), [], []
-    slices.start(counting(0, "short", seen), lambda *answer: done.append(answer))
-    assert done == [("short", None)]
+    slices, seen = TimeSlicer(loop := VirtualLoop()), []
+    done = outcome(slices.run(counting(0, "short", seen)))
+    assert done == ["short"]
     for name in ("a", "b"):
-        slices.start(counting(3, name, seen), lambda *answer: done.append(answer))
-    assert slices
-    while slices.run_until(LATER):
-        pass
+        outcome(slices.run(counting(3, name, seen)), done)
+    loop.advance()
     assert seen == [("a", 0), ("b", 0), ("a", 1), ("b", 1), ("a", 2), ("b", 2)]
-    assert [value for value, _error in done] == ["short", "a", "b"]
-    assert not slices
+    assert done == ["short", "a", "b"]
 
 
-def test_remaining_work_waits_for_the_next_iteration_after_the_deadline():
-    slices, seen = TimeSlicer(), []
-    slices.start(counting(5, "a", seen), lambda *_answer: None)
-    assert not slices.run_until(time.perf_counter() - 1)
-    assert len(seen) == 1
-    assert slices
+def test_remaining_work_waits_for_the_next_iteration_after_the_deadline(monkeypatch):
+    slices, seen = TimeSlicer(loop := VirtualLoop()), []
+    outcome(slices.run(counting(5, "a", seen)))
+    monkeypatch.setattr(time, "perf_counter", itertools.count(step=0.002).__next__)
+    loop.run_timers()
+    assert len(seen) == 2
+    assert loop.next_timer_at == loop.now
 
 
 def test_the_caller_receives_a_disk_read_error():
@@ -47,12 +45,9 @@ def test_the_caller_receives_a_disk_read_error():
         yield
         raise GcsError("the disk is gone")
 
-    slices, done = TimeSlicer(), []
-    slices.start(broken(), lambda *answer: done.append(answer))
-    assert slices.run_until(LATER)
-    ((value, error),) = done
-    assert value is None
-    assert "the disk is gone" in str(error)
+    done = outcome(TimeSlicer(loop := VirtualLoop()).run(broken()))
+    loop.advance()
+    assert "the disk is gone" in str(done[0])
 
 
 def test_in_steps_splits_rows_into_chunks():

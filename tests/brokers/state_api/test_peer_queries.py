@@ -1,146 +1,113 @@
-"""Tests state queries between two nodes: paging, errors and timeouts."""
+"""Tests state queries between two nodes: paging, limits, errors and timeouts."""
 
-from __future__ import annotations
-
-from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any
+from collections import deque
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from zray.brokers.state_api.peer_queries import Done, PeerQueries, QueryHandler
-from zray.brokers.state_api.scatter_gather import GatherResult
+from tests.brokers.virtual_loop import VirtualLoop, outcome
+from zray.brokers.handlers.peer_messages import member_handlers
+from zray.brokers.peers.members import Members
+from zray.brokers.state_api.local_handlers import LOCAL_HANDLERS
+from zray.brokers.state_api.peer_queries import PeerQueries
 from zray.errors import ClusterError
-from zray.protocol import peer_messages
-from zray.protocol.limits import QUERY_PAGE_BYTES, QUERY_REPLY_S
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.limits import QUERIES_MAX, QUERY_PAGE_BYTES, QUERY_REPLY_S, QUERY_TIMEOUT_S
 
-A, B = b"node-a--", b"node-b--"
-LARGE = [b"x" * (QUERY_PAGE_BYTES // 2 + 1) + bytes([number]) for number in range(5)]
+A, B = b"aaaa" + bytes(4), b"bbbb" + bytes(4)
+LARGE = [b"x" * (QUERY_PAGE_BYTES // 2 + 1) + bytes([number]) for number in range(20)]
 
 
-class Members(dict[bytes, None]):
-    """A fake peer that records the messages sent to it."""
+class World:
+    """Two nodes that answer "name" with their ids, and "large" with one row for each page."""
 
-    def __init__(self, other: bytes) -> None:
-        super().__init__({other: None})
-        self.sent: list[tuple[int, list[Any]]] = []
+    def __init__(self):
+        self.loop, self.sent = VirtualLoop(), deque()
+        self.nodes = {A: self.node(A, B), B: self.node(B, A)}
 
-    def send(self, node: bytes, kind: int, *fields: Any) -> None:
-        assert node in self
-        self.sent.append((kind, unpackb(packb(fields))))
+    def node(self, own, other):
+        node = Mock(node_id=own, loop=self.loop)
+        members = node.cluster.members = Members(Mock(), self.loop)
+        members[other] = Mock()
+        members.send = lambda *message: self.sent.append((own, *message))
+        node.queries, node.cluster.node = PeerQueries(node), node
+        return node
 
+    def ask(self, what, *nodes, **options):
+        return outcome(self.nodes[A].queries.query(nodes, what, {"of": "all"}, **options))
 
-class Side:
-    """A node that answers "name" with its id and "large" with five half-page rows."""
-
-    def __init__(self, process: bytes, other: bytes) -> None:
-        self.process = process
-        self.loop = SimpleNamespace(now=0.0)
-        self.members = Members(other)
-        loop: Any = self.loop
-        members: Any = self.members
-        self.queries = PeerQueries(process, loop, self._answer_to)
-        self.queries.members = members
-        self.gathered: list[GatherResult] = []
-
-    def _answer_to(self, question: str) -> QueryHandler | None:
-        def refuse(_arguments: dict[str, Any], _done: Done) -> None:
-            raise ClusterError("not today")
-
-        answers: dict[str, QueryHandler] = {
-            "name": lambda arguments, done: done([[self.process, arguments["of"]]], None),
-            "large": lambda _arguments, done: done([*LARGE], None),
-            "refused": refuse,
-        }
-        return answers.get(question)
-
-    def ask(self, what: str, *nodes: bytes) -> None:
-        arguments = {"of": "nodes"}
-        self.queries.query(nodes, what, arguments, self.gathered.append, rows_max=100)
+    def settle(self, latency_s=0.0):
+        """Deliver all messages, and return their number."""
+        count = 0
+        while self.sent:
+            self.loop.advance(latency_s)
+            sender, receiver, kind, *fields = self.sent.popleft()
+            member_handlers(self.nodes[receiver].cluster)[kind](sender, *fields)
+            count += 1
+        self.loop.advance()
+        return count
 
 
 @pytest.fixture
-def sides() -> tuple[Side, Side]:
-    return Side(A, B), Side(B, A)
+def world(monkeypatch):
+    async def name(node, arguments):
+        return [[node.node_id, arguments["of"]]]
+
+    monkeypatch.setitem(LOCAL_HANDLERS, "name", name)
+    monkeypatch.setitem(LOCAL_HANDLERS, "large", AsyncMock(return_value=LARGE))
+    monkeypatch.setitem(LOCAL_HANDLERS, "refused", AsyncMock(side_effect=ClusterError("not today")))
+    return World()
 
 
-def settle(*sides: Side) -> int:
-    """Deliver all messages in flight and return their number."""
-    count = 0
-    while True:
-        for side in sides:
-            side.queries.tick(side.loop.now)
-        if not any(side.members.sent for side in sides):
-            return count
-        for side, other in zip(sides, reversed(sides), strict=True):
-            sent, side.members.sent = side.members.sent, []
-            rules: dict[int, Callable[..., None]] = {
-                peer_messages.QUERY: other.queries.on_query,
-                peer_messages.QUERY_ROWS: other.queries.on_query_rows,
-                peer_messages.QUERY_NEXT: other.queries.on_query_next,
-            }
-            for kind, fields in sent:
-                rules[kind](side.process, *fields)
-            count += len(sent)
+def test_local_and_remote_queries_use_the_same_handler_with_their_own_arguments(world):
+    results = world.ask("name", A, B, per_node={A: {"of": "this one"}})
+    assert world.settle() == 2, "one request and one reply"
+    assert results[0].rows == {A: [[A, "this one"]], B: [[B, "all"]]}
+    assert not results[0].missing
+    assert world.nodes[A].queries.clocks.keys() == {B}
 
 
-def test_local_and_remote_queries_use_the_same_handler(sides: tuple[Side, Side]) -> None:
-    one, other = sides
-    one.ask("name", A, B)
-    assert settle(one, other) == 2, "one request and one reply"
-    (gathered,) = one.gathered
-    assert gathered.rows == {A: [[A, "nodes"]], B: [[B, "nodes"]]}
-    assert not gathered.missing
-    assert not one.queries
-    assert one.queries.clocks.keys() == {B}
+def test_each_page_is_requested_separately_with_its_own_timeout(world):
+    results = world.ask("large", B)
+    assert world.settle(QUERY_REPLY_S / 4) == 2 * len(LARGE)
+    assert results[0].rows == {B: LARGE}
+    assert not world.nodes[B].queries._buffered
 
 
-def test_per_node_arguments_reach_only_that_node(sides: tuple[Side, Side]) -> None:
-    one, other = sides
-    own = {A: {"of": "this one"}}
-    one.queries.query(
-        (A, B), "name", {"of": "all"}, one.gathered.append, rows_max=100, per_node=own
-    )
-    settle(one, other)
-    assert one.gathered[0].rows == {A: [[A, "this one"]], B: [[B, "all"]]}
+def test_the_overall_deadline_ends_slow_paging(world):
+    results = world.ask("large", B)
+    world.settle(QUERY_REPLY_S * 0.45)
+    assert results[0].rows[B]
+    assert f"{QUERY_TIMEOUT_S:g} s" in results[0].missing[B]
 
 
-def test_a_multi_page_reply_arrives_complete_and_is_then_discarded(
-    sides: tuple[Side, Side],
-) -> None:
-    one, other = sides
-    one.ask("large", B)
-    assert settle(one, other) == 2 * len(LARGE), "two rows do not fit into a page"
-    assert one.gathered[0].rows == {B: LARGE}
-    assert not other.queries
+def test_pages_beyond_the_limit_are_not_requested_and_expire(world):
+    results = world.ask("large", B, rows_max=2)
+    assert world.settle() == 4
+    assert (results[0].rows, results[0].is_truncated) == ({B: LARGE[:2]}, True)
+    world.loop.advance(2 * QUERY_REPLY_S)
+    assert not world.nodes[B].queries._buffered
 
 
-def test_rejected_and_unknown_queries_are_reported_per_node(sides: tuple[Side, Side]) -> None:
-    one, other = sides
-    one.ask("refused", A, B)
-    one.ask("unheard", B)
-    settle(one, other)
-    refused, unheard = one.gathered
-    assert refused.missing == {A: "not today", B: "not today"}
-    assert "does not know the query 'unheard'" in unheard.missing[B]
+def test_rejected_and_unknown_queries_are_reported_per_node(world):
+    refused, unheard = world.ask("refused", A, B), world.ask("unheard", B)
+    world.settle()
+    assert refused[0].missing == {A: "not today", B: "not today"}
+    assert "does not know the query 'unheard'" in unheard[0].missing[B]
 
 
-def test_a_query_reports_a_dead_or_silent_node_as_missing(sides: tuple[Side, Side]) -> None:
-    one, _other = sides
-    one.ask("name", B)
-    one.queries.node_lost(B, "its connection ended")
-    one.queries.tick(0.0)
-    assert one.gathered[0].missing == {B: "it is gone: its connection ended"}
-    one.ask("name", A, B)
-    one.queries.tick(QUERY_REPLY_S)
-    assert one.gathered[1].rows == {A: [[A, "nodes"]]}
-    assert "has not answered" in one.gathered[1].missing[B]
+def test_a_query_reports_a_dead_or_silent_node_as_missing(world):
+    lost = world.ask("name", B)
+    world.nodes[A].cluster.members.requests.peer_lost(B, "it is gone")
+    assert not lost, "the node must finish its cleanup first"
+    silent = world.ask("name", A, B)
+    world.loop.advance(QUERY_REPLY_S)
+    assert lost[0].missing == {B: "it is gone"}
+    assert silent[0].rows == {A: [[A, "all"]]}
+    assert "has not answered" in silent[0].missing[B]
 
 
-def test_a_standalone_node_answers_its_own_query(sides: tuple[Side, Side]) -> None:
-    one, _other = sides
-    one.queries.members = None
-    one.ask("name", A)
-    one.queries.tick(0.0)
-    assert one.gathered[0].rows == {A: [[A, "nodes"]]}
+def test_the_number_of_open_queries_is_bounded(world):
+    assert not any(world.ask("name", B) for _ in range(QUERIES_MAX))
+    assert f"{QUERIES_MAX} queries" in str(world.ask("name", B)[0])
+    world.settle()
+    assert not world.ask("name", B)
