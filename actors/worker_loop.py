@@ -19,7 +19,8 @@ from typing import Any
 
 from zray.client import debug_state, global_state
 from zray.client.core_worker import CoreWorker
-from zray.client.hooks import Hooks
+from zray.client.hooks import Worker
+from zray.client.task_context import Execution
 from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.options.table import JOURNALED
@@ -58,7 +59,7 @@ _ITEMS_IDLE_S = 0.05
 """The idle time after which a worker drops its cached map items and pinned arguments."""
 
 
-class WorkerLoop:
+class WorkerLoop(Worker):
     """Connects a worker's CoreWorker, its work queue and its executors."""
 
     def __init__(
@@ -70,7 +71,7 @@ class WorkerLoop:
         runtime_env: ActiveRuntimeEnv,
     ) -> None:
         self.blocked_notifier = BlockedNotifier(self._is_awaited, self._update_blocked)
-        self.runtime = runtime = CoreWorker(directory, process, "worker", hooks=self._hooks())
+        self.runtime = runtime = CoreWorker(directory, process, "worker")
         self.context = context = WorkerProcess(
             runtime,
             retry_on_resource_error(partial(StartedCallsWriter, *started_region)),
@@ -112,27 +113,41 @@ class WorkerLoop:
             }
         )
         debug_state.install(runtime, WorkerInspector(context, self.actors).details)
+        runtime.hooks.worker = self
 
-    def _hooks(self) -> Hooks:
-        # The lambdas look up parts that are built on the runtime, and so do not exist yet.
-        return Hooks(
-            on_work=self._on_message,
-            before_flush=lambda: self.context.outbound.move_to_outbox(),
-            on_blocked=self.report_blocked,
-            blocked_after_s=self.blocked_after_s,
-            on_awaited=self.blocked_notifier.on_awaited,
-            on_resumed=self.blocked_notifier.on_resumed,
-            on_results_delayed=lambda: self.tasks.on_long_task(),
-            on_tick=lambda: self.tasks.long_tasks.tick(),
-            send_reports=self._send_reports,
-            execution=current_task.current,
-            on_submitted=lambda number: current_task.record_child(self.runtime, number),
-            call_idempotent=lambda *call: self.idempotent_calls.call(*call),
-            cancel_own_call=lambda actor, number: self.dispatcher.cancel_own(actor, number),
-            on_job=lambda job: self.context.join_job(job),
-        )
+    # -- The Worker interface --------------------------------------------------------------------
 
-    def _send_reports(self) -> None:
+    def before_flush(self) -> None:
+        self.context.outbound.move_to_outbox()
+
+    def execution(self) -> Execution | None:
+        return current_task.current()
+
+    def on_submitted(self, number: int) -> None:
+        current_task.record_child(self.runtime, number)
+
+    def call_journaled(self, *call: Any) -> int:
+        return self.idempotent_calls.call(*call)
+
+    def cancel_own_call(self, actor: bytes, number: int) -> bool:
+        return self.dispatcher.cancel_own(actor, number)
+
+    def on_awaited(self) -> None:
+        self.blocked_notifier.on_awaited()
+
+    def on_resumed(self) -> None:
+        self.blocked_notifier.on_resumed()
+
+    def on_results_delayed(self) -> None:
+        self.tasks.on_long_task()
+
+    def on_tick(self) -> None:
+        self.tasks.long_tasks.tick()
+
+    def on_job(self, job: dict[str, Any]) -> None:
+        self.context.join_job(job)
+
+    def send_reports(self) -> None:
         self.context.events.send()
         self._slow_imports.check()
 
@@ -349,7 +364,7 @@ class WorkerLoop:
             return None
         return 0.0 if queued and not self.context.shared else BLOCKED_AFTER_S
 
-    def report_blocked(self, blocked: bool) -> None:
+    def on_blocked(self, blocked: bool) -> None:
         """Record that a thread blocks or resumes, and notify the node if all are blocked."""
         if current_task.current() is None:
             # A thread that the user started holds no CPU, but the task may be waiting for it.
@@ -425,7 +440,7 @@ class WorkerLoop:
 
     # -- Incoming messages -----------------------------------------------------------------------
 
-    def _on_message(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes]) -> None:
+    def on_work(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes]) -> None:
         if isinstance(message, messages.Call):
             if payloads and node_of(sender) == self.runtime.connection.node:
                 self._accept_transfer(unpackb(payloads[0]))

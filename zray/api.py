@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
@@ -233,7 +233,7 @@ def cancel(
         raise TypeError(
             f"zray.cancel() takes an ObjectRef, not {ref!r}: use zray.kill() for actors"
         )
-    client = cast("CoreWorker", single.client)  # A ref declares only a narrower protocol.
+    client = single.client
     client.connection.check_usable()
     stop = partial(client.tasks.cancel, single, force=force, recursive=recursive)
     if client.lock._is_owned() and client.connection.is_reentered():

@@ -22,18 +22,18 @@ from zray.serialization import contained_refs
 from zray.serialization.reducers import reducers_of_refs
 
 if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
     from zray.client.hooks import CallbackLoop, EmbeddingLoop
-    from zray.client.parts import Client
     from zray.session.batches import TaskBatch
     from zray.session.generators import Stream
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-_current: Callable[[], Client] | None = None
+_current: Callable[[], CoreWorker] | None = None
 
 
-def set_current(current: Callable[[], Client]) -> None:
+def set_current(current: Callable[[], CoreWorker]) -> None:
     """Set the function through which unpickled refs find the core worker of this process."""
     global _current
     _current = current
@@ -48,7 +48,7 @@ class ObjectRef(Generic[T_co]):
 
     __slots__ = ("__weakref__", "client", "key")
 
-    def __init__(self, client: Client, key: int | bytes) -> None:
+    def __init__(self, client: CoreWorker, key: int | bytes) -> None:
         self.client = client
         self.key = key
 
@@ -110,7 +110,7 @@ class ObjectRef(Generic[T_co]):
     def __reduce__(self) -> tuple[Any, ...]:
         return (restore, (self.id,)) if self.escape() else (_restore_plain, (_current, self.id))
 
-    def check_session(self, client: Client) -> None:
+    def check_session(self, client: CoreWorker) -> None:
         """Raise if the ref belongs to an earlier, closed session instead of ``client``'s."""
         if self.client is not client:
             self.client.connection.check_usable()
@@ -202,9 +202,9 @@ class ObjectRef(Generic[T_co]):
         Raises:
             RuntimeError: there is neither a running asyncio loop nor an embedded session.
         """
-        embedding_loop = self.client.hooks.embedding_loop
-        if embedding_loop is not None and embedding_loop.serves_loop(asyncio._get_running_loop()):
-            loop: CallbackLoop = embedding_loop
+        embedding = self.client.hooks.embedding
+        if embedding is not None and embedding.loop.serves_loop(asyncio._get_running_loop()):
+            loop: CallbackLoop = embedding.loop
         elif (running := asyncio._get_running_loop()) is not None:
             loop = running
         else:
@@ -286,7 +286,7 @@ class _DoneCallback:
             return  # The loop is closed.
 
 
-def drop_returns(client: Client, number: int, returns: int) -> None:
+def drop_returns(client: CoreWorker, number: int, returns: int) -> None:
     """Release the returns of a submitted task after an interrupt prevented creating their refs."""
     if number:
         client.garbage.extend(index << 40 | number for index in range(max(returns, 1)))
@@ -310,7 +310,7 @@ def restore(object_id: bytes, inlined: bytes | None = None) -> ObjectRef[Any]:
     return ref
 
 
-def _restore_plain(current: Callable[[], Client], object_id: bytes) -> ObjectRef[Any]:
+def _restore_plain(current: Callable[[], CoreWorker], object_id: bytes) -> ObjectRef[Any]:
     """Load a ref from a plain pickle. Like a handle, it starts a session if there is none.
 
     An error here would kill a spawned child, and could block its parent on the pipe forever.
@@ -337,7 +337,7 @@ class ObjectRefGenerator(Generic[T]):
     stops the task. If the task raises or its worker dies, a final ref holds the error.
     """
 
-    def __init__(self, client: Client, number: int, stream: Stream) -> None:
+    def __init__(self, client: CoreWorker, number: int, stream: Stream) -> None:
         self._client = client
         self._stream = stream
         self._completion: ObjectRef[Any] = ObjectRef(client, number)
@@ -460,7 +460,7 @@ class RefSequence(Sequence[ObjectRef[T]]):
     zray.get() fetches the values of the whole sequence in bulk.
     """
 
-    def __init__(self, client: Client, batches: list[TaskBatch]) -> None:
+    def __init__(self, client: CoreWorker, batches: list[TaskBatch]) -> None:
         self.client = client
         self.batches = batches
         *self._starts, self._count = accumulate((batch.count for batch in batches), initial=0)
@@ -494,8 +494,8 @@ class RefSequence(Sequence[ObjectRef[T]]):
         return self._get_all().__await__()
 
     async def _get_all(self) -> list[T]:
-        if self.client.hooks.embedding_loop is not None:
-            return await self._get_all_embedded(self.client.hooks.embedding_loop)
+        if self.client.hooks.embedding is not None:
+            return await self._get_all_embedded(self.client.hooks.embedding.loop)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[list[T]] = loop.create_future()
 

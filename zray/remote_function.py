@@ -125,9 +125,9 @@ def refs_of(runtime: CoreWorker, number: int, returns: int) -> Any:
 def refused(error: errors.ZrayError, returns: int) -> Any:
     """Return refs that hold the error of a call that was not sent. Without embed(), raise it."""
     runtime = global_state.runtime_if_ready()
-    if runtime is None or runtime.hooks.on_refused is None:
+    if runtime is None or runtime.hooks.embedding is None:
         raise error
-    return refs_of(runtime, runtime.hooks.on_refused(error, returns), returns)
+    return refs_of(runtime, runtime.hooks.embedding.failed_call(error, returns), returns)
 
 
 class _Export(NamedTuple):
@@ -336,8 +336,8 @@ class RemoteFunction(CalledWithOptions):
             return runtime.deferred.add(partial(self._submit_deferred, encoded, name), returns)
         except REFUSALS as error:
             return refused(error, returns)
-        if runtime.hooks.on_submitted is not None:
-            runtime.hooks.on_submitted(number)
+        if runtime.hooks.worker is not None:
+            runtime.hooks.worker.on_submitted(number)
         if returns == 1:
             return ObjectRef(runtime, number)
         return refs_of(runtime, number, returns)
@@ -346,8 +346,8 @@ class RemoteFunction(CalledWithOptions):
         runtime, task_class = self._without_values()
         deadline = runtime.deadlines.new(self._timeout_s)
         number = runtime.tasks.submit(task_class, (encoded,), {}, name=name, deadline=deadline)
-        if runtime.hooks.on_submitted is not None:
-            runtime.hooks.on_submitted(number)
+        if runtime.hooks.worker is not None:
+            runtime.hooks.worker.on_submitted(number)
         return refs_of(runtime, number, self._returns)
 
     def _without_values(self) -> tuple[CoreWorker, TaskClass]:

@@ -21,6 +21,7 @@ from zray import errors
 from zray.actor import ActorExit, ActorHandle
 from zray.client.core_worker import CoreWorker
 from zray.client.debug_state import install
+from zray.client.hooks import Worker
 from zray.client.task_context import Execution
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import KILLED
@@ -46,7 +47,7 @@ _ONLY_INCARNATION = 0
 """The incarnation of a served object, which never restarts."""
 
 
-class Service(ExecutionContext):
+class Service(ExecutionContext, Worker):
     """Runs the actors of an embedding program.
 
     Args:
@@ -74,19 +75,14 @@ class Service(ExecutionContext):
         self._retiring: set[bytes] = set()
         """The actors that accept no more calls, and end after the accepted ones."""
         self._raised: BaseException | None = None
-        runtime.hooks.on_work = self._on_message
-        runtime.hooks.before_flush = self.outbound.move_to_outbox
         runtime.sender.unsent += (self.outbound.unsent,)
-        runtime.hooks.send_reports = self._send_events
-        runtime.hooks.before_kill = self._on_kill
-        runtime.hooks.execution = self._execution
-        runtime.hooks.on_submitted = lambda number: current_task.record_child(runtime, number)
         runtime.connection.control_handlers[messages.EndActor] = self._on_end_actor
         runtime.connection.control_handlers[messages.Interrupt] = self._on_interrupt
         runtime.connection.control_handlers[messages.EventsRequest] = lambda message: (
-            self._send_events(message.request)
+            self.send_reports(message.request)
         )
         install(runtime, WorkerInspector(self, self.actors).details)
+        runtime.hooks.worker = self
 
     def run_async_on(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run async methods on this loop, which is running in the calling thread."""
@@ -199,13 +195,6 @@ class Service(ExecutionContext):
         self.queue.items.append(callback)
         self._wake()
 
-    def _execution(self) -> Execution | None:
-        """Return the caller's execution. The program's other threads have none."""
-        running = current_task.local.get()
-        if running is None and threading.get_ident() == self.main_thread:
-            return current_task.main
-        return running
-
     def _raise(self) -> None:
         error, self._raised = self._raised, None
         assert error is not None
@@ -215,9 +204,7 @@ class Service(ExecutionContext):
 
     # -- Incoming messages -----------------------------------------------------------------------
 
-    def _on_message(
-        self, sender: bytes, message: messages.ToWorker, _payloads: list[bytes]
-    ) -> None:
+    def on_work(self, sender: bytes, message: messages.ToWorker, _payloads: list[bytes]) -> None:
         items = self.queue.items
         if isinstance(message, messages.Call):
             rows = message.calls
@@ -230,7 +217,7 @@ class Service(ExecutionContext):
             self.outbound.consumed(sender, message.number, message.index)
         self._wake()  # A thread that waits for something else may have read it.
 
-    def _send_events(self, request_id: int | None = None) -> None:
+    def send_reports(self, request_id: int | None = None) -> None:
         """Send events incrementally. Packing them all at once would stall the program's loop."""
         self._events.append(self.events.send_in_parts(request_id))
 
@@ -259,7 +246,7 @@ class Service(ExecutionContext):
             self.runtime.receiver.read_pending()
             self.queue.items.append(end)
 
-    def _on_kill(self, actor: bytes, cause: bytes) -> None:
+    def before_kill(self, actor: bytes, cause: bytes) -> None:
         """End a local actor that this program kills, or the node would wait for the program."""
         if actor in self._handles:
             self._end_killed(ActorEnd(actor, _ONLY_INCARNATION, killed=True))
@@ -334,6 +321,31 @@ class Service(ExecutionContext):
         for instance in self.actors.instances.values():
             instance.end()
         self.generators.close_all_except(())
+
+    # -- The Worker interface --------------------------------------------------------------------
+
+    def execution(self) -> Execution | None:
+        """Return the caller's execution. The program's other threads have none."""
+        running = current_task.local.get()
+        if running is None and threading.get_ident() == self.main_thread:
+            return current_task.main
+        return running
+
+    def before_flush(self) -> None:
+        self.outbound.move_to_outbox()
+
+    def on_submitted(self, number: int) -> None:
+        current_task.record_child(self.runtime, number)
+
+    def call_journaled(self, *call: Any) -> int:
+        """Add no idempotency key, because a served object never restarts."""
+        return self.runtime.actors.call(*call)
+
+    def cancel_own_call(self, actor: bytes, number: int) -> bool:
+        return self._dispatcher.cancel_own(actor, number)
+
+    def blocked_after_s(self, _is_queued: bool) -> None:
+        """Return None, because the program holds no CPU that it could release."""
 
     # -- The ExecutionContext interface ----------------------------------------------------------
 

@@ -16,7 +16,7 @@ from zray import errors
 class Feature:
     check: Callable
     options: dict = field(default_factory=dict)
-    batches: bool = False
+    has_batches: bool = False
     attach: Callable | None = None
     """Applies the feature to an existing actor. The check finds its result in `case.attached`."""
     refused_by: tuple = ()
@@ -130,7 +130,7 @@ def deadlines(case, _actor):
     assert case.rows() == ["kept"]
 
 
-@feature("`batch_size`", batches=True, refused_by=("keyed",))
+@feature("`batch_size`", has_batches=True, refused_by=("keyed",))
 def batches(_case, actor):
     refs = [actor.add_all.remote(number) for number in range(6)]
     assert get(refs[:4]) == [(0, 4), (1, 4), (2, 4), (3, 4)]

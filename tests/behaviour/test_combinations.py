@@ -20,12 +20,13 @@ def pytest_generate_tests(metafunc):
 
 
 def _id_of(combination):
-    words = combination._replace(feature=FEATURES[combination.feature].check.__name__)
+    caller, feature, kind, mode = combination
+    words = caller, FEATURES[feature].check.__name__, kind, mode
     return "-".join(words).replace(" ", "_")
 
 
 def _set_up(case, feature):
-    case.create(feature.options, batches=feature.batches)
+    case.create(feature.options, batches=feature.has_batches)
     case.attached = feature.attach and feature.attach(case)
 
 

@@ -615,6 +615,7 @@ class SimWorker(SimRuntime):
         if instance is None:
             return
         instance.end()
+        instance.value = None
         self.incarnations.record_death(instance, b"")
         self.world.placement_oracle.actor_ended(self, end.actor)
         if not end.killed:

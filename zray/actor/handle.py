@@ -88,8 +88,8 @@ class ActorMethod(CalledWithOptions):
         self._call: Callable[..., int] = runtime.actors.call
         if route.data_only:
             self._call = runtime.actors.call_with_data
-        elif route.is_journaled and runtime.hooks.call_idempotent is not None:
-            self._call = runtime.hooks.call_idempotent
+        elif route.is_journaled and runtime.hooks.worker is not None:
+            self._call = runtime.hooks.worker.call_journaled
         self._ref = ref
         self._route = route
         self._name = name
@@ -137,8 +137,8 @@ class ActorMethod(CalledWithOptions):
                 number = self._call(
                     route, name, returns, args, kwargs, self._retries, self._ref, deadline
                 )
-                if runtime.hooks.on_submitted is not None:
-                    runtime.hooks.on_submitted(number)
+                if runtime.hooks.worker is not None:
+                    runtime.hooks.worker.on_submitted(number)
                 if returns == 1:
                     return ObjectRef(runtime, number)
                 return refs_of(runtime, number, returns)
@@ -218,8 +218,8 @@ class ActorMethod(CalledWithOptions):
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
         call = (self._route, self._call_name, self._returns, args, kwargs)
         number = self._call(*call, self._retries, self._ref, self._deadline())
-        if number and self._runtime.hooks.on_submitted is not None:
-            self._runtime.hooks.on_submitted(number)
+        if number and self._runtime.hooks.worker is not None:
+            self._runtime.hooks.worker.on_submitted(number)
         return number
 
     def _submit_deferred(self, encoded: object) -> Any:
@@ -519,7 +519,7 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
 def _is_replaced(runtime: CoreWorker) -> bool:
     """Return whether an embedding program has opened a new session after losing this one."""
     current = global_state.runtime_if_ready()
-    is_embedded = current is not None and current.hooks.embedding_loop is not None
+    is_embedded = current is not None and current.hooks.embedding is not None
     return is_embedded and current is not runtime and runtime.connection.node_died is not None
 
 

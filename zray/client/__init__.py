@@ -33,7 +33,6 @@ Used by those parts, or built on them:
     method_signature.py    checks the arguments of actor calls in the caller
     dynamic_returns.py     generators with num_returns="dynamic" or 1
     ray_ids.py             Ray's id classes
-    parts.py               the protocol by which an ObjectRef names the parts
     placeholders.py        resolves references that were returned before their calls were made
     prepared_calls.py      encodes the call of a timer
     leader_follower.py     the threads that wait while another one reads

@@ -12,7 +12,6 @@ from zray.client.arguments import Arguments, encode_arguments, plain_arguments
 from zray.client.deadlines import Deadlines
 from zray.client.lineage_reporter import LineageReporter
 from zray.client.name_lookup import NameResolver
-from zray.client.parts import Client
 from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
@@ -29,6 +28,7 @@ from zray.session.dependency_resolver import RefArgs
 from zray.session.routes import ActorCall, ActorRoute
 
 if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
     from zray.client.durable_routes import DurableRoutes
     from zray.client.job_state import JobState
 
@@ -51,7 +51,7 @@ class ActorClient:
 
     def __init__(
         self,
-        client: Client,
+        client: CoreWorker,
         slab: Slab | None,
         lineage: LineageReporter,
         job: JobState,
@@ -100,7 +100,7 @@ class ActorClient:
     @property
     def current_actor(self) -> bytes:
         """The actor whose code runs in the calling thread, or b"" outside an actor."""
-        execution = None if self._hooks.execution is None else self._hooks.execution()
+        execution = None if self._hooks.worker is None else self._hooks.worker.execution()
         return b"" if execution is None else execution.info.actor_id
 
     def snapshot(
@@ -226,8 +226,8 @@ class ActorClient:
     def kill(self, actor: bytes, class_name: str, *, no_restart: bool) -> None:
         """Kill an actor's incarnation and wait for its exit. `no_restart` also frees its name."""
         cause = _killed_outcome(actor, class_name)
-        if self._hooks.before_kill is not None:
-            self._hooks.before_kill(actor, cause)
+        if self._hooks.worker is not None:
+            self._hooks.worker.before_kill(actor, cause)
         incarnations = self._client.rpc.request(messages.KillActor(actor, no_restart))
         # The notification may still be unread, and no new call may go to that incarnation.
         with self._lock:

@@ -21,7 +21,7 @@ from zray.serialization.blob import PLAIN
 from zray.serialization.pickler import INBAND_BUFFER_BYTES_MAX
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
     from zray.session.dependency_resolver import RefArgs
 
 _dumps = pickle.dumps
@@ -63,7 +63,7 @@ class Arguments:
         return self
 
     def place(
-        self, client: Client, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
+        self, client: CoreWorker, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
     ) -> ArgumentRecord:
         """Put each part inline, in the slab or in its own object, and return the record."""
         encoded, session = self.encoded, client.session
@@ -84,7 +84,7 @@ class Arguments:
         return _new(ArgumentRecord, (values, entries, nested, name, None))
 
     def _write(
-        self, encoded: blob.Encoded, client: Client, slab: Slab | None, slab_bytes_min: int
+        self, encoded: blob.Encoded, client: CoreWorker, slab: Slab | None, slab_bytes_min: int
     ) -> bytes | StoredValues:
         stored = slab.write(encoded) if slab and encoded.nbytes > slab_bytes_min else None
         if stored is None and encoded.nbytes <= INLINE_BYTES_MAX:
@@ -107,7 +107,11 @@ def plain_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], bytes_max: in
 
 
 def encode_arguments(
-    client: Client, args: tuple[Any, ...], kwargs: dict[str, Any], *, pickle_arrays: bool = False
+    client: CoreWorker,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    *,
+    pickle_arrays: bool = False,
 ) -> Arguments:
     """Encode the arguments of a call; with `pickle_arrays`, no array gets an entry.
 
@@ -179,7 +183,7 @@ def _pickle(call: Any) -> blob.Encoded:
         raise pickling_error(parts, "an argument", error.__cause__) from error.__cause__
 
 
-def _store(client: Client, encoded: blob.Encoded) -> tuple[StoredValues, ObjectRef[Any]]:
+def _store(client: CoreWorker, encoded: blob.Encoded) -> tuple[StoredValues, ObjectRef[Any]]:
     """Write values into an object of their own; return its location and a reference to it."""
     offset, extent_bytes = client.objects.write(encoded)
     with client.lock:

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from zray.client.parts import Ref
     from zray.client.sender import Sender
+    from zray.refs import ObjectRef
 
 
 def asyncio_future_of(
-    ref: Ref, loop: asyncio.AbstractEventLoop | None = None
+    ref: ObjectRef[Any], loop: asyncio.AbstractEventLoop | None = None
 ) -> asyncio.Future[Any]:
     """Return a future for a ref's value, on the given loop or the running one."""
     if loop is None:
@@ -26,7 +26,7 @@ def asyncio_future_of(
     future: asyncio.Future[Any] = loop.create_future()
     client = ref.client
     # A refused call fails at once. A coroutine that retries it must let its loop reconnect.
-    must_yield = client.hooks.embedding_loop is not None and client.waiter.has_error(ref.key)
+    must_yield = client.hooks.embedding is not None and client.waiter.has_error(ref.key)
     if client.waiter.is_ready(ref.key) and not must_yield:
         client.waiter.notify_resumed()
         _settle(future, ref)
@@ -119,7 +119,9 @@ class _Waiter:
 
     __slots__ = ("future", "loop_state", "ref")
 
-    def __init__(self, ref: Ref, future: asyncio.Future[Any], loop_state: _LoopState) -> None:
+    def __init__(
+        self, ref: ObjectRef[Any], future: asyncio.Future[Any], loop_state: _LoopState
+    ) -> None:
         self.ref = ref
         self.future = future
         self.loop_state = loop_state
@@ -143,7 +145,7 @@ class _Waiter:
             )  # It was cancelled because another ref of the same gather() failed.
 
 
-def _settle(future: asyncio.Future[Any], ref: Ref) -> None:
+def _settle(future: asyncio.Future[Any], ref: ObjectRef[Any]) -> None:
     try:
         value = ref.client.getter.get_one(ref, None)
     except BaseException as error:

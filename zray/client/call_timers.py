@@ -29,7 +29,7 @@ from zray.serialization.exceptions import encode_exception
 from zray.session.routes import DEAD, ActorRoute
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
     from zray.client.task_context import ExecutionInfo
 
 _FIRED_PER_RUN = 256
@@ -90,7 +90,7 @@ class Timer(ABC):
 class CallTimers:
     """Schedules the timers of one process. `cancel` cancels a call by its number."""
 
-    def __init__(self, client: Client, cancel: Callable[[int], None]) -> None:
+    def __init__(self, client: CoreWorker, cancel: Callable[[int], None]) -> None:
         self._client, self._session, self._lock = client, client.session, client.lock
         self._cancel_call = cancel
         self.timers: dict[int, Timer] = client.session.timers
@@ -110,7 +110,7 @@ class CallTimers:
         client = self._client
         client.connection.check_usable()
         client.connection.refuse_reentry()
-        execution = client.hooks.execution and client.hooks.execution()
+        execution = client.hooks.worker and client.hooks.worker.execution()
         timer.owner = execution.info if execution else None
         with self._lock:
             number = self._session.tasks.take_numbers()

@@ -1,7 +1,7 @@
 """CoreWorker: everything that connects one driver or worker process to its node.
 
 The name and the role are those of Ray's core worker. This class only assembles the parts and shuts
-them down; zray/client/__init__.py lists them from the bottom up.
+them down. The constructor lists them from the bottom up: each part uses only earlier ones.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ class CoreWorker:
         process: the id of this process.
         role: "driver" or "worker".
         details: further fields of HELLO.
-        hooks: the callbacks of a worker.
     """
 
+    # GatewayCoreWorker (gateway.py) replaces these three parts with restricted ones.
     rpc_type = RpcClient
     functions_type = FunctionTable
     actors_type = ActorClient
@@ -69,10 +69,8 @@ class CoreWorker:
         process: bytes,
         role: str,
         details: dict[str, Any] | None = None,
-        *,
-        hooks: Hooks | None = None,
     ) -> None:
-        self.hooks = hooks = hooks or Hooks()
+        self.hooks = hooks = Hooks()
         self.job = JobState()
         self.libraries: dict[str, Library] = {}
         self.error_log = UnhandledErrorLog()
@@ -81,6 +79,7 @@ class CoreWorker:
         self.session, self.lock = connection.session, connection.lock
         self.results, self.garbage = self.session.results, self.session.references.garbage
 
+        # Messages.
         requests = RequestQueue()
         self.timers = timers = Timers(connection)
         self.sender = sender = Sender(
@@ -90,23 +89,28 @@ class CoreWorker:
             connection, timers, sender, requests=requests, hooks=hooks
         )
         self.rpc = self.rpc_type(connection, sender, requests)
+
+        # Objects.
         self.waiter = ObjectWaiter(connection, sender, receiver, hooks=hooks)
         self.objects = self._open_store()
         self.getter = Getter(
             connection, sender, receiver, waiter=self.waiter, objects=self.objects, hooks=hooks
         )
+        self.reclaimer = Reclaimer(connection, timers, sender, receiver, objects=self.objects)
 
-        # The parts from here on create references, and use those above as a Client (parts.py).
+        # Code, reports and deadlines.
         self.functions = self.functions_type(connection, self.rpc, hooks)
         self.lineage = LineageReporter(sender, timers)
         self.metrics = Metrics(sender, timers)
+        self.deadlines = Deadlines(connection, timers, sender, receiver, hooks=hooks)
+
+        # Submission. These parts take the whole CoreWorker, because each ObjectRef refers to it.
         self.deferred = DeferredCalls(self)
         self.slab = None if connection.welcome["in_cluster"] else Slab(self)
-        self.deadlines = Deadlines(self)
         self.tasks = TaskClient(self, self.slab, self.deferred, self.deadlines)
         self.actors = self.actors_type(self, self.slab, self.lineage, self.job, self.deadlines)
 
-        connection.control_handlers.update(Reclaimer(self).handlers())
+        # Background work.
         self.periodic = Periodic(
             connection,
             timers,

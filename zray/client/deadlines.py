@@ -18,7 +18,11 @@ from zray.protocol import outcome
 from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
+    from zray.client.receiver import Receiver
+    from zray.client.sender import Sender
+    from zray.client.timers import Timers
     from zray.protocol.deadlines import Deadline
 
 _PRUNE_MIN = 1024
@@ -39,8 +43,17 @@ def deadline_exceeded(name: str) -> bytes:
 class Deadlines:
     """The deadlines of one process's submissions."""
 
-    def __init__(self, client: Client) -> None:
-        self._client, self._hooks, self._node = client, client.hooks, client.connection.node
+    def __init__(
+        self,
+        connection: Connection,
+        timers: Timers,
+        sender: Sender,
+        receiver: Receiver,
+        *,
+        hooks: Hooks,
+    ) -> None:
+        self._connection, self._node, self._hooks = connection, connection.node, hooks
+        self._timers, self._sender, self._receiver = timers, sender, receiver
         self._heap: list[tuple[float, int]] = []
         """Each deadline with its task number. Finished work is removed lazily."""
         self._prune_at = _PRUNE_MIN
@@ -65,23 +78,23 @@ class Deadlines:
         _node, at, _timeout_s = deadline
         heappush(self._heap, (at, number))
         if at < self._alarm_at:
-            self._client.timers.set_alarm(self._expire, at)
+            self._timers.set_alarm(self._expire, at)
             self._alarm_at = at
         if len(self._heap) > self._prune_at:
             self._prune()
 
     def _prune(self) -> None:
-        pending = self._client.session.pending_numbers()
+        pending = self._connection.session.pending_numbers()
         heap = [(at, number) for at, number in self._heap if number in pending]
         heapify(heap)
         self._heap, self._prune_at = heap, max(_PRUNE_MIN, 2 * len(pending))
 
     def _expire(self) -> None:
-        client, session, now = self._client, self._client.session, time.monotonic()
-        client.receiver.read_in_background(_EXPIRED_PER_RUN)  # An unread result was in time.
-        client.sender.flush()  # The node must have a task before its cancellation.
+        session, now = self._connection.session, time.monotonic()
+        self._receiver.read_in_background(_EXPIRED_PER_RUN)  # An unread result was in time.
+        self._sender.flush()  # The node must have a task before its cancellation.
         expired = 0
-        with client.lock:
+        with self._connection.lock:
             session.flush_submissions()
             heap = self._heap
             while heap and expired < _EXPIRED_PER_RUN:
@@ -96,7 +109,7 @@ class Deadlines:
             self._alarm_at = inf
             if heap:
                 self._alarm_at, _number = heap[0]
-                client.timers.set_alarm(self._expire, self._alarm_at)
-        client.sender.flush()
+                self._timers.set_alarm(self._expire, self._alarm_at)
+        self._sender.flush()
         if expired:
-            client.connection.wake_waiters()
+            self._connection.wake_waiters()

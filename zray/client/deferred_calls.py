@@ -25,7 +25,7 @@ from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
 
 _CALLS_MAX = 4096
 """The most calls that can be deferred at a time."""
@@ -35,7 +35,7 @@ _FINISH_TIMEOUT_S = 2.0
 class DeferredCalls:
     """The deferred calls of one process."""
 
-    def __init__(self, runtime: Client) -> None:
+    def __init__(self, runtime: CoreWorker) -> None:
         self._runtime = runtime
         self.calls: deque[tuple[list[int], Callable[[], Any]]] = deque()
         """A call stays in the queue until it has been submitted."""
@@ -93,7 +93,7 @@ class DeferredCalls:
                 thread.join()
 
     def _start(self) -> threading.Thread | None:
-        if self._runtime.hooks.embedding_loop is None:
+        if self._runtime.hooks.embedding is None:
             thread = threading.Thread(target=self._process, name="zray-deferred", daemon=True)
             with contextlib.suppress(RuntimeError):  # No threads start at interpreter shutdown.
                 thread.start()

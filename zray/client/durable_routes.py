@@ -23,8 +23,8 @@ from zray.serialization.exceptions import encode_exception
 from zray.session.routes import UNBOUND, ActorRoute
 
 if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
     from zray.client.job_state import JobState
-    from zray.client.parts import Client
 
 _log = logging.getLogger("zray")
 _WARN_AFTER_S = 10.0
@@ -37,7 +37,7 @@ class DurableRoutes:
 
     def __init__(
         self,
-        client: Client,
+        client: CoreWorker,
         job: JobState,
         call: Callable[..., int],
         reply_holder: Callable[[], contextlib.AbstractContextManager[bytes]],

@@ -66,8 +66,8 @@ class FunctionTable:
     def fetch(self, digest: bytes) -> bytes:
         """Return the data that any process has stored under this hash."""
         data, job = self._rpc.request(messages.GetFunction(digest))
-        if job is not None and self._hooks.on_job is not None:
-            self._hooks.on_job(job)
+        if job is not None and self._hooks.worker is not None:
+            self._hooks.worker.on_job(job)
         return bytes(data)
 
 

@@ -102,9 +102,9 @@ def _close_provisional() -> None:
 
 def execution() -> Execution | None:
     """Return the task or actor call that the calling thread or coroutine runs, if any."""
-    if _runtime is None or _runtime.hooks.execution is None:
+    if _runtime is None or _runtime.hooks.worker is None:
         return None
-    return _runtime.hooks.execution()
+    return _runtime.hooks.worker.execution()
 
 
 def set_runtime(current: CoreWorker | None) -> None:
@@ -397,7 +397,7 @@ def _has_live_session() -> bool:
 
     The death is recorded first, so that threads waiting in the old session get NodeDiedError.
     """
-    if _runtime is not None and _runtime.hooks.reconnects:
+    if _runtime is not None and _runtime.hooks.embedding and _runtime.hooks.embedding.reconnects:
         return True  # A library's init() must not replace it with a private node.
     if _runtime is not None and not in_worker and not _is_node_alive(_runtime):
         _runtime.connection.node_died = _runtime.connection.node_died or "its process ended"

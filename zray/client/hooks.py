@@ -1,11 +1,12 @@
 """The callbacks through which a client reaches the code that executes tasks and actors.
 
-The client does not import zray.actors. A worker passes its Hooks to the constructor of CoreWorker;
-a plain driver passes none. A program that embeds zray fills some in when it first serves an object.
+The client does not import zray.actors. A worker, or a program that serves objects, implements
+Worker and installs itself in the Hooks of its CoreWorker. A plain driver installs nothing.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
@@ -137,58 +138,102 @@ class ReaderLoop(Struct):
     before_shutdown: Callable[[], None] = _noop
 
 
+class Worker(ABC):
+    """The code that executes work in this process: WorkerLoop, or the Service of zray.embed()."""
+
+    @abstractmethod
+    def on_work(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes], /) -> None:
+        """Handle RUN, CALL, START_ACTOR or CONSUMED."""
+
+    @abstractmethod
+    def before_flush(self) -> None:
+        """Turn finished work into messages. The session is locked."""
+
+    @abstractmethod
+    def send_reports(self) -> None:
+        """Send the events too, in place of CoreWorker.send_reports()."""
+
+    @abstractmethod
+    def execution(self) -> Execution | None:
+        """Return the task or call that the calling thread or coroutine runs."""
+
+    @abstractmethod
+    def on_submitted(self, number: int, /) -> None:
+        """Record a child for recursive cancellation. A map passes each batch's negated number."""
+
+    @abstractmethod
+    def call_journaled(self, *call: Any) -> int:
+        """Do as ActorClient.call() does, with an idempotency key if the caller may run again."""
+
+    @abstractmethod
+    def cancel_own_call(self, actor: bytes, number: int, /) -> bool:
+        """Cancel a call to an actor of this process. Return True if the call will never start."""
+
+    @abstractmethod
+    def blocked_after_s(self, is_queued: bool, /) -> float | None:
+        """Return how long a wait lasts before on_blocked() is called, or None for never.
+
+        Args:
+            is_queued: whether the awaited task is still queued at the node.
+        """
+
+    # An implementation may ignore the following events.
+
+    def on_blocked(self, _is_blocked: bool, /) -> None:
+        """Note that a thread has blocked in a wait, or has resumed."""
+        return
+
+    def on_awaited(self) -> None:
+        """Note that user code has begun to await an object without blocking a thread."""
+        return
+
+    def on_resumed(self) -> None:
+        """Note that user code has received an object that it awaited."""
+        return
+
+    def on_results_delayed(self) -> None:
+        """Release the earlier results that the running task delays (I/O thread)."""
+        return
+
+    def on_tick(self) -> None:
+        """Do periodic work for the flush timer or for Timers.tick_in() (I/O thread)."""
+        return
+
+    def on_job(self, _job: dict[str, Any], /) -> None:
+        """Adopt the working directory and import path that arrive with the first code of a job."""
+        return
+
+    def before_kill(self, _actor: bytes, _cause: bytes, /) -> None:
+        """Note that this process is about to kill an actor, whose callers get this error."""
+        return
+
+
+class Embedding(Struct):
+    """The parts of zray.embed() that the client uses."""
+
+    loop: EmbeddingLoop
+    reconnects: bool
+    """The program replaces this session if it is lost."""
+    failed_call: Callable[[ZrayError, int], int]
+    """Takes the error of a call that was not submitted, and the call's number of returns. Returns
+    the number of a call that has failed with that error."""
+    renewals_of: Callable[[bytes], dict[Any, Callable[[Any], None]] | None]
+    """Takes an actor. If this program serves it, returns the callbacks that get its new handle
+    after each reconnect."""
+
+
 class Hooks(Struct):
     """The callbacks of one process. None means that the process does not need the call."""
 
-    # These stay the same while the process executes work.
-    on_work: Callable[[bytes, messages.ToWorker, list[bytes]], None] | None = None
-    """Handles RUN, CALL, START_ACTOR and CONSUMED; takes the sender, the message and payloads."""
-    before_flush: Callable[[], None] | None = None
-    """Turns finished work into messages. The session is locked."""
-    before_send: Callable[[], None] | None = None
-    """Syncs the journals of durable actors before any message leaves."""
-    on_blocked: Callable[[bool], None] | None = None
-    """A thread has blocked in a wait (True) or has resumed (False)."""
-    blocked_after_s: Callable[[bool], float | None] | None = None
-    """Returns how long a wait lasts before on_blocked is called, or None for never. The argument
-    is whether the awaited task is still queued at the node."""
-    on_awaited: Callable[[], None] | None = None
-    """User code has begun to await an object without blocking a thread."""
-    on_resumed: Callable[[], None] | None = None
-    """User code has received an object that it awaited."""
-    on_results_delayed: Callable[[], None] | None = None
-    """The running task is delaying earlier results. The I/O thread calls this."""
-    on_tick: Callable[[], None] | None = None
-    """The I/O thread has woken for the flush timer, or for Timers.tick_in()."""
-    send_reports: Callable[[], None] | None = None
-    """Replaces CoreWorker.send_reports() when the time of Timers.report_in() has passed."""
-    execution: Callable[[], Execution | None] | None = None
-    """Returns the task or call that the calling thread or coroutine runs."""
-    on_submitted: Callable[[int], None] | None = None
-    """Takes the number of each task or call that user code submits, for recursive cancellation.
-    A map passes the negative number of each batch."""
-    call_idempotent: Callable[..., int] | None = None
-    """Replaces ActorClient.call() for journaled actors, and adds an idempotency key."""
-    before_kill: Callable[[bytes, bytes], None] | None = None
-    """Takes an actor that this process is about to kill, and the error for its callers."""
-    cancel_own_call: Callable[[bytes, int], bool] | None = None
-    """Cancels a call to an actor of this process. Returns True if the call will never start."""
-    on_job: Callable[[dict[str, Any]], None] | None = None
-    """Takes the working directory and import path that arrive with the first code of a job."""
-    embedding_loop: EmbeddingLoop | None = None
-    renewals_of: Callable[[bytes], dict[Any, Callable[[Any], None]] | None] | None = None
-    """Takes an actor. If this program serves it, returns the callbacks that get its new handle
-    after each reconnect."""
-    reconnects: bool = False
-    """The embedding program replaces this session if it is lost."""
-    on_refused: Callable[[ZrayError, int], int] | None = None
-    """Takes the error of a call that was not submitted, and the call's number of returns. Returns
-    the number of a call that has failed with that error."""
+    worker: Worker | None = None
+    embedding: Embedding | None = None
 
     # These follow the task or actor that is running.
     reader_loop: ReaderLoop | None = None
     deadline: Callable[[], float | None] | None = None
     """Returns the deadline of the calling task or call. It is set when the first one has one."""
+    before_send: Callable[[], None] | None = None
+    """Syncs the journals of durable actors before any message leaves."""
     before_wait: Callable[[], None] | None = None
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""

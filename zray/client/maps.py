@@ -21,7 +21,7 @@ from zray.serialization.blob import PLAIN
 from zray.session.batches import MODE_CALLS, MODE_MAP
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
     from zray.client.slab import Slab
     from zray.session.dependency_resolver import RefArgs
 
@@ -49,7 +49,7 @@ class MapEncoder:
         spread: whether each item is a tuple of arguments, as for itertools.starmap().
     """
 
-    def __init__(self, runtime: Client, slab: Slab | None, *, spread: bool) -> None:
+    def __init__(self, runtime: CoreWorker, slab: Slab | None, *, spread: bool) -> None:
         arrays.install_reducers()
         self._runtime = runtime
         self._slab = slab

@@ -25,7 +25,7 @@ from zray.serialization.exceptions import encode_exception, report_of
 from zray.session.routes import DEAD, ActorRoute
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
     from zray.client.rpc import RpcClient
 
 _POLL_MIN_S, _POLL_MAX_S = 0.02, 0.5
@@ -73,7 +73,7 @@ class NameResolver:
 
     def __init__(
         self,
-        client: Client,
+        client: CoreWorker,
         reply_holder: Callable[[], AbstractContextManager[bytes]],
         route_to: Callable[..., ActorRoute],
         serve_durable: Callable[[ActorRoute], None],

@@ -129,7 +129,7 @@ class ObjectWaiter:
         Args:
             send_soon: schedules a flush, so that more submissions can join it.
         """
-        if self._hooks.embedding_loop is None:
+        if self._hooks.embedding is None:
             self._connection.check_usable()
         self._hooks.on_unreplayable()
         with self._lock:
@@ -146,8 +146,9 @@ class ObjectWaiter:
             self._session.references.locate(key)
         self._notify_awaited()
         if self._hooks.reader_loop is None or not self._hooks.reader_loop.sends_soon():
-            if self._hooks.on_blocked is not None or any(self._sender.unsent):
-                if send_soon is None or is_first or self._hooks.on_blocked is not None:
+            is_worker = self._connection.role == "worker"
+            if is_worker or any(self._sender.unsent):
+                if send_soon is None or is_first or is_worker:
                     self._sender.flush()
                 else:
                     send_soon(self._sender)
@@ -184,12 +185,12 @@ class ObjectWaiter:
 
     def _notify_awaited(self) -> None:
         """Notify the worker that user code has begun to await an object."""
-        if self._hooks.on_awaited is not None:
+        if self._hooks.worker is not None:
             if self._hooks.before_wait is not None:
                 self._hooks.before_wait()
-            self._hooks.on_awaited()
+            self._hooks.worker.on_awaited()
 
     def notify_resumed(self) -> None:
         """Notify the worker that user code resumes with an awaited object."""
-        if self._hooks.on_resumed is not None:
-            self._hooks.on_resumed()
+        if self._hooks.worker is not None:
+            self._hooks.worker.on_resumed()

@@ -77,13 +77,13 @@ class Periodic:
             sender.flush()
         if timers.report_at is not None and now >= timers.report_at:
             timers.report_at = None
-            (hooks.send_reports or self._send_reports)()
+            (self._send_reports if hooks.worker is None else hooks.worker.send_reports)()
         ticks = timers.armed or (timers.tick_at is not None and now >= timers.tick_at)
         if timers.armed:
             self._flush_timer_fired(now)
-        if ticks and hooks.on_tick is not None:
+        if ticks and hooks.worker is not None:
             timers.tick_at = None
-            hooks.on_tick()
+            hooks.worker.on_tick()
         sender.reconcile_if_due()
         # put() collects dropped references without a flush, so the outbox counts too.
         releases = session.references.garbage or session.outbox
@@ -108,21 +108,21 @@ class Periodic:
                     raise
 
     def _flush_timer_fired(self, now: float) -> None:
-        timers, on_results_delayed = self._timers, self._hooks.on_results_delayed
+        timers, worker = self._timers, self._hooks.worker
         rearmed, timers.rearmed = timers.rearmed, False
         if rearmed:
             self._rearmed_at = now
         if now - timers.flush_began >= timers.flush_delay_s / 2:
             # The thread that rearmed may still be adding to its batch, so another period follows.
             timers.armed = ARMED_PERIODS - 1 if rearmed else timers.armed - 1
-            if on_results_delayed is not None:
-                on_results_delayed()
+            if worker is not None:
+                worker.on_results_delayed()
             self._sender.flush()
             timers.flush_delay_s = min(2 * timers.flush_delay_s, FLUSH_DELAY_MAX_S)
         elif not rearmed and timers.flush_began > self._rearmed_at:
             # Other threads have flushed everything, except results that a long task delays.
-            if on_results_delayed is not None:
-                on_results_delayed()
+            if worker is not None:
+                worker.on_results_delayed()
                 self._sender.flush()
             timers.armed = 0
             # A thread that saw the timer running relies on it. Submitters do not rearm it.

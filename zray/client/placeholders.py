@@ -13,10 +13,10 @@ from zray.refs import ObjectRef
 from zray.serialization import blob
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
 
 
-def resolve(client: Client, number: int, result: bytes, contained: Sequence[Any] = ()) -> None:
+def resolve(client: CoreWorker, number: int, result: bytes, contained: Sequence[Any] = ()) -> None:
     """Set the outcome of a placeholder. `contained` are the references inside it."""
     references = client.session.references
     for ref in contained:
@@ -27,7 +27,7 @@ def resolve(client: Client, number: int, result: bytes, contained: Sequence[Any]
     client.session.after_arrival()
 
 
-def forward(client: Client, number: int, ref: ObjectRef[Any]) -> None:
+def forward(client: CoreWorker, number: int, ref: ObjectRef[Any]) -> None:
     """Give a placeholder the outcome of a reference that is ready."""
     result = client.results[ref.key]
     if result[0] == outcome.ERROR:

@@ -19,7 +19,6 @@ from zray.interrupts.reentrancy import REENTRANT
 from zray.protocol import messages
 from zray.protocol.codec import Decoder, kinds_of, name_of
 from zray.protocol.ids import task_number_of
-from zray.protocol.limits import BLOCKED_AFTER_S
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -106,12 +105,11 @@ class Receiver:
             self.awaited[thread] = keys if keys or first is None else (first,)
             if hooks.before_wait is not None:
                 hooks.before_wait()
-            if hooks.on_blocked is None and (timeout_s is None or timeout_s >= _POLL_S):
-                if any(sender.unsent):
-                    sender.flush()
-                return self._wait(ready, deadline, only)
-            if hooks.on_blocked is not None or any(sender.unsent):
+            is_worker = connection.role == "worker"
+            if is_worker or any(sender.unsent):
                 sender.flush()
+            if not is_worker and (timeout_s is None or timeout_s >= _POLL_S):
+                return self._wait(ready, deadline, only)
             return self._poll_or_block(ready, timeout_s, deadline, first, only)
         except BaseException:
             connection.after_interrupt()
@@ -136,11 +134,10 @@ class Receiver:
             self.read_pending()  # The deadline may pass before the first read.
             if ready() or timeout_s == 0:
                 return ready()
-        on_blocked, blocked_after_s = self._hooks.on_blocked, self._hooks.blocked_after_s
-        if on_blocked is None:
+        if (worker := self._hooks.worker) is None:
             return self._wait(ready, deadline, only)
         is_queued = isinstance(first, int) and self._session.tasks.is_queued(task_number_of(first))
-        delay_s = BLOCKED_AFTER_S if blocked_after_s is None else blocked_after_s(is_queued)
+        delay_s = worker.blocked_after_s(is_queued)
         if delay_s is None or (timeout_s is not None and timeout_s <= delay_s):
             return self._wait(ready, deadline, only)
         if delay_s > 0:
@@ -150,11 +147,11 @@ class Receiver:
             self.read_pending()
             if ready():
                 return True
-        on_blocked(True)
+        worker.on_blocked(True)
         try:
             return self._wait(ready, deadline, only)
         finally:
-            on_blocked(False)
+            worker.on_blocked(False)
 
     def _wait(
         self, ready: Callable[[], bool], deadline: float | None, only: Key | None = None
@@ -278,8 +275,8 @@ class Receiver:
         session, lock = self._session, self._connection.lock
         message = _DECODER.decode(header)
         if isinstance(message, messages.ToWorker):
-            if self._hooks.on_work is not None:
-                self._hooks.on_work(sender, message, payloads)
+            if self._hooks.worker is not None:
+                self._hooks.worker.on_work(sender, message, payloads)
                 if session.references.arrivals:
                     with lock:
                         session.after_arrival(more_follow=True)

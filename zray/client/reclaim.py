@@ -5,13 +5,16 @@ from __future__ import annotations
 import gc
 import threading
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zray.protocol import messages
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.connection import Connection
+    from zray.client.receiver import Receiver
+    from zray.client.sender import Sender
+    from zray.client.store_client import StoreClient
+    from zray.client.timers import Timers
 
 _UNPIN_READS_MAX = 64
 _BUSY_S = 0.0005
@@ -24,38 +27,42 @@ _GC_PAUSE_FACTOR = 50
 class Reclaimer:
     """The handlers run in the I/O thread."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(
+        self,
+        connection: Connection,
+        timers: Timers,
+        sender: Sender,
+        receiver: Receiver,
+        *,
+        objects: StoreClient,
+    ) -> None:
+        self._connection, self._objects = connection, objects
+        self._timers, self._sender, self._receiver = timers, sender, receiver
         self._collecting = threading.Lock()
         self._next_collection_at = 0.0
-
-    def handlers(self) -> dict[type[messages.Control], Callable[[Any], None]]:
-        """Return the handlers for the control channel, by message kind."""
-        return {
+        connection.control_handlers |= {
             messages.Unpin: self._unpin,
             messages.ReclaimStore: self._free_memory,
             messages.RevokeLease: self._revoke_lease,
         }
 
     def _unpin(self, message: messages.Unpin) -> None:
-        client = self._client
-        client.objects.cached_views.clear()
+        self._objects.cached_views.clear()
         # The loser of two speculative attempts may have sent its result while no thread was
         # reading.
-        client.receiver.read_pending(_UNPIN_READS_MAX)
-        with client.lock:
-            client.session.references.collect()
-            unpinned = client.session.references.unpin(message.objects)
-            client.session.outbox.call(messages.Unpinned(unpinned))
-        client.sender.flush()
+        self._receiver.read_pending(_UNPIN_READS_MAX)
+        with self._connection.lock:
+            self._connection.session.references.collect()
+            unpinned = self._connection.session.references.unpin(message.objects)
+            self._connection.session.outbox.call(messages.Unpinned(unpinned))
+        self._sender.flush()
 
     def _revoke_lease(self, message: messages.RevokeLease) -> None:
-        client = self._client
-        with client.lock:
-            busy = time.monotonic() - client.timers.flush_began < _BUSY_S
-            client.session.tasks.leases.on_revoked(message.worker, busy=busy)
-        client.timers.session_changed()
-        client.sender.flush()
+        with self._connection.lock:
+            busy = time.monotonic() - self._timers.flush_began < _BUSY_S
+            self._connection.session.tasks.leases.on_revoked(message.worker, busy=busy)
+        self._timers.session_changed()
+        self._sender.flush()
 
     def _free_memory(self, _message: messages.ReclaimStore) -> None:
         """Free idle extents, and collect the reference cycles that may keep objects alive.
@@ -63,7 +70,7 @@ class Reclaimer:
         Python collects cycles by the number of new objects, and a gigabyte array counts as one. The
         collection gets a thread of its own, because finalizers are user code.
         """
-        self._client.objects.release_memory()
+        self._objects.release_memory()
         if time.monotonic() < self._next_collection_at or not self._collecting.acquire(False):
             return
         try:
@@ -77,6 +84,6 @@ class Reclaimer:
             gc.collect()
             ended = time.monotonic()
             self._next_collection_at = ended + max(_GC_PAUSE_S, _GC_PAUSE_FACTOR * (ended - began))
-            self._client.timers.arm()  # References may have been dropped.
+            self._timers.arm()  # References may have been dropped.
         finally:
             self._collecting.release()

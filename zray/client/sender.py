@@ -160,8 +160,8 @@ class Sender:
         try:
             lock.acquire()
             try:
-                if self._hooks.before_flush is not None:
-                    self._hooks.before_flush()
+                if self._hooks.worker is not None:
+                    self._hooks.worker.before_flush()
                 session.flush_submissions()
                 # Messages that other threads add from now on may depend on RPCs that are unsent.
                 calls, connections = len(outbox.calls), len(outbox.connections)

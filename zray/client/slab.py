@@ -20,13 +20,13 @@ from zray.refs import ObjectRef
 from zray.serialization import blob
 
 if TYPE_CHECKING:
-    from zray.client.parts import Client
+    from zray.client.core_worker import CoreWorker
 
 _STORE_SHARE = 64
 """An open slab cannot be spilled, so it takes at most this fraction of the store."""
 
 
-def share_extent(client: Client, offset: int, extent_bytes: int, nbytes: int) -> ObjectRef[Any]:
+def share_extent(client: CoreWorker, offset: int, extent_bytes: int, nbytes: int) -> ObjectRef[Any]:
     """Register an extent as a shared object. The caller holds the session's lock."""
     number = client.session.tasks.take_numbers()
     holder: ObjectRef[Any] = ObjectRef(client, number)
@@ -38,7 +38,7 @@ def share_extent(client: Client, offset: int, extent_bytes: int, nbytes: int) ->
 class Slab:
     """The slab that one process is filling."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: CoreWorker) -> None:
         self._client = client
         self._capacity = min(SLAB_BYTES, client.objects.capacity_bytes // _STORE_SHARE)
         self._holder: ObjectRef[Any] | None = None

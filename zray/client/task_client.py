@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments
 from zray.client.call_timers import CallTimers
 from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
 from zray.client.maps import MapEncoder, MapResults
-from zray.client.parts import Client
 from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
 from zray.net.endpoints import ipc_endpoint
@@ -27,6 +26,9 @@ from zray.serialization.exceptions import encode_exception
 from zray.session.batches import TaskBatch, TaskClass
 from zray.session.routes import ActorRoute
 
+if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
+
 _Call = bytes | tuple[Arguments, ArgumentRecord]
 
 
@@ -41,7 +43,7 @@ class TaskClient:
     """Encodes the arguments of tasks and hands them to the session."""
 
     def __init__(
-        self, client: Client, slab: Slab | None, deferred: DeferredCalls, deadlines: Deadlines
+        self, client: CoreWorker, slab: Slab | None, deferred: DeferredCalls, deadlines: Deadlines
     ) -> None:
         self._deadlines = deadlines
         self._client = client
@@ -144,8 +146,8 @@ class TaskClient:
                     for number in range(batch.first, batch.first + batch.count):
                         self._deadlines.add(number, deadline)
             batches.append(batch)
-            if self._hooks.on_submitted is not None:
-                self._hooks.on_submitted(-batch.first)
+            if self._hooks.worker is not None:
+                self._hooks.worker.on_submitted(-batch.first)
         self._sender.flush()
         return RefSequence(self._client, batches)
 
@@ -211,6 +213,6 @@ class TaskClient:
 
     def _cancel_own(self, route: ActorRoute, number: int) -> bool:
         """Return whether this call is for an actor of this process, and will now never start."""
-        cancel = self._hooks.cancel_own_call
+        worker = self._hooks.worker
         is_own = route.process == self._session.process and not route.pending[number].is_late
-        return cancel is not None and is_own and cancel(route.actor, number)
+        return worker is not None and is_own and worker.cancel_own_call(route.actor, number)

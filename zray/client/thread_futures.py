@@ -19,11 +19,12 @@ from zray.client.sender import Sender
 from zray.options.timeout import seconds
 
 if TYPE_CHECKING:
+    from zray.client.core_worker import CoreWorker
     from zray.client.hooks import EmbeddingLoop
-    from zray.client.parts import Client, Ref
+    from zray.refs import ObjectRef
 
 T = TypeVar("T")
-_Work = Callable[[], "Client | None"]
+_Work = Callable[[], "CoreWorker | None"]
 """A job for the futures thread. It returns the client to flush if it may have submitted tasks."""
 _JOIN_S = 5.0
 
@@ -31,12 +32,12 @@ _JOIN_S = 5.0
 class RefFuture(concurrent.futures.Future[T]):
     """A future for the value of a ref. Timeouts are in seconds; None and infinity wait forever."""
 
-    _unretrieved: Ref | None = None
+    _unretrieved: ObjectRef[Any] | None = None
     """The ref of an error that counts as unhandled until result() or exception() is called."""
-    _awaited: Ref | None = None
+    _awaited: ObjectRef[Any] | None = None
     """The pending ref. Closures instead of this field would be a third of all GC-tracked objects.
     """
-    _unsent: Client | None = None
+    _unsent: CoreWorker | None = None
     """The client to flush before waiting, if the task may still be in a batch."""
     _has_callbacks = False
 
@@ -58,7 +59,7 @@ class RefFuture(concurrent.futures.Future[T]):
         self._has_callbacks = True
         super().add_done_callback(lambda future: None if _thread.is_exiting else fn(future))
 
-    def settle(self, ref: Ref) -> None:
+    def settle(self, ref: ObjectRef[Any]) -> None:
         """Set the result or exception from a ready ref."""
         client = ref.client
         client.waiter.notify_resumed()
@@ -86,7 +87,7 @@ class RefFuture(concurrent.futures.Future[T]):
         """Hand over to the futures thread, because unpickling runs user code."""
         _thread.submit(self._settle_awaited)
 
-    def _settle_awaited(self) -> Client | None:
+    def _settle_awaited(self) -> CoreWorker | None:
         ref, self._awaited = self._awaited, None
         if ref is None:
             return None
@@ -107,7 +108,7 @@ class LoopFuture(RefFuture[T]):
     A waiting thread reads the transport itself, as in get(), because it may be the loop's thread.
     """
 
-    def __init__(self, ref: Ref) -> None:
+    def __init__(self, ref: ObjectRef[Any]) -> None:
         super().__init__()
         self._ref = ref
         self._settling = threading.Lock()
@@ -141,11 +142,10 @@ class LoopFuture(RefFuture[T]):
         return None  # If another thread is resolving the future, it finishes soon.
 
 
-def future_of(ref: Ref) -> RefFuture[Any]:
+def future_of(ref: ObjectRef[Any]) -> RefFuture[Any]:
     """Return a future for the value of a ref."""
-    loop = ref.client.hooks.embedding_loop
-    if loop is not None:
-        return _embedded_future(ref, loop)
+    if (embedding := ref.client.hooks.embedding) is not None:
+        return _embedded_future(ref, embedding.loop)
     future: RefFuture[Any] = RefFuture()
     future.set_running_or_notify_cancel()
     future._awaited = ref
@@ -156,7 +156,7 @@ def future_of(ref: Ref) -> RefFuture[Any]:
     return future
 
 
-def _embedded_future(ref: Ref, loop: EmbeddingLoop) -> RefFuture[Any]:
+def _embedded_future(ref: ObjectRef[Any], loop: EmbeddingLoop) -> RefFuture[Any]:
     future = LoopFuture[Any](ref)
     future.set_running_or_notify_cancel()
 

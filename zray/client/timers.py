@@ -93,7 +93,7 @@ class Timers:
         self._wakeup.set()
 
     def tick_in(self, seconds: float) -> None:
-        """Have Hooks.on_tick called again within this time. Only that hook calls this."""
+        """Have Worker.on_tick() called again within this time. Only that hook calls this."""
         self.tick_at = time.monotonic() + seconds
 
     def set_alarm(self, callback: Callable[[], None], at: float) -> None:

@@ -44,7 +44,6 @@ class Admission:
         """If set, every call is refused with the error that this returns."""
         self.refused = 0
         self._warn_at = 0.0
-        runtime.hooks.on_refused = self._failed_call
         runtime.connection.keeps_results = True
         if in_flight_max is not None:
             self._guard()
@@ -129,7 +128,7 @@ class Admission:
         """Admit the calls that zray itself makes at shutdown."""
         self.rejection = self._in_flight_max = None
 
-    def _failed_call(self, error: errors.ZrayError, returns: int) -> int:
+    def failed_call(self, error: errors.ZrayError, returns: int) -> int:
         """Return the number of a new call whose outcome is `error`."""
         if isinstance(error, errors.PendingCallsLimitError):
             if self._in_flight_max is None:

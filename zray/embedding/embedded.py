@@ -32,7 +32,7 @@ from zray.actor import ActorHandle
 from zray.client import global_state
 from zray.client.asyncio_futures import settle_arrived
 from zray.client.core_worker import CoreWorker
-from zray.client.hooks import ReaderLoop
+from zray.client.hooks import Embedding, ReaderLoop
 from zray.interrupts.locks import OwnedRLock
 from zray.net.poller import READABLE, is_readable, new_poller
 from zray.net.timerfd import Timer
@@ -156,9 +156,13 @@ class Embedded:
         for descriptor in self._session_fds:
             self._epoll.register(descriptor, READABLE)
         connection.control.socket.setblocking(False)
-        runtime.hooks.embedding_loop = self.callbacks
         connection.transport.set_spinning(False)  # The CPU time of a service is its own.
-        runtime.hooks.reconnects = self._reconnector is not None
+        runtime.hooks.embedding = Embedding(
+            self.callbacks,
+            reconnects=self._reconnector is not None,
+            failed_call=self._admission.failed_call,
+            renewals_of=served.renewals_of,
+        )
         runtime.hooks.reader_loop = ReaderLoop(
             self._will_flush, connection.wakeup.set, self._refuse_deadlock, self._before_shutdown
         )
@@ -373,7 +377,9 @@ class Embedded:
 
     def _running_method(self) -> str | None:
         """Return the name of the running method of a served object, or None."""
-        execution = current() if (current := self._runtime.hooks.execution) is not None else None
+        execution = (
+            worker.execution() if (worker := self._runtime.hooks.worker) is not None else None
+        )
         return None if execution is None else execution.name
 
     # -- serving objects -------------------------------------------------------------------------

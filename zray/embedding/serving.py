@@ -77,9 +77,8 @@ class ServedObjects:
         """The actor id and the stand-in class id of each object."""
         self._missing: dict[ServedObject, str] = {}
         """The objects of a lost session that are not served yet, each with the last error."""
-        runtime.hooks.renewals_of = self._renewals_of
 
-    def _renewals_of(self, actor: bytes) -> dict[Any, Callable[[ActorHandle], None]] | None:
+    def renewals_of(self, actor: bytes) -> dict[Any, Callable[[ActorHandle], None]] | None:
         return next((each.renewals for each, live in self.live().items() if live == actor), None)
 
     def _ensure_service(self) -> Service:

@@ -14,7 +14,6 @@ from zray.serialization.blob import PLAIN
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
-    from zray.client.parts import Client
     from zray.client.slab import Slab
     from zray.protocol.arguments import ArgumentRecord
 
@@ -43,7 +42,7 @@ def small_size(*values: Any) -> int | None:
 class SharedArguments:
     """The arguments of several calls, serialized once and written to the store once."""
 
-    def __init__(self, client: Client, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def __init__(self, client: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.arguments = encode_arguments(client, args, kwargs)
         arrays = self.arguments.arrays.values()
         self.nbytes = self.arguments.encoded.nbytes + sum(each.nbytes for each in arrays)
@@ -66,7 +65,7 @@ class _CallArguments(Arguments):
         self.ref_args = {key: [*positions] for key, positions in source.ref_args.items()}
 
     def place(
-        self, client: Client, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
+        self, client: CoreWorker, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
     ) -> ArgumentRecord:
         shared = self._shared
         if shared.record is None:
@@ -119,7 +118,7 @@ def session() -> CoreWorker:
 
 def is_disconnected(runtime: CoreWorker) -> bool:
     """Return whether an embedding program has lost its node. Its calls then must not raise."""
-    return runtime.connection.node_died is not None and runtime.hooks.on_refused is not None
+    return runtime.connection.node_died is not None and runtime.hooks.embedding is not None
 
 
 def unmetered(submit: Callable[..., int], *args: Any) -> int:

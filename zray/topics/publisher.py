@@ -110,7 +110,7 @@ class Publisher(Library):
     def _publish(self, topic: Subscriptions, key: str | bytes, value: Any) -> None:
         runtime = self._runtime
         _is_publishing.set(True)
-        if runtime.hooks.embedding_loop is not None:
+        if runtime.hooks.embedding is not None:
             with self._lock:
                 self._send_queued()
                 if not self._queue and time.monotonic() < topic.valid_until:
@@ -143,7 +143,7 @@ class Publisher(Library):
             except errors.OptionError as error:  # The value is too large for a data-only call.
                 self._drop(topic, f"{subscription} cannot be sent them ({error})")
             except (errors.NodeDiedError, errors.TaskCancelledError) as error:
-                if runtime.hooks.on_refused is None:
+                if runtime.hooks.embedding is None:
                     raise
                 self._drop(topic, str(error))  # An embedding loop must go on.
 

@@ -196,8 +196,8 @@ class Topic:
 
 
 def _renewals_of(method: ActorMethod) -> dict[Any, Callable[[Any], None]]:
-    lookup = method._runtime.hooks.renewals_of
-    renewals = None if lookup is None else lookup(method._route.actor)
+    embedding = method._runtime.hooks.embedding
+    renewals = None if embedding is None else embedding.renewals_of(method._route.actor)
     return {} if renewals is None else renewals
 
 

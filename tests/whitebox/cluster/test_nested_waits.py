@@ -23,14 +23,14 @@ def at_sign(sign):
 def patiences(counter, signs):
     """Wait for actor calls and then for tasks, and return the `queued` flag of each wait."""
     runtime, known = zray.client.global_state.runtime(), []
-    patience = runtime.hooks.blocked_after_s
+    patience = runtime.hooks.worker.blocked_after_s
 
     def noted(queued):
         known.append(queued)
         (signs / str(len(known))).touch()  # No task finishes before its wait has begun.
         return patience(queued)
 
-    runtime.hooks.blocked_after_s = noted
+    runtime.hooks.worker.blocked_after_s = noted
     try:
         for _ in range(5):
             zray.get(counter.add.remote())
@@ -38,7 +38,7 @@ def patiences(counter, signs):
         zray.get(at_sign.options(num_cpus=0).remote(signs / str(len(known) + 1)))
         return known
     finally:
-        runtime.hooks.blocked_after_s = patience
+        runtime.hooks.worker.blocked_after_s = patience
 
 
 @pytest.mark.node(num_cpus=2)
@@ -54,7 +54,7 @@ def test_a_task_releases_its_cpu_immediately_only_when_it_waits_for_a_queued_tas
 @zray.remote(num_cpus=0)
 class Caller:
     def patience(self, queued):
-        return zray.client.global_state.runtime().hooks.blocked_after_s(queued)
+        return zray.client.global_state.runtime().hooks.worker.blocked_after_s(queued)
 
 
 def test_an_actor_without_a_cpu_never_reports_that_it_is_blocked(node):

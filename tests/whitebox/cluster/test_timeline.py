@@ -13,7 +13,7 @@ def test_the_event_buffer_is_bounded_and_dropped_events_are_counted():
     class Flooded(Calls):
         def shrink(self, rows_max):
             # Shrink the buffer, so that even a slow machine overflows it.
-            buffer = zray.client.global_state.runtime().hooks.on_work.__self__.context.events.buffer
+            buffer = zray.client.global_state.runtime().hooks.worker.context.events.buffer
             buffer._rows_max = buffer._short_rows_max = rows_max
 
     actor = zray.remote(Flooded).remote()

@@ -26,7 +26,7 @@ def test_a_worker_that_retires_during_task_cleanup_keeps_its_pending_results(tmp
     @ray.remote(max_calls=1)
     def outer():
         sys.stdout = SlowLog()
-        sys.stdout.worker = global_state.runtime().hooks.on_work.__self__.context
+        sys.stdout.worker = global_state.runtime().hooks.worker.context
         return [inner.remote()]
 
     (ref,) = ray.get(outer.remote(), timeout=20)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 from tests.offline import NODE, OfflineClient
@@ -113,7 +114,9 @@ def test_a_follower_woken_to_read_gets_time_to_start() -> None:
 def test_delayed_results_are_collected_before_the_flush() -> None:
     happened: list[str] = []
     client = OfflineClient()
-    client.hooks.on_results_delayed = lambda: happened.append("asked")
+    client.hooks.worker = SimpleNamespace(
+        on_results_delayed=lambda: happened.append("asked"), on_tick=bool, before_flush=bool
+    )
     client.sender.flush = lambda: happened.append("sent")
     timers = client.timers
     client.periodic.run()

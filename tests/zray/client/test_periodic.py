@@ -74,7 +74,11 @@ def test_nothing_is_read_while_another_thread_reads(client):
 
 def test_delayed_results_are_sent_even_while_other_threads_flush_constantly(client):
     """Those flushes, such as replies to the node's work stealing, do not include the results."""
-    client.hooks.on_results_delayed = lambda: client.gathered.append("results")
+    client.hooks.worker = SimpleNamespace(
+        on_results_delayed=lambda: client.gathered.append("results"),
+        on_tick=bool,
+        before_flush=bool,
+    )
     client.timers.arm_late()
     client.timers.flush_began = math.inf  # Another thread flushes constantly.
     for _ in range(2):
@@ -86,7 +90,11 @@ def test_delayed_results_are_sent_even_while_other_threads_flush_constantly(clie
 def test_arming_between_two_ticks_gives_two_more_ticks(client):
     """The first tick may come while the caller is still adding messages."""
     looks = []
-    client.hooks.on_results_delayed = lambda: looks.append(client.timers.armed)
+    client.hooks.worker = SimpleNamespace(
+        on_results_delayed=lambda: looks.append(client.timers.armed),
+        on_tick=bool,
+        before_flush=bool,
+    )
     client.timers.arm_late()
     client.periodic.run()
     client.timers.arm_late()
