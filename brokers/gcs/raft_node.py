@@ -20,6 +20,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
+from zray.protocol.codec import encode_unbounded
 from zray.protocol.packing import packb
 
 from ..raft.configuration import (
@@ -31,12 +32,11 @@ from ..raft.configuration import (
 )
 from ..raft.log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry
 from ..raft.messages import (
-    INSTALL_SNAPSHOT,
-    INSTALL_SNAPSHOT_RESPONSE,
-    RESPONSES,
+    InstallSnapshot,
+    InstallSnapshotResponse,
     RaftMessage,
-    pack_raft_message,
-    unpack_raft_message,
+    ToLeader,
+    decode_raft_message,
 )
 from ..raft.progress import RESEND_BYTES_PER_S, RESEND_S
 from ..raft.raft import Message, Raft
@@ -173,20 +173,19 @@ class RaftNode:
         Raises:
             RemoteProtocolError: the frame is malformed. It is ignored.
         """
-        message = unpack_raft_message(frame)
+        message = decode_raft_message(frame)
         if message.to != self.voter_id:
             return  # The message is for an earlier member at this address.
         if not self._accepts(message):
             return
         self._addresses[message.sender] = message.address
-        self.raft.step(message.sender, message.term, message.kind, message.fields, now)
+        self.raft.step(message.sender, message.term, message.rpc, now)
         if message.term != self.raft.term:
             return
-        if message.kind == INSTALL_SNAPSHOT and self.raft.leader == message.sender:
-            self._handle_install_snapshot(message.sender, *message.fields)
-        elif message.kind == INSTALL_SNAPSHOT_RESPONSE:
-            (number,) = message.fields
-            self._handle_snapshot_response(message.sender, number, now)
+        if isinstance(message.rpc, InstallSnapshot) and self.raft.leader == message.sender:
+            self._handle_install_snapshot(message.sender, message.rpc)
+        elif isinstance(message.rpc, InstallSnapshotResponse):
+            self._handle_snapshot_response(message.sender, message.rpc.chunk_number, now)
 
     @property
     def cluster_ids(self) -> tuple[bytes, ...]:
@@ -203,7 +202,7 @@ class RaftNode:
         if ours == theirs:
             return True
         if descends_from(theirs, ours) or (
-            message.kind in RESPONSES and descends_from(ours, theirs)
+            isinstance(message.rpc, ToLeader) and descends_from(ours, theirs)
         ):
             return True
         if message.sender not in self._foreign_members:
@@ -226,8 +225,8 @@ class RaftNode:
             return
         addresses, cluster_ids = self.raft.config.addresses, self.cluster_ids
         for message in messages:
-            header = (self.voter_id, self.address, message.to, message.term, message.kind)
-            frame = pack_raft_message(RaftMessage(*header, message.fields, cluster_ids))
+            header = (self.voter_id, self.address, message.to, message.term)
+            frame = encode_unbounded(RaftMessage(*header, message.rpc, cluster_ids))
             # A member that has moved keeps its old address in the configuration until there is a
             # leader, so try both addresses.
             listed, last_seen = addresses.get(message.to), self._addresses.get(message.to)
@@ -269,9 +268,7 @@ class RaftNode:
                 timeout_s = RESEND_S + sender.nbytes / RESEND_BYTES_PER_S
                 if now - sender.sent_at > timeout_s:
                     sender.sent_at = now
-                    self._send_messages(
-                        [Message(voter, self.raft.term, INSTALL_SNAPSHOT, sender.fields)]
-                    )
+                    self._send_messages([Message(voter, self.raft.term, sender.chunk)])
 
     def _send_next_chunk(self, voter: bytes, sender: SnapshotSender, now: float) -> None:
         try:
@@ -280,7 +277,7 @@ class RaftNode:
             del self._snapshot_senders[voter]  # The snapshot starts again.
             return
         sender.sent_at = now
-        self._send_messages([Message(voter, self.raft.term, INSTALL_SNAPSHOT, sender.fields)])
+        self._send_messages([Message(voter, self.raft.term, sender.chunk)])
 
     def _handle_snapshot_response(self, voter: bytes, number: int, now: float) -> None:
         sender = self._snapshot_senders.get(voter)
@@ -292,9 +289,9 @@ class RaftNode:
         else:
             self._send_next_chunk(voter, sender, now)
 
-    def _handle_install_snapshot(self, leader: bytes, number: int, *fields: Any) -> None:
-        last_index, last_term, revision, rows, changes = fields
-        is_new = self._snapshot_receiver.add_chunk(number, rows)
+    def _handle_install_snapshot(self, leader: bytes, chunk: InstallSnapshot) -> None:
+        number, last_index, last_term = chunk.chunk_number, chunk.last_index, chunk.last_term
+        is_new = self._snapshot_receiver.add_chunk(number, chunk.rows)
         raft = self.raft
         # If the log has the snapshot's last entry, it also has all earlier ones (log matching), and
         # the entries after it must be kept.
@@ -302,15 +299,15 @@ class RaftNode:
             last_index > raft.commit_index and self._store.entries.term_at(last_index) != last_term
         )
         is_needed = is_behind or not raft.is_initialized
-        if is_new and changes is not None and is_needed:
-            rows = self._snapshot_receiver.finish(changes)
+        if is_new and chunk.changes is not None and is_needed:
+            rows = self._snapshot_receiver.finish(chunk.changes)
             try:
-                self._store.replace(rows, revision, index=last_index, term=last_term)
+                self._store.replace(rows, chunk.revision, index=last_index, term=last_term)
             except GcsUnavailableError as error:
                 print(f"the leader's snapshot can't be written: {error}", flush=True)
                 return  # The leader retransmits the chunk.
             self.raft.on_snapshot_installed(stored_config(self._store))
-        self._send_messages([Message(leader, self.raft.term, INSTALL_SNAPSHOT_RESPONSE, [number])])
+        self._send_messages([Message(leader, self.raft.term, InstallSnapshotResponse(number))])
 
     # -- persistence -----------------------------------------------------------------------------
 

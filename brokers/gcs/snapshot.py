@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Any, Protocol
 
 from ..raft.log import RaftLog
+from ..raft.messages import InstallSnapshot
 from ..storage.store import Change, Entry, Row, State
 
 CHUNK_BYTES = 256 << 10
@@ -82,8 +83,8 @@ class SnapshotSender:
         self._after = b""
         self.chunk_number = -1
         """The number of the chunk in flight."""
-        self.fields: list[Any] = []
-        """The fields of its INSTALL_SNAPSHOT message."""
+        self.chunk: InstallSnapshot
+        """That chunk, once advance() has read the first."""
         self.sent_at = now
         self.nbytes = 0
         self.is_last = False
@@ -100,8 +101,10 @@ class SnapshotSender:
         self.is_last = not self._names
         changes = self._store.changes_since(self._start_revision) if self.is_last else None
         last_index, store = self._store.applied_index, self._store
-        position = (last_index, store.entries.term_at(last_index), store.revision)
-        self.fields = [self.chunk_number, *position, rows, changes]
+        last_term = store.entries.term_at(last_index)
+        assert last_term is not None, "the log always has the term of the last applied entry"
+        position = (last_index, last_term, store.revision)
+        self.chunk = InstallSnapshot(self.chunk_number, *position, rows, changes)
         self.nbytes = sum(len(key) + len(value) for _table, key, value, _created, _modified in rows)
 
 

@@ -41,21 +41,22 @@ messages and the other voters retransmit.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from .configuration import Configuration
 from .log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry, RaftLog
 from .messages import (
-    APPEND_ENTRIES,
-    APPEND_ENTRIES_RESPONSE,
-    HEARTBEAT,
-    HEARTBEAT_RESPONSE,
-    INSTALL_SNAPSHOT,
-    REQUEST_VOTE,
-    TIMEOUT_NOW,
-    VOTE_RESPONSE,
+    AppendEntries,
+    AppendEntriesResponse,
+    FromLeader,
+    Heartbeat,
+    HeartbeatResponse,
+    RequestVote,
+    Rpc,
+    TimeoutNow,
+    VoteResponse,
 )
 from .progress import Progress, quorum_value
 
@@ -88,8 +89,7 @@ class Message(Struct, frozen=True):
 
     to: bytes
     term: int
-    kind: int
-    fields: list[Any]
+    rpc: Rpc
 
 
 class _IndexedConfig(NamedTuple):
@@ -282,11 +282,11 @@ class Raft:
         """Record that the store committed an entry directly, as this is the only member."""
         self.commit_index = self._stable_index = self._log.last_index
 
-    def _send_after_sync(self, to: bytes, kind: int, *fields: Any) -> None:
-        self._messages_after_sync.append(Message(to, self.term, kind, list(fields)))
+    def _send_after_sync(self, to: bytes, rpc: Rpc) -> None:
+        self._messages_after_sync.append(Message(to, self.term, rpc))
 
-    def _send(self, to: bytes, kind: int, *fields: Any) -> None:
-        self._messages.append(Message(to, self.term, kind, list(fields)))
+    def _send(self, to: bytes, rpc: Rpc) -> None:
+        self._messages.append(Message(to, self.term, rpc))
 
     # -- leader election -------------------------------------------------------------------------
 
@@ -334,9 +334,9 @@ class Raft:
             self._set_hard_state(self.term + 1, self.voter_id)
         term = self.term + pre_vote
         self._votes = {self.voter_id: True}
-        fields = [pre_vote, self._log.last_index, self._log.last_term, force]
+        request = RequestVote(pre_vote, self._log.last_index, self._log.last_term, force)
         for voter in sorted(self.config.voters - {self.voter_id}):
-            self._messages_after_sync.append(Message(voter, term, REQUEST_VOTE, fields))
+            self._messages_after_sync.append(Message(voter, term, request))
         self._count_votes(now)
 
     def _count_votes(self, now: float) -> None:
@@ -357,8 +357,9 @@ class Raft:
                 self._election_deadline, now + self._pre_vote_backoff_s * (1 + self._random())
             )
 
-    def _handle_request_vote(self, sender: bytes, term: int, fields: list[Any], now: float) -> None:
-        pre_vote, last_log_index, last_log_term, force = fields
+    def _handle_request_vote(self, sender: bytes, term: int, rpc: RequestVote, now: float) -> None:
+        pre_vote, force = rpc.pre_vote, rpc.force
+        last_log_index, last_log_term = rpc.last_log_index, rpc.last_log_term
         has_live_leader = self.role == "leader" or (
             self.leader not in (b"", sender) and now - self._leader_contact_at < ELECTION_TIMEOUT_S
         )
@@ -380,29 +381,28 @@ class Raft:
         if granted and not pre_vote:
             self._set_hard_state(term, sender)
             self._election_deadline = self._random_election_deadline(now)
-        response = [pre_vote, granted]
-        self._messages_after_sync.append(
-            Message(sender, term if granted else self.term, VOTE_RESPONSE, response)
-        )
+        response = VoteResponse(pre_vote, granted)
+        self._messages_after_sync.append(Message(sender, term if granted else self.term, response))
 
     def _can_vote_for(self, sender: bytes, term: int) -> bool:
         return term == self.term and self._voted_for in (b"", sender) and self.role != "leader"
 
     # -- incoming messages -----------------------------------------------------------------------
 
-    def step(self, sender: bytes, term: int, kind: int, fields: list[Any], now: float) -> None:
+    def step(self, sender: bytes, term: int, rpc: Rpc, now: float) -> None:
         """Process a message from another member."""
-        if kind == REQUEST_VOTE:
-            self._handle_request_vote(sender, term, fields, now)
+        if isinstance(rpc, RequestVote):
+            self._handle_request_vote(sender, term, rpc, now)
             return
-        is_from_leader = kind in (HEARTBEAT, APPEND_ENTRIES, INSTALL_SNAPSHOT, TIMEOUT_NOW)
-        if term > self.term and not (kind == VOTE_RESPONSE and all(fields)):
+        is_from_leader = isinstance(rpc, FromLeader)
+        is_granted_pre_vote = isinstance(rpc, VoteResponse) and rpc.pre_vote and rpc.granted
+        if term > self.term and not is_granted_pre_vote:
             self._set_hard_state(term)
             self._become_follower(sender if is_from_leader else b"", now)
         elif term < self.term:
             if is_from_leader:
                 # The higher term makes the stale leader step down.
-                self._send_after_sync(sender, HEARTBEAT_RESPONSE, 0)
+                self._send_after_sync(sender, HeartbeatResponse(0))
             return
         if is_from_leader:
             if self.role != "follower" or self.leader != sender:
@@ -412,25 +412,21 @@ class Raft:
                 self._random_election_deadline(now),
             )
             self._pre_vote_backoff_s = PRE_VOTE_RETRY_S
-            self._handle_leader_message(sender, kind, fields, now)
-        elif kind == VOTE_RESPONSE:
-            pre_vote, granted = fields
-            if self.role == ("trial" if pre_vote else "candidate"):
-                self._votes[sender] = granted
+            self._handle_leader_message(sender, rpc, now)
+        elif isinstance(rpc, VoteResponse):
+            if self.role == ("trial" if rpc.pre_vote else "candidate"):
+                self._votes[sender] = rpc.granted
                 self._count_votes(now)
         elif self.role == "leader" and sender in self.progress:
-            self._handle_response(sender, kind, fields, now)
+            self._handle_response(sender, rpc, now)
 
-    def _handle_leader_message(
-        self, sender: bytes, kind: int, fields: list[Any], now: float
-    ) -> None:
-        if kind == HEARTBEAT:
-            leader_commit, read_round = fields
-            self.commit_index = max(self.commit_index, min(leader_commit, self._log.last_index))
-            self._send_after_sync(sender, HEARTBEAT_RESPONSE, read_round)
-        elif kind == APPEND_ENTRIES:
-            self._handle_append_entries(sender, *fields)
-        elif kind == TIMEOUT_NOW:
+    def _handle_leader_message(self, sender: bytes, rpc: Rpc, now: float) -> None:
+        if isinstance(rpc, Heartbeat):
+            self.commit_index = max(self.commit_index, min(rpc.commit_index, self._log.last_index))
+            self._send_after_sync(sender, HeartbeatResponse(rpc.read_round))
+        elif isinstance(rpc, AppendEntries):
+            self._handle_append_entries(sender, rpc)
+        elif isinstance(rpc, TimeoutNow):
             self._campaign(now, pre_vote=False, force=True)
 
     def on_disconnected(self, voter: bytes, now: float) -> None:
@@ -443,10 +439,8 @@ class Raft:
                 self._election_deadline, now + ELECTION_TIMEOUT_S / 4 * self._random()
             )
 
-    def _handle_append_entries(
-        self, sender: bytes, prev_log_index: int, prev_log_term: int, leader_commit: int, *rest: Any
-    ) -> None:
-        read_round, rows = rest
+    def _handle_append_entries(self, sender: bytes, rpc: AppendEntries) -> None:
+        prev_log_index, prev_log_term, rows = rpc.prev_log_index, rpc.prev_log_term, rpc.entries
         log = self._log
         new_entries = [
             LogEntry(index, body, entry_term, kind)
@@ -458,10 +452,7 @@ class Raft:
         elif log.term_at(prev_log_index) != prev_log_term or not self.is_initialized:
             self._send_after_sync(
                 sender,
-                APPEND_ENTRIES_RESPONSE,
-                False,
-                self._conflict_hint(prev_log_index),
-                read_round,
+                AppendEntriesResponse(False, self._conflict_hint(prev_log_index), rpc.read_round),
             )
             return
         for offset, entry in enumerate(new_entries):
@@ -474,8 +465,8 @@ class Raft:
             self._append_configs(new_entries[offset:])
             break
         match_index = max(prev_log_index + len(rows), self.commit_index)
-        self.commit_index = max(self.commit_index, min(leader_commit, match_index))
-        self._send_after_sync(sender, APPEND_ENTRIES_RESPONSE, True, match_index, read_round)
+        self.commit_index = max(self.commit_index, min(rpc.commit_index, match_index))
+        self._send_after_sync(sender, AppendEntriesResponse(True, match_index, rpc.read_round))
 
     def _conflict_hint(self, prev_log_index: int) -> int:
         """Return the last index at which the logs may match, skipping a whole conflicting term."""
@@ -586,7 +577,7 @@ class Raft:
                 )
             if not self._send_entries(voter, progress, now):
                 commit_index = min(self.commit_index, progress.match_index)
-                self._send(voter, HEARTBEAT, commit_index, self.read_round)
+                self._send(voter, Heartbeat(commit_index, self.read_round))
 
     def _send_entries(self, voter: bytes, progress: Progress, now: float) -> bool:
         """Send a follower its unsent entries or a probe. Return whether a message was sent."""
@@ -601,23 +592,22 @@ class Raft:
             entries = self._log.entries_after(progress.sent_index, APPEND_BYTES_MAX)
             rows = [(entry.term, entry.kind, entry.body) for entry in entries]
             fields = (progress.sent_index, prev_log_term, self.commit_index, self.read_round, rows)
-            self._send(voter, APPEND_ENTRIES, *fields)
+            self._send(voter, AppendEntries(*fields))
             nbytes = sum(len(entry.body) for entry in entries)
             progress.on_sent(progress.sent_index + len(entries), nbytes, now)
             if progress.sent_index >= self._log.last_index:
                 return True
 
-    def _handle_response(self, sender: bytes, kind: int, fields: list[Any], now: float) -> None:
+    def _handle_response(self, sender: bytes, rpc: Rpc, now: float) -> None:
         progress = self.progress[sender]
         progress.last_response_at, progress.is_disconnected = now, False
-        if kind == HEARTBEAT_RESPONSE:
-            (read_round,) = fields
-            progress.read_round = max(progress.read_round, read_round)
-        elif kind == APPEND_ENTRIES_RESPONSE:
-            success, match_index, read_round = fields
-            progress.read_round = max(progress.read_round, read_round)
-            if success:
-                progress.on_acknowledged(match_index, read_round, now)
+        if isinstance(rpc, HeartbeatResponse):
+            progress.read_round = max(progress.read_round, rpc.read_round)
+        elif isinstance(rpc, AppendEntriesResponse):
+            match_index = rpc.match_index
+            progress.read_round = max(progress.read_round, rpc.read_round)
+            if rpc.success:
+                progress.on_acknowledged(match_index, rpc.read_round, now)
             # A follower that has restarted may need a snapshot again.
             elif match_index == NEEDS_SNAPSHOT or not progress.is_match_known:
                 progress.sent_index, progress.resend_at = match_index, 0.0
@@ -638,7 +628,7 @@ class Raft:
             transfer is not None
             and self.progress[transfer.transferee].match_index == self._log.last_index
         ):
-            self._send(transfer.transferee, TIMEOUT_NOW)
+            self._send(transfer.transferee, TimeoutNow())
 
     def step_down(self, now: float) -> None:
         """Give up the leadership, for example because the disk is full."""

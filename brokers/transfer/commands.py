@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
-from zray.protocol.transfer_messages import Message
+from zray.protocol.transfer_messages import TransferMessage
 
 Peer = bytes
 """The routing id of a node's bulk socket, which changes when the node restarts."""
@@ -80,7 +80,7 @@ class Send(Struct):
     """Send a message without a payload."""
 
     peer: Peer
-    message: Message
+    message: TransferMessage
 
 
 class SendChunk(Struct):

@@ -22,9 +22,10 @@ from zray.net.curve import ClusterKeys, Role
 from zray.net.poller import READABLE, new_poller
 from zray.net.transfer_sockets import TransferSockets
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol.codec import encode
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
-from zray.protocol.transfer_messages import Chunk, pack, unpack
+from zray.protocol.transfer_messages import Chunk, decode
 from zray.store.segment import Segment
 
 from .commands import Arrived, Failed, NodeCommand, Peer, Send, SendChunk, SendOnLink
@@ -332,7 +333,7 @@ class _Loop:
         has_events = False
         for command in self.transfer.take_commands(self.now):
             if isinstance(command, Send):
-                self.link.send(command.peer, pack(command.message))
+                self.link.send(command.peer, encode(command.message))
             elif isinstance(command, SendChunk):
                 self._send_chunk(command)
             else:
@@ -394,7 +395,7 @@ class _Loop:
         # No other reference to the view may be kept, because its destruction signals the release.
         self._chunks_in_flight += 1
         self.counts["sent_bytes"] += command.nbytes
-        header = pack(Chunk(command.pull, command.chunk))
+        header = encode(Chunk(command.pull, command.chunk))
         view = self.segment.writable(command.offset, command.nbytes).toreadonly()
         self.link.send_chunk(command.peer, header, view, released)
 
@@ -405,7 +406,7 @@ class _Loop:
             return False
         peer, header, has_payload = received
         try:
-            message = unpack(header) if peer else None
+            message = decode(header) if peer else None
         except RemoteProtocolError:
             message = None
         if isinstance(message, Chunk) and has_payload and peer not in self.no_sources:

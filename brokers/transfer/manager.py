@@ -41,7 +41,7 @@ from collections.abc import Iterable
 
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
-from zray.protocol.transfer_messages import Ask, Chunk, Drop, Gone, Have, Message
+from zray.protocol.transfer_messages import Ask, Chunk, Drop, Gone, Have, TransferMessage, chunks_of
 
 from .commands import Command, Peer
 from .pull_manager import WINDOW_BYTES, PullManager
@@ -141,7 +141,9 @@ class TransferManager:
 
     # -- calls from the transfer thread ----------------------------------------------------------
 
-    def received(self, peer: Peer, message: Message, now: float, *, is_source: bool = True) -> None:
+    def received(
+        self, peer: Peer, message: TransferMessage, now: float, *, is_source: bool = True
+    ) -> None:
         """Handle a message other than CHUNK. ``is_source`` allows pulling from the sender."""
         match message:
             case Ask():
@@ -149,7 +151,7 @@ class TransferManager:
                     self.pulls.add_requester_as_source(peer, message.object, now)
                 self.pushes.on_request(peer, message, now)
             case Have(pull, refused, gained):
-                self.pulls.on_have(peer, pull, refused, gained, now)
+                self.pulls.on_have(peer, pull, chunks_of(refused), chunks_of(gained), now)
             case Gone(pull, reason):
                 self.pulls.source_failed(peer, pull, reason)
             case Drop(pull):

@@ -14,7 +14,15 @@ from collections.abc import Callable
 
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import PULLED, Purpose
-from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, Gone, Have, chunk_count, chunk_span
+from zray.protocol.transfer_messages import (
+    CHUNK_BYTES,
+    Ask,
+    Gone,
+    Have,
+    chunk_count,
+    chunk_span,
+    runs_of,
+)
 
 from .commands import Command, FreeExtent, Locate, Peer, Send, SendChunk, Unpin
 from .copies import Copy, Reader
@@ -274,7 +282,8 @@ class PushManager:
         """Send the pending HAVE messages, and then chunks to each node in turn."""
         to_notify, self._to_notify = self._to_notify, {}
         for reader in to_notify.values():
-            self._emit(Send(reader.peer, Have(reader.number, reader.refused, reader.gained)))
+            have = Have(reader.number, runs_of(reader.refused), runs_of(reader.gained))
+            self._emit(Send(reader.peer, have))
             reader.refused, reader.gained = [], []
         while self._send_order:
             peer = self._send_order.popleft()

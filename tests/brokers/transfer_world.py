@@ -20,8 +20,9 @@ from zray.brokers.transfer.commands import (
     Unpin,
 )
 from zray.brokers.transfer.manager import TransferManager
+from zray.protocol.codec import encode
 from zray.protocol.purposes import Purpose
-from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, pack, unpack
+from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, decode
 
 MIB = CHUNK_BYTES
 SPACE = 1 << 40
@@ -95,7 +96,7 @@ class Node:
                     self.pins[offset] -= 1
                     assert self.pins[offset] >= 0
                 case Send(peer, message):
-                    self.world.post(self.name, peer, unpack(pack(message)))
+                    self.world.post(self.name, peer, decode(encode(message)))
                 case SendChunk():
                     self.world.post(self.name, command.peer, command)
         self.transfer.check()

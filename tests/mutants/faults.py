@@ -158,7 +158,7 @@ FAULTS = (
         "brokers/raft/raft.py",
         "        self._send_after_sync(sender, APPEND_ENTRIES_RESPONSE, True, match_index, re"
         "ad_round)\n",
-        "        self._send(sender, APPEND_ENTRIES_RESPONSE, True, match_index, read_round)\n",
+        "        self._send(sender, AppendEntriesResponse(True, match_index",
         _CONSENSUS + "test_an_entry_is_persisted_before_it_is_acknowledged",
     ),
     Fault(
@@ -178,8 +178,8 @@ FAULTS = (
     Fault(
         "a follower commits beyond the verified prefix",
         "brokers/raft/raft.py",
-        "self.commit_index = max(self.commit_index, min(leader_commit, match_index))",
-        "self.commit_index = max(self.commit_index, min(leader_commit, log.last_index))",
+        "self.commit_index = max(self.commit_index, min(rpc.commit_index, match_index))",
+        "self.commit_index = max(self.commit_index, min(rpc.commit_index, log.last_index))",
         _CONSENSUS + "test_a_follower_commits_only_entries_that_it_has_matched",
     ),
     Fault(

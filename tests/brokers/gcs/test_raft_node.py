@@ -14,14 +14,14 @@ from zray.brokers.gcs.wire import RENEWED, REPLIES, UNAVAILABLE
 from zray.brokers.raft.configuration import Configuration, RaftMember, next_configuration
 from zray.brokers.raft.log import ENTRY_CONF_CHANGE
 from zray.brokers.raft.messages import (
-    INSTALL_SNAPSHOT,
-    INSTALL_SNAPSHOT_RESPONSE,
+    InstallSnapshot,
+    InstallSnapshotResponse,
     RaftMessage,
-    pack_raft_message,
 )
 from zray.brokers.storage.store import Reader
 from zray.brokers.storage.wal_store import changes_of
 from zray.errors import GcsError, GcsUnavailableError
+from zray.protocol.codec import encode
 
 LARGE = ("KV_PUT", ("n", b"large", bytes(30_000), False))
 """A command that needs a new log file."""
@@ -281,7 +281,7 @@ def test_a_late_snapshot_rolls_nothing_back() -> None:
     for number, changes in ((0, None), (1, [])):
         fields = [number, 1, 1, 1, [], changes]
         head = (first.voter_id, first.address, second.voter_id, first.voter.raft.term)
-        frame = pack_raft_message(RaftMessage(*head, INSTALL_SNAPSHOT, fields))
+        frame = encode(RaftMessage(*head, InstallSnapshot(*fields)))
         second.voter.on_message(frame, world.now)
     assert second.store.scan("kv").entries == rows
 
@@ -296,7 +296,7 @@ def test_a_snapshot_acknowledgement_from_a_removed_member_is_harmless() -> None:
     first.hear(("VOTER_REMOVE", (second.voter_id,)))
     first.run()
     head = (second.voter_id, second.address, first.voter_id, first.voter.raft.term)
-    frame = pack_raft_message(RaftMessage(*head, INSTALL_SNAPSHOT_RESPONSE, [copy.chunk_number]))
+    frame = encode(RaftMessage(*head, InstallSnapshotResponse(copy.chunk_number)))
     first.voter.on_message(frame, world.now)
     world.settle()
     assert first.voter.raft.config.voters == {first.voter_id}
@@ -317,7 +317,7 @@ def test_a_snapshot_does_not_truncate_the_log_of_a_restarted_voter() -> None:
     assert second.voter.raft.commit_index < last - 1
     fields = [0, last - 1, entries.term_at(last - 1), 1, [], []]
     head = (first.voter_id, first.address, second.voter_id, first.voter.raft.term)
-    frame = pack_raft_message(RaftMessage(*head, INSTALL_SNAPSHOT, fields))
+    frame = encode(RaftMessage(*head, InstallSnapshot(*fields)))
     second.voter.on_message(frame, world.now)
     assert second.store.entries.last_index == last
     world.passes(0.5)

@@ -11,7 +11,9 @@ from tests.brokers.gcs.voters_world import PEER, World
 from tests.brokers.raft.test_raft import ONE, leading, saved
 from zray.brokers.gcs.wire import REPLIES
 from zray.brokers.raft.log import ENTRY_NORMAL
-from zray.brokers.raft.messages import APPEND_ENTRIES_RESPONSE
+from zray.brokers.raft.messages import (
+    AppendEntriesResponse,
+)
 from zray.brokers.raft.raft import ELECTION_TIMEOUT_S
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
@@ -114,10 +116,10 @@ def test_a_leader_does_not_spin_while_its_transferee_catches_up(world: World) ->
 
 def test_a_leader_counts_itself_in_the_quorum_only_after_it_persists_the_entry() -> None:
     one = leading(1, term=1)
-    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
+    one.step(ONE, 2, AppendEntriesResponse(True, 2, 0), 1.0)
     assert one.commit_index == 2
     one.propose(b"new", ENTRY_NORMAL, 1.0)
-    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
+    one.step(ONE, 2, AppendEntriesResponse(True, 3, 0), 1.0)
     assert one.commit_index == 2, "only one of three voters has persisted the entry"
     saved(one)
     assert one.commit_index == 3

@@ -6,17 +6,18 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.brokers.raft.configuration import Configuration, RaftMember
 from zray.brokers.raft.log import HardState, LogEntry, RaftLog
 from zray.brokers.raft.messages import (
-    APPEND_ENTRIES,
-    APPEND_ENTRIES_RESPONSE,
-    HEARTBEAT,
-    HEARTBEAT_RESPONSE,
-    REQUEST_VOTE,
-    TIMEOUT_NOW,
-    VOTE_RESPONSE,
+    AppendEntries,
+    AppendEntriesResponse,
+    Heartbeat,
+    HeartbeatResponse,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
 )
 from zray.brokers.raft.raft import (
     ELECTION_TIMEOUT_S,
@@ -58,7 +59,7 @@ def saved(one: Raft) -> list[Message]:
 
 
 def said(words: list[Message], kind: int) -> list[Any]:
-    return [each.fields for each in words if each.kind == kind]
+    return [[*astuple(each.rpc)] for each in words if type(each.rpc) is kind]
 
 
 def leading(*terms: int, term: int) -> Raft:
@@ -66,14 +67,13 @@ def leading(*terms: int, term: int) -> Raft:
     one = consensus(*terms, term=term)
     one.tick(1.0)
     assert (
-        said(saved(one), REQUEST_VOTE) == [[True, len(terms), terms[-1] if terms else 0, False]] * 2
+        said(saved(one), RequestVote) == [[True, len(terms), terms[-1] if terms else 0, False]] * 2
     )
-    one.step(ONE, term + 1, VOTE_RESPONSE, [True, True], 1.0)
+    one.step(ONE, term + 1, VoteResponse(True, True), 1.0)
     assert (
-        said(saved(one), REQUEST_VOTE)
-        == [[False, len(terms), terms[-1] if terms else 0, False]] * 2
+        said(saved(one), RequestVote) == [[False, len(terms), terms[-1] if terms else 0, False]] * 2
     )
-    one.step(ONE, term + 1, VOTE_RESPONSE, [False, True], 1.0)
+    one.step(ONE, term + 1, VoteResponse(False, True), 1.0)
     assert one.role == "leader"
     saved(one)
     return one
@@ -82,65 +82,65 @@ def leading(*terms: int, term: int) -> Raft:
 def append(one: Raft, before: int, before_term: int, committed: int, *terms: int) -> None:
     rows = [[term, 1, b"%d" % index] for index, term in enumerate(terms, before + 1)]
     fields = [before, before_term, committed, 0, rows]
-    one.step(ONE, 9, APPEND_ENTRIES, fields, 1.0)
+    one.step(ONE, 9, AppendEntries(*fields), 1.0)
 
 
 def test_a_vote_is_persisted_before_it_is_granted() -> None:
     one = consensus(1, 1)
-    one.step(ONE, 2, REQUEST_VOTE, [False, 2, 1, False], 1.0)
+    one.step(ONE, 2, RequestVote(False, 2, 1, False), 1.0)
     assert one.take_messages() == []
     assert one.unstable() == ([], HardState(2, ONE))
-    assert said(saved(one), VOTE_RESPONSE) == [[False, True]]
+    assert said(saved(one), VoteResponse) == [[False, True]]
 
 
 def test_a_voter_grants_one_vote_per_term() -> None:
     one = consensus(1)
     for voter in (ONE, TWO, ONE):
-        one.step(voter, 2, REQUEST_VOTE, [False, 1, 1, False], 1.0)
-    assert said(saved(one), VOTE_RESPONSE) == [[False, True], [False, False], [False, True]]
+        one.step(voter, 2, RequestVote(False, 1, 1, False), 1.0)
+    assert said(saved(one), VoteResponse) == [[False, True], [False, False], [False, True]]
 
 
 def test_a_repeated_vote_request_is_persisted_only_once() -> None:
     """Recovery would treat the log after a duplicate vote record as damaged."""
     one = consensus(1)
     for vote in (HardState(2, ONE), None):
-        one.step(ONE, 2, REQUEST_VOTE, [False, 1, 1, False], 1.0)
+        one.step(ONE, 2, RequestVote(False, 1, 1, False), 1.0)
         assert one.unstable() == ([], vote)
-        assert said(saved(one), VOTE_RESPONSE) == [[False, True]]
+        assert said(saved(one), VoteResponse) == [[False, True]]
 
 
 @pytest.mark.parametrize(("last", "last_term"), [(1, 2), (9, 1)])
 def test_a_candidate_with_an_outdated_log_gets_no_vote(last: int, last_term: int) -> None:
     one = consensus(1, 2)
-    one.step(ONE, 3, REQUEST_VOTE, [False, last, last_term, False], 1.0)
-    assert said(saved(one), VOTE_RESPONSE) == [[False, False]]
+    one.step(ONE, 3, RequestVote(False, last, last_term, False), 1.0)
+    assert said(saved(one), VoteResponse) == [[False, False]]
 
 
 def test_a_follower_with_a_live_leader_grants_no_vote() -> None:
     one = consensus(1, term=2)
-    one.step(ONE, 2, HEARTBEAT, [0, 0], 1.0)
+    one.step(ONE, 2, Heartbeat(0, 0), 1.0)
     for is_trial in (True, False):
-        one.step(TWO, 7, REQUEST_VOTE, [is_trial, 9, 6, False], 1.0 + ELECTION_TIMEOUT_S / 2)
-    assert said(saved(one), VOTE_RESPONSE) == []
+        one.step(TWO, 7, RequestVote(is_trial, 9, 6, False), 1.0 + ELECTION_TIMEOUT_S / 2)
+    assert said(saved(one), VoteResponse) == []
     assert one.term == 2
     # Exceptions: a leadership transfer, the leader itself, and an election timeout.
-    one.step(TWO, 3, REQUEST_VOTE, [False, 9, 2, True], 1.1)
-    one.step(ONE, 4, HEARTBEAT, [0, 0], 1.2)
-    one.step(ONE, 5, REQUEST_VOTE, [False, 9, 2, False], 1.3)
-    one.step(TWO, 6, REQUEST_VOTE, [False, 9, 2, False], 1.3 + ELECTION_TIMEOUT_S)
-    assert said(saved(one), VOTE_RESPONSE) == [[False, True]] * 3
+    one.step(TWO, 3, RequestVote(False, 9, 2, True), 1.1)
+    one.step(ONE, 4, Heartbeat(0, 0), 1.2)
+    one.step(ONE, 5, RequestVote(False, 9, 2, False), 1.3)
+    one.step(TWO, 6, RequestVote(False, 9, 2, False), 1.3 + ELECTION_TIMEOUT_S)
+    assert said(saved(one), VoteResponse) == [[False, True]] * 3
 
 
 @pytest.mark.parametrize(("other", "goes_on"), [(TWO, False), (b"a_______", True)])
 def test_one_of_two_simultaneous_precandidates_continues(other: bytes, goes_on: bool) -> None:
     one = consensus(1)
     one.tick(1.0)
-    one.step(other, 2, REQUEST_VOTE, [True, 1, 1, False], 1.0 + PRE_VOTE_RETRY_S / 2)
-    assert said(saved(one), VOTE_RESPONSE) == [[True, not goes_on]]
+    one.step(other, 2, RequestVote(True, 1, 1, False), 1.0 + PRE_VOTE_RETRY_S / 2)
+    assert said(saved(one), VoteResponse) == [[True, not goes_on]]
     assert one.role == ("trial" if goes_on else "follower")
     # The tie-break expires, because this voter may be unable to reach a quorum.
-    one.step(other, 2, REQUEST_VOTE, [True, 1, 1, False], 1.0 + PRE_VOTE_RETRY_S)
-    assert said(saved(one), VOTE_RESPONSE) == [[True, True]]
+    one.step(other, 2, RequestVote(True, 1, 1, False), 1.0 + PRE_VOTE_RETRY_S)
+    assert said(saved(one), VoteResponse) == [[True, True]]
 
 
 def test_a_failed_election_is_retried_soon_and_then_with_backoff() -> None:
@@ -159,10 +159,10 @@ def test_a_failed_election_is_retried_soon_and_then_with_backoff() -> None:
 def test_a_candidate_waits_for_slow_voters_unless_a_vote_is_denied() -> None:
     one = consensus(1)
     one.tick(1.0)
-    one.step(ONE, 2, VOTE_RESPONSE, [True, True], 1.0)
+    one.step(ONE, 2, VoteResponse(True, True), 1.0)
     assert one.role == "candidate"
     assert one.next_deadline >= 1.0 + ELECTION_TIMEOUT_S
-    one.step(ONE, 2, VOTE_RESPONSE, [False, False], 1.0)
+    one.step(ONE, 2, VoteResponse(False, False), 1.0)
     assert one.next_deadline < 1.0 + ELECTION_TIMEOUT_S
 
 
@@ -171,14 +171,14 @@ def test_an_entry_is_persisted_before_it_is_acknowledged() -> None:
     append(one, 1, 1, 0, 9)
     assert one.take_messages() == []
     assert one.unstable() == ([LogEntry(2, b"2", 9)], HardState(9))
-    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[True, 2, 0]]
+    assert said(saved(one), AppendEntriesResponse) == [[True, 2, 0]]
 
 
 def test_matching_entries_are_never_truncated() -> None:
     """An old message may arrive late or twice, after later entries were acknowledged."""
     one = consensus(1, 9, 9, 9)
     append(one, 1, 1, 0, 9)
-    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[True, 2, 0]]
+    assert said(saved(one), AppendEntriesResponse) == [[True, 2, 0]]
     assert one.unstable()[0] == []
     append(one, 4, 9, 4)
     assert one.commit_index == 4
@@ -187,7 +187,7 @@ def test_matching_entries_are_never_truncated() -> None:
 def test_a_conflicting_entry_replaces_uncommitted_entries() -> None:
     one = consensus(1, 2, 2, 2)
     append(one, 3, 9, 0, 9)
-    assert said(saved(one), APPEND_ENTRIES_RESPONSE) == [[False, 1, 0]], (
+    assert said(saved(one), AppendEntriesResponse) == [[False, 1, 0]], (
         "the hint is the index at which the logs may match"
     )
     append(one, 1, 1, 2, 9)
@@ -204,10 +204,10 @@ def test_a_follower_commits_only_entries_that_it_has_matched() -> None:
 
 def test_an_entry_of_an_earlier_term_commits_only_with_one_of_the_current_term() -> None:
     one = leading(2, 2, term=3)
-    one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
+    one.step(ONE, 4, AppendEntriesResponse(True, 2, 0), 1.0)
     assert one.commit_index == 0, "another leader could still overwrite the entry"
     assert not one.may_serve
-    one.step(ONE, 4, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
+    one.step(ONE, 4, AppendEntriesResponse(True, 3, 0), 1.0)
     assert one.commit_index == 3
     assert one.may_serve
 
@@ -215,15 +215,15 @@ def test_an_entry_of_an_earlier_term_commits_only_with_one_of_the_current_term()
 def test_a_new_leader_appends_a_noop_entry() -> None:
     one = consensus(2, term=3)
     one.tick(1.0)
-    one.step(ONE, 4, VOTE_RESPONSE, [True, True], 1.0)
+    one.step(ONE, 4, VoteResponse(True, True), 1.0)
     saved(one)
-    one.step(ONE, 4, VOTE_RESPONSE, [False, True], 1.0)
+    one.step(ONE, 4, VoteResponse(False, True), 1.0)
     assert one.unstable()[0] == [LogEntry(2, NOOP, 4)]
 
 
 def test_a_leader_without_a_quorum_steps_down() -> None:
     one = leading(1, term=1)
-    one.step(ONE, 2, HEARTBEAT_RESPONSE, [0], 1.5)
+    one.step(ONE, 2, HeartbeatResponse(0), 1.5)
     one.tick(1.5 + ELECTION_TIMEOUT_S)
     assert one.role == "leader"
     one.tick(1.6 + 2 * ELECTION_TIMEOUT_S)
@@ -233,10 +233,10 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
 def test_a_read_index_round_completes_when_a_quorum_acknowledges_it() -> None:
     one = leading(1, term=1)
     first, second = one.request_read_index(1.0), one.request_read_index(1.0)
-    one.step(ONE, 2, HEARTBEAT_RESPONSE, [first], 1.0)
+    one.step(ONE, 2, HeartbeatResponse(first), 1.0)
     assert one.is_read_confirmed(first)
     assert not one.is_read_confirmed(second)
-    one.step(TWO, 2, HEARTBEAT_RESPONSE, [second], 1.0)
+    one.step(TWO, 2, HeartbeatResponse(second), 1.0)
     assert one.is_read_confirmed(second)
 
 
@@ -244,18 +244,18 @@ def test_a_leader_transfers_leadership_when_the_transferee_has_caught_up() -> No
     one = leading(1, term=1)
     one.take_messages()
     one.transfer_leadership(ONE, 1.0)
-    assert said(one.take_messages(), TIMEOUT_NOW) == []
+    assert said(one.take_messages(), TimeoutNow) == []
     assert one.is_transferring
-    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 2, 0], 1.0)
-    assert said(one.take_messages(), TIMEOUT_NOW) == [[]]
+    one.step(ONE, 2, AppendEntriesResponse(True, 2, 0), 1.0)
+    assert said(one.take_messages(), TimeoutNow) == [[]]
 
 
 def test_a_follower_that_restarted_without_tables_gets_a_snapshot() -> None:
     one = leading(1, 1, 1, term=1)
-    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [True, 3, 0], 1.0)
-    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, 1, 0], 1.0)
+    one.step(ONE, 2, AppendEntriesResponse(True, 3, 0), 1.0)
+    one.step(ONE, 2, AppendEntriesResponse(False, 1, 0), 1.0)
     assert not one.progress[ONE].needs_snapshot, "the response is stale"
-    one.step(ONE, 2, APPEND_ENTRIES_RESPONSE, [False, NEEDS_SNAPSHOT, 0], 1.0)
+    one.step(ONE, 2, AppendEntriesResponse(False, NEEDS_SNAPSHOT, 0), 1.0)
     assert one.progress[ONE].needs_snapshot
 
 

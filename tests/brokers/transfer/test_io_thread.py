@@ -37,6 +37,7 @@ from zray.net.curve import ClusterKeys, KeyPair, Role, make_pair, secure_client
 from zray.net.curve_router import announce
 from zray.net.transfer_sockets import TransferSockets
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol.codec import encode
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import (
     CHUNK_BYTES,
@@ -44,8 +45,7 @@ from zray.protocol.transfer_messages import (
     Chunk,
     chunk_count,
     chunk_span,
-    pack,
-    unpack,
+    decode,
 )
 from zray.store.segment import Segment
 
@@ -290,7 +290,7 @@ def test_an_object_stays_pinned_until_zeromq_releases_its_chunks(ends):
 
         def ask_till_sent() -> bool:
             # The first request may arrive before the source knows the reader.
-            link.send(source.name, pack(Ask(1, OBJECT, 30 * MIB, 0, list(range(8)))))
+            link.send(source.name, encode(Ask(1, OBJECT, 30 * MIB, 0, list(range(8)))))
             return bool(sent()["sent_bytes"] == SEND_BYTES)
 
         settle([source], ask_till_sent, "as much as one node may have")
@@ -343,17 +343,17 @@ def test_unknown_peers_and_malformed_messages_are_counted_and_ignored(ends):
         socket = context.socket(zmq.DEALER)
         announce(socket, b"stranger")
         socket.connect(source.bulk.endpoint)
-        socket.send(pack(Ask(1, OBJECT, 9 * MIB, 0, [0])))
-        socket.send_multipart([pack(Chunk(1, 0)), b"y", b"z"])
+        socket.send(encode(Ask(1, OBJECT, 9 * MIB, 0, [0])))
+        socket.send_multipart([encode(Chunk(1, 0)), b"y", b"z"])
         known = context.socket(zmq.DEALER)
         announce(known, b"known")
         source.bulk.connect(b"known", "tcp://127.0.0.1:1")
         known.connect(source.bulk.endpoint)
         for frames in (
             [b"\xc1"],
-            [pack(Chunk(1, 0))],
+            [encode(Chunk(1, 0))],
             [b"", os.urandom(5), b""],
-            [pack(Ask(1, OBJECT, 9 * MIB, 0, [0])), b"more"],
+            [encode(Ask(1, OBJECT, 9 * MIB, 0, [0])), b"more"],
         ):
             known.send_multipart(frames)
         refused = source.bulk.statistics
@@ -379,7 +379,7 @@ def test_chunks_are_accepted_only_from_permitted_sources(ends, is_source):
         puller.bulk.connect(b"gateway", "tcp://127.0.0.1:1", is_source=is_source)
         wait_until(lambda: not puller.bulk._queues.jobs)  # Until then the peer is unknown.
         socket.connect(puller.bulk.endpoint)
-        socket.send_multipart([pack(Chunk(1, 0)), bytes(MIB)])
+        socket.send_multipart([encode(Chunk(1, 0)), bytes(MIB)])
         counts = puller.bulk.statistics
         counted = "received_bytes" if is_source else "refused_messages"
         settle([source, puller], lambda: counts()[counted], "the chunk")
@@ -406,14 +406,14 @@ def test_a_source_that_sends_a_chunk_of_the_wrong_length_is_dropped(ends, payloa
             return liar.receive()
 
         _, header, _ = wait_until(asked)
-        ask = unpack(header)
+        ask = decode(header)
         assert isinstance(ask, Ask)
         puller.bulk.pull(OBJECT, 3 * MIB, [source.name], Purpose.GET)
         wait_until(lambda: not puller.bulk._queues.jobs)  # The bad chunk must arrive after this.
         socket = context.socket(zmq.DEALER)
         announce(socket, b"liar")
         socket.connect(puller.bulk.endpoint)
-        socket.send_multipart([pack(Chunk(ask.pull, ask.chunks[0])), *payload])
+        socket.send_multipart([encode(Chunk(ask.pull, ask.chunks[0])), *payload])
         settle([source, puller], lambda: OBJECT in puller.ended, "the object")
         assert isinstance(puller.ended[OBJECT], Arrived)
         assert puller.bytes_of(OBJECT) == source.bytes_of(OBJECT)
@@ -456,7 +456,7 @@ def _hostile(name: bytes, pair: KeyPair | None, end: End, server_key: bytes) -> 
     if pair is not None:
         secure_client(socket, pair, server_key)
     socket.connect(end.bulk.endpoint)
-    socket.send(pack(Ask(1, OBJECT, 5 * MIB, 0, [0])))
+    socket.send(encode(Ask(1, OBJECT, 5 * MIB, 0, [0])))
     return socket
 
 

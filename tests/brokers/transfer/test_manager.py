@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.brokers.transfer_world import MIB, SPACE, World, name_of
+from tests.wire import forged
 from zray.brokers.transfer.commands import Arrived, Failed, SendChunk
 from zray.brokers.transfer.manager import LINK_PATIENCE_S
 from zray.brokers.transfer.pull_manager import (
@@ -16,12 +17,20 @@ from zray.brokers.transfer.pull_manager import (
 )
 from zray.brokers.transfer.push_manager import READER_IDLE_S, SEND_BYTES
 from zray.errors import RemoteProtocolError
-from zray.protocol.limits import PROTOCOL_VERSION
+from zray.protocol.codec import encode
 from zray.protocol.purposes import Purpose
-from zray.protocol.transfer_messages import Ask, Chunk, Drop, Gone, Have, pack, unpack
+from zray.protocol.transfer_messages import (
+    Ask,
+    Chunk,
+    Drop,
+    Gone,
+    Have,
+    chunks_of,
+    decode,
+    runs_of,
+)
 
 OBJECT = name_of(1)
-VERSION, OTHER_VERSION = bytes((PROTOCOL_VERSION,)), bytes((PROTOCOL_VERSION + 1,))
 
 
 def test_an_object_arrives_complete_and_nothing_leaks():
@@ -381,11 +390,11 @@ def test_chunks_that_a_partial_source_has_lost_are_not_requested_again():
     world[1].answer_allocate()
     world[1].settle()
     (ask,) = world.links.pop((world[1].name, world[0].name))
-    world[1].receive(world[0].name, Have(ask.pull, [0, 1, 2], [0, 1]))
+    world[1].receive(world[0].name, Have(ask.pull, runs_of([0, 1, 2]), runs_of([0, 1])))
     world[1].settle()
     (again,) = world.links.pop((world[1].name, world[0].name))
     assert again.chunks == [0, 1]
-    world[1].receive(world[0].name, Have(ask.pull, [0], []))
+    world[1].receive(world[0].name, Have(ask.pull, runs_of([0]), runs_of([])))
     world[1].settle()
     assert not world.links.get((world[1].name, world[0].name))
 
@@ -485,15 +494,13 @@ def test_a_reader_whose_drop_message_was_lost_times_out():
     [
         Ask(1, OBJECT, 5 * MIB, 2, [0, 4]),
         Chunk((1 << 64) - 1, 3),
-        Have(1, [9, 3, 4], [0, 1, 2, 7]),
+        Have(1, runs_of([9, 3, 4]), runs_of([0, 1, 2, 7])),
         Gone(5, "no"),
         Drop(0),
     ],
 )
 def test_messages_round_trip_through_the_wire_format(message):
-    found = unpack(pack(message))
-    if isinstance(message, Have):
-        message = Have(1, sorted(message.refused), sorted(message.gained))
+    found = decode(encode(message))
     assert found == message
 
 
@@ -503,22 +510,21 @@ def test_messages_round_trip_through_the_wire_format(message):
         b"",
         b"\xc1",
         b"\x90",
-        pack(Drop(1))[:-1],
-        b"\x93" + OTHER_VERSION + b"\x05\x01",
-        b"\x93" + VERSION + b"\x63\x01",
-        b"\x93" + VERSION + b"\x05\xff",
-        b"\x94" + VERSION + b"\x02\x01\xff",
-        b"\x95" + VERSION + b"\x03\x01\x91\x00\x90",
-        b"\x95" + VERSION + b"\x03\x01\x92\x00\xce\x7f\xff\xff\xff\x90",
-        pack(Ask(1, b"short", 5, 0, [])),
-        pack(Ask(1, OBJECT, MIB, 0, [1])),
-        pack(Ask(1, OBJECT, MIB, 3, [0])),
-        pack(Ask(1, OBJECT, 1 << 62, 0, [0] * 5000)),
+        encode(Drop(1))[:-1],
+        b"\x92\x63\x01",
+        b"\x92\x05\xff",
+        b"\x93\x02\x01\xff",
+        b"\x94\x03\x01\x91\x00\x90",
+        b"\x94\x03\x01\x91\x92\x00\xce\x7f\xff\xff\xff\x90",
+        forged(Ask, 1, b"short", 5, 0, []),
+        forged(Ask, 1, OBJECT, MIB, 0, [1]),
+        forged(Ask, 1, OBJECT, MIB, 3, [0]),
+        forged(Ask, 1, OBJECT, 1 << 62, 0, [0] * 5000),
     ],
 )
 def test_a_malformed_header_is_a_protocol_error(header):
     with pytest.raises(RemoteProtocolError):
-        unpack(header)
+        decode(header)
 
 
 def test_a_silent_source_is_used_again_when_it_responds():
@@ -542,3 +548,8 @@ def test_a_silent_source_is_used_again_when_it_responds():
         for node in world.nodes.values():
             node.transfer.check()
     assert {first, second} <= reader.stored.keys()
+
+
+def test_chunk_numbers_are_run_length_encoded():
+    assert runs_of([9, 3, 4]) == [(3, 2), (9, 1)]
+    assert chunks_of([(3, 2), (9, 1)]) == [3, 4, 9]
