@@ -19,6 +19,7 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.roles import Role
 
+from .gcs import commands as gcs_commands
 from .gcs.commands import Command, VoterStatus
 from .gcs_client.acl import AclSync
 from .gcs_client.add_member import MemberRegistration
@@ -274,7 +275,7 @@ class GcsService:
                 self._learners = [each.address for each in members if each.role == "learner"]
 
         with contextlib.suppress(errors.GcsUnavailableError):  # Retry with a later tick.
-            self._request(Command("VOTERS"), listed)
+            self._request(gcs_commands.Voters(), listed)
 
     def _save_seeds(self, voters: list[str]) -> None:
         """Save the addresses of the GCS replicas as seeds for later starts. One address needs no
@@ -315,7 +316,7 @@ class GcsService:
 
         if settings.get("leases"):
             fields = (settings["leases"], bool(settings.get("head")))
-            session.request(Command("LEASE_SETTINGS", fields), checked, timeout_s=float("inf"))
+            session.request(gcs_commands.LeaseSettings(*fields), checked, timeout_s=float("inf"))
         else:
             self._join(session, done)
 

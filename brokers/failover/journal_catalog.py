@@ -20,6 +20,8 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import packb, unpackb
 
+from ..gcs import commands as gcs_commands
+from ..gcs.commands import Command
 from ..gcs_client.session import REQUEST_TIMEOUT_S, GcsSession
 from ..gcs_client.watches import RangeUpdate
 from .revival_policy import is_sole_copy
@@ -114,8 +116,8 @@ class GcsCatalog(Catalog):
                 self.records[change.key] = JournalRecord.unpack(change.value)
         self._on_change([change.key for change in update.changes])
 
-    async def _request(self, name: str, *fields: Any, timeout_s: float = float("inf")) -> Any:
-        reply = self._session.call(name, *fields, timeout_s=timeout_s)
+    async def _request(self, command: Command, *, timeout_s: float = float("inf")) -> Any:
+        reply = self._session.call(command, timeout_s=timeout_s)
         self._session.flush()
         return await reply
 
@@ -126,14 +128,14 @@ class GcsCatalog(Catalog):
         id_exists = ["cluster", CATALOG_ID_KEY, "exists", None]
         fields = ([id_exists], [get, ["get", "cluster", CATALOG_ID_KEY]], [get, *create])
         has_id, (row, *id_rows) = await self._request(
-            "TRANSACT", *fields, timeout_s=REQUEST_TIMEOUT_S
+            gcs_commands.Transact(*fields), timeout_s=REQUEST_TIMEOUT_S
         )
         catalog_id = id_rows[0][0].decode() if has_id else new_id
         packed, _created, revision = row or (None, 0, 0)
         return Snapshot(catalog_id, packed and JournalRecord.unpack(packed), revision)
 
     async def swap(self, key: bytes, seen: Snapshot, record: JournalRecord | None) -> bool:
-        unchanged = [
+        unchanged: list[list[Any]] = [
             ["cluster", key, "revision", seen.revision],
             ["cluster", CATALOG_ID_KEY, "value", seen.catalog_id.encode()],
         ]
@@ -141,8 +143,10 @@ class GcsCatalog(Catalog):
         if record is not None:
             write = ["put", "cluster", key, record.pack()]
         # There is no timeout, because the caller could not tell whether the swap has happened.
-        is_swapped, _results = await self._request("TRANSACT", unchanged, [write], [])
+        is_swapped, _results = await self._request(gcs_commands.Transact(unchanged, [write], []))
         return bool(is_swapped)
 
     async def update(self, key: bytes, actor: ActorId, changes: dict[str, Any]) -> bool:
-        return bool(await self._request("JOURNAL_UPDATE", key, actor, unpackb(packb(changes))))
+        return bool(
+            await self._request(gcs_commands.JournalUpdate(key, actor, unpackb(packb(changes))))
+        )

@@ -1,8 +1,8 @@
 """The handlers of the GCS commands: one pure function per command.
 
-A handler, (state, fields, now) -> (result, writes), reads the tables as earlier commands left them,
-and its caller performs the writes. Handlers are deterministic: the time comes with the command, and
-they use no randomness and keep no state between commands.
+A handler, (state, command, now) -> (result, writes), reads the tables as earlier commands left
+them, and its caller performs the writes. Handlers are deterministic: the time comes with the
+command, and they use no randomness and keep no state between commands.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from hashlib import blake2b
 from typing import Any
 
 from zray.errors import GcsError
+from zray.protocol.codec import name_of
 from zray.protocol.journal_records import JournalRecord
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.replicas import public_name, replica_namespace
 
 from ..raft.configuration import Configuration, RaftMember, cluster_mismatch_text, descends_from
 from ..storage.store import Change, Delete, Entry, Put, ScanResult, State, Write
-from . import code_gc
+from . import code_gc, commands
 from .apply_deaths import (
     INCARNATIONS,
     Applied,
@@ -33,6 +34,7 @@ from .apply_deaths import (
     prune,
     record_of,
 )
+from .commands import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, Command
 from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
 
 REPLY_BYTES_MAX = 1 << 20
@@ -40,16 +42,12 @@ REPLY_BYTES_MAX = 1 << 20
 
 VOTERS_TABLE, VOTERS_KEY = "voters", b"group"
 """The row that holds the Raft configuration."""
-CHUNK_BYTES_MAX = 1 << 20
-"""The size of a chunk of function code: small enough not to delay the messages after it."""
-
-FUNCTION_CHUNKS_MAX = 100
 _READ_STEP = 64
 _DROP_STEP = 8
 _LEASE_SETTINGS = ("settings", b"leases")
 _DEFAULT_LEASES = LeaseSettings()
 """The table and the key of the cluster's LeaseSettings."""
-CONFIG_COMMANDS = frozenset(("VOTER_ADD", "VOTER_REMOVE", "VOTERS_SET"))
+CONFIG_COMMANDS = frozenset((commands.VoterAdd, commands.VoterRemove, commands.VotersSet))
 """The commands that change the Raft configuration."""
 
 Handler = Callable[[State, Any, float], Applied]
@@ -58,12 +56,12 @@ Handler = Callable[[State, Any, float], Applied]
 # ----------------------------------------------------------------------------------------- nodes
 
 
-def _noop(_state: State, _fields: Any, _now: float) -> Applied:
+def _noop(_state: State, _command: Command, _now: float) -> Applied:
     return None, []
 
 
-def _refused(_state: State, fields: Any, _now: float) -> Applied:
-    raise GcsError(fields[0])
+def _refused(_state: State, command: commands.Refused, _now: float) -> Applied:
+    raise GcsError(command.why)
 
 
 def config_in_changes(changes: Iterable[Change]) -> Configuration | None:
@@ -78,46 +76,44 @@ def stored_config(state: State) -> Configuration:
     return Configuration() if entry is None else Configuration.unpack(entry.value)
 
 
-def _voter_add(state: State, fields: Any, _now: float) -> Applied:
-    voter_id, address = fields
+def _voter_add(state: State, command: commands.VoterAdd, _now: float) -> Applied:
+    voter_id = command.voter_id
     config = stored_config(state)
     is_voter = voter_id in config.voters
     is_new = voter_id not in config.addresses
-    if config.addresses.get(voter_id) == address:
+    if config.addresses.get(voter_id) == command.address:
         return False, []
-    changed = config.with_member(RaftMember(voter_id, address, is_voter=is_voter))
+    changed = config.with_member(RaftMember(voter_id, command.address, is_voter=is_voter))
     return is_new, [Put(VOTERS_TABLE, VOTERS_KEY, changed.pack())]
 
 
-def _voter_remove(state: State, fields: Any, _now: float) -> Applied:
+def _voter_remove(state: State, command: commands.VoterRemove, _now: float) -> Applied:
     config = stored_config(state)
-    if config.voters == {fields[0]}:
+    if config.voters == {command.voter_id}:
         raise GcsError("the last voter can't be removed: the GCS could no longer commit anything")
-    if fields[0] not in config.addresses:
+    if command.voter_id not in config.addresses:
         return False, []
-    return True, [Put(VOTERS_TABLE, VOTERS_KEY, config.without(fields[0]).pack())]
+    return True, [Put(VOTERS_TABLE, VOTERS_KEY, config.without(command.voter_id).pack())]
 
 
-def _voters_set(state: State, fields: Any, _now: float) -> Applied:
+def _voters_set(state: State, command: commands.VotersSet, _now: float) -> Applied:
     """Replace the configuration, unless it has changed since the new one was computed."""
-    before, after = fields
-    if stored_config(state).pack() != before:
+    if stored_config(state).pack() != command.before:
         return False, []
-    return True, [Put(VOTERS_TABLE, VOTERS_KEY, after)]
+    return True, [Put(VOTERS_TABLE, VOTERS_KEY, command.after)]
 
 
 def _stored_lease_settings(state: State) -> LeaseSettings:
     return record_of(state, *_LEASE_SETTINGS, LeaseSettings) or _DEFAULT_LEASES
 
 
-def _lease_settings(state: State, fields: Any, _now: float) -> Applied:
+def _lease_settings(state: State, command: commands.LeaseSettings, _now: float) -> Applied:
     """Store the settings that a head was started with; check those of any other node."""
-    overrides, is_head = fields
     current = _stored_lease_settings(state)
-    requested = replace(current, **overrides)
+    requested = replace(current, **command.settings)
     if requested == current:
         return False, []
-    if not is_head:
+    if not command.is_head:
         raise GcsError(
             f"the cluster has lease_s={current.lease_s:g} and grace_s={current.grace_s:g},"
             f" and this node asks for lease_s={requested.lease_s:g} and"
@@ -127,8 +123,8 @@ def _lease_settings(state: State, fields: Any, _now: float) -> Applied:
     return True, [Put(*_LEASE_SETTINGS, requested.pack())]
 
 
-def _join(state: State, fields: Any, now: float) -> Applied:
-    node_id, addresses, resources, labels, host, pid, role = fields
+def _join(state: State, command: commands.Join, now: float) -> Applied:
+    node_id, addresses, role = command.node_id, command.addresses, command.role
     previous = record_of(state, "nodes", node_id, NodeRecord)
     if previous is not None and previous.role != role:
         raise GcsError(f"{node_id.hex()} is the id of a {previous.role}: a {role} can't take it")
@@ -150,10 +146,10 @@ def _join(state: State, fields: Any, now: float) -> Applied:
     record = NodeRecord(
         node_id=node_id,
         addresses=addresses,
-        resources=resources,
-        labels=labels,
-        host=host,
-        pid=pid,
+        resources=command.resources,
+        labels=command.labels,
+        host=command.host,
+        pid=command.pid,
         started_at=now,
         incarnation=incarnation,
         role=role,
@@ -167,29 +163,27 @@ def _join(state: State, fields: Any, now: float) -> Applied:
     ]
 
 
-def _successor(state: State, fields: Any, _now: float) -> Applied:
-    node_id, incarnation, successor = fields
-    node = record_of(state, "nodes", node_id, NodeRecord)
-    if node is None or node.state == "dead" or node.incarnation != incarnation:
+def _successor(state: State, command: commands.Successor, _now: float) -> Applied:
+    node = record_of(state, "nodes", command.node_id, NodeRecord)
+    if node is None or node.state == "dead" or node.incarnation != command.incarnation:
         return False, []
-    return True, [Put("nodes", node_id, replace(node, successor=successor).pack())]
+    return True, [Put("nodes", command.node_id, replace(node, successor=command.successor).pack())]
 
 
-def _leave(state: State, fields: Any, now: float) -> Applied:
-    node_id, incarnation = fields
-    return end_node(state, node_id, incarnation, "its node has left", now)
+def _leave(state: State, command: commands.Leave, now: float) -> Applied:
+    return end_node(state, command.node_id, command.incarnation, "its node has left", now)
 
 
-def _node_died(state: State, fields: Any, now: float) -> Applied:
-    node_id, incarnation, cause = fields
-    return end_node(state, node_id, incarnation, f"its node died: {cause}", now)
+def _node_died(state: State, command: commands.NodeDied, now: float) -> Applied:
+    cause = command.cause
+    return end_node(state, command.node_id, command.incarnation, f"its node died: {cause}", now)
 
 
 # ---------------------------------------------------------------------------------------- actors
 
 
-def _actor_register(state: State, fields: Any, _now: float) -> Applied:
-    record = ActorRecord(**fields[0])
+def _actor_register(state: State, command: commands.ActorRegister, _now: float) -> Applied:
+    record = ActorRecord(**command.record)
     if state.get("actors", record.actor_id) is not None:
         return None, []
     writes: list[Write] = [Put("actors", record.actor_id, record.pack())]
@@ -211,54 +205,53 @@ def _rival_claim(state: State, namespace: str, name: str) -> Entry | None:
     return replicas[0][1] if replicas else None
 
 
-def _actor_update(state: State, fields: Any, _now: float) -> Applied:
-    actor_id, changes = fields
+def _actor_update(state: State, command: commands.ActorUpdate, _now: float) -> Applied:
+    actor_id = command.actor_id
     record = record_of(state, "actors", actor_id, ActorRecord)
     if record is None:
         raise GcsError(f"actor {actor_id.hex()} is not registered; register it first")
     if record.state == "dead":
-        if changes.get("state") == "dead":
+        if command.changes.get("state") == "dead":
             return "dead", []  # The first cause of death is kept.
         raise GcsError(f"actor {actor_id.hex()} is dead and cannot change any more")
-    updated = replace(record, **changes)
+    updated = replace(record, **command.changes)
     return updated.state, actor_writes(state, updated)
 
 
-def _actor_end(state: State, fields: Any, _now: float) -> Applied:
-    actor_id, keeps_name = fields
+def _actor_end(state: State, command: commands.ActorEnd, _now: float) -> Applied:
+    actor_id = command.actor_id
     record = record_of(state, "actors", actor_id, ActorRecord)
     if record is None:
         raise GcsError(f"actor {actor_id.hex()} is not registered; register it first")
     if record.state == "dead":
         return False, []
-    return True, actor_writes(state, replace(record, state="dead"), keeps_name=keeps_name)
+    return True, actor_writes(state, replace(record, state="dead"), keeps_name=command.keeps_name)
 
 
-def _journal_update(state: State, fields: Any, _now: float) -> Applied:
-    key, actor_id, changes = fields
+def _journal_update(state: State, command: commands.JournalUpdate, _now: float) -> Applied:
+    key = command.key
     entry = state.get("cluster", key)
     try:
         record = None if entry is None else JournalRecord.unpack(entry.value)
     except (ValueError, TypeError) as error:
         raise GcsError(f"the record of a journal cannot be read: {error}") from None
-    if record is None or record.actor != actor_id:
+    if record is None or record.actor != command.actor_id:
         return False, []
-    updated = record.updated(changes)
+    updated = record.updated(command.changes)
     return True, [Put("cluster", key, updated.pack()) if updated else Delete("cluster", key)]
 
 
-def _actor_lookup(state: State, fields: Any, _now: float) -> Applied:
-    entry = state.get("actors", fields[0])
+def _actor_lookup(state: State, command: commands.ActorLookup, _now: float) -> Applied:
+    entry = state.get("actors", command.actor_id)
     return None if entry is None else entry.value, []
 
 
-def _actor_list(state: State, fields: Any, _now: float) -> Applied:
-    state_filter, job_id, limit, after = fields
-    page = _read_page(state, "actors", b"", limit, after)
+def _actor_list(state: State, command: commands.ActorList, _now: float) -> Applied:
+    page = _read_page(state, "actors", b"", command.limit, command.after)
     records = []
     for _, entry in page.entries:
         record = ActorRecord.unpack(entry.value)
-        if state_filter in (None, record.state) and job_id in (None, record.job_id):
+        if command.state in (None, record.state) and command.job_id in (None, record.job_id):
             records.append(entry.value)
     return [records, page.entries[-1][0] if page.more else None], []
 
@@ -266,33 +259,22 @@ def _actor_list(state: State, fields: Any, _now: float) -> Applied:
 # ------------------------------------------------------------------------------- names and jobs
 
 
-def _name_claim(state: State, fields: Any, _now: float) -> Applied:
-    namespace, name, holder = fields
-    key = name_key(namespace, name)
+def _name_release(state: State, command: commands.NameRelease, _now: float) -> Applied:
+    key = name_key(command.namespace, command.name)
     claim = state.get("names", key)
-    if claim is not None:
-        return (None if claim.value == holder else claim.value), []
-    return None, [Put("names", key, holder)]
-
-
-def _name_release(state: State, fields: Any, _now: float) -> Applied:
-    namespace, name, holder = fields
-    key = name_key(namespace, name)
-    claim = state.get("names", key)
-    if claim is None or claim.value != holder:
+    if claim is None or claim.value != command.holder:
         return False, []
     return True, [Delete("names", key)]
 
 
-def _name_lookup(state: State, fields: Any, _now: float) -> Applied:
-    entry = state.get("names", name_key(*fields))
+def _name_lookup(state: State, command: commands.NameLookup, _now: float) -> Applied:
+    entry = state.get("names", name_key(command.namespace, command.name))
     return None if entry is None or is_dead(state, entry.value) else entry.value, []
 
 
-def _name_list(state: State, fields: Any, _now: float) -> Applied:
-    namespace, limit, after = fields
-    prefix = b"" if namespace is None else name_key(namespace, "")
-    page = _read_page(state, "names", prefix, limit, after)
+def _name_list(state: State, command: commands.NameList, _now: float) -> Applied:
+    prefix = b"" if command.namespace is None else name_key(command.namespace, "")
+    page = _read_page(state, "names", prefix, command.limit, command.after)
     rows = []
     for key, entry in page.entries:
         if not is_dead(state, entry.value):
@@ -301,43 +283,49 @@ def _name_list(state: State, fields: Any, _now: float) -> Applied:
     return [rows, page.entries[-1][0] if page.more else None], []
 
 
-def _job_start(state: State, fields: Any, _now: float) -> Applied:
-    record = JobRecord(**fields[0])
+def _job_start(state: State, command: commands.JobStart, _now: float) -> Applied:
+    record = JobRecord(**command.record)
     if state.get("jobs", record.job_id) is not None:
         return False, []
     return True, [Put("jobs", record.job_id, record.pack())]
 
 
-def _job_finish(state: State, fields: Any, _now: float) -> Applied:
-    job_id, final_state, ended_at, message, code = fields
+def _job_finish(state: State, command: commands.JobFinish, _now: float) -> Applied:
+    job_id = command.job_id
     record = record_of(state, "jobs", job_id, JobRecord)
     if record is None:
         raise GcsError(f"job {job_id.hex()} is not known; start it first")
     if record.state != "running":
         return record.state, []  # The first final state is kept.
-    ended = replace(record, state=final_state, ended_at=ended_at, message=message, exit_code=code)
-    return final_state, [Put("jobs", job_id, ended.pack())]
+    ended = replace(
+        record,
+        state=command.state,
+        ended_at=command.ended_at,
+        message=command.message,
+        exit_code=command.exit_code,
+    )
+    return command.state, [Put("jobs", job_id, ended.pack())]
 
 
 # ------------------------------------------------------------------------------------- functions
 
 
-def _job_list(state: State, fields: Any, _now: float) -> Applied:
-    return _record_list(state, "jobs", fields)
+def _job_list(state: State, command: commands.JobList, _now: float) -> Applied:
+    return _record_list(state, "jobs", command)
 
 
-def _node_list(state: State, fields: Any, _now: float) -> Applied:
-    return _record_list(state, "nodes", fields)
+def _node_list(state: State, command: commands.NodeList, _now: float) -> Applied:
+    return _record_list(state, "nodes", command)
 
 
-def _record_list(state: State, table: str, fields: Any) -> Applied:
-    page = _read_page(state, table, b"", *fields)
+def _record_list(state: State, table: str, command: commands.Paged) -> Applied:
+    page = _read_page(state, table, b"", command.limit, command.after)
     records = [entry.value for _, entry in page.entries]
     return [records, page.entries[-1][0] if page.more else None], []
 
 
-def _function_chunk(state: State, fields: Any, _now: float) -> Applied:
-    function_id, index, chunk = fields
+def _function_chunk(state: State, command: commands.FunctionChunk, _now: float) -> Applied:
+    function_id, index = command.hash, command.index
     if not 0 < index < FUNCTION_CHUNKS_MAX:
         raise GcsError(
             f"chunk {index} of a function is refused: chunks after the first are numbered from 1 "
@@ -346,31 +334,33 @@ def _function_chunk(state: State, fields: Any, _now: float) -> Applied:
     key = function_id + index.to_bytes(2, "big")
     existing = state.get("functions", key)
     # The chunks of a finished function are immutable. Until then the last write wins.
-    if (existing is not None and existing.value == chunk) or state.get("functions", function_id):
+    if (existing is not None and existing.value == command.chunk) or state.get(
+        "functions", function_id
+    ):
         return False, []
-    writes: list[Write] = [Put("functions", key, chunk)]
+    writes: list[Write] = [Put("functions", key, command.chunk)]
     if state.get("unfinished", function_id) is None:
         writes.append(Put("unfinished", function_id, b""))
     return True, writes
 
 
-def function_commands(function_id: bytes, code: bytes) -> list[tuple[str, tuple[Any, ...]]]:
+def function_commands(function_id: bytes, code: bytes) -> list[Command]:
     """Return the commands that store a function's code under its hash, the first chunk last."""
     chunks = [
         code[offset : offset + CHUNK_BYTES_MAX] for offset in range(0, len(code), CHUNK_BYTES_MAX)
     ]
     return [
         *(
-            ("FUNCTION_CHUNK", (function_id, index, chunk))
+            commands.FunctionChunk(function_id, index, chunk)
             for index, chunk in enumerate(chunks[1:], 1)
         ),
-        ("FUNCTION_PUT", (function_id, len(code), chunks[0] if chunks else b"")),
+        commands.FunctionPut(function_id, len(code), chunks[0] if chunks else b""),
     ]
 
 
-def _function_put(state: State, fields: Any, _now: float) -> Applied:
+def _function_put(state: State, command: commands.FunctionPut, _now: float) -> Applied:
     """Make a function visible, provided that all its chunks are stored and match the hash."""
-    function_id, code_bytes, first_chunk = fields
+    function_id, code_bytes, first_chunk = command.hash, command.code_bytes, command.chunk
     if state.get("functions", function_id) is not None:
         return False, []
     digest = blake2b(first_chunk, digest_size=16)
@@ -399,26 +389,25 @@ def _function_put(state: State, fields: Any, _now: float) -> Applied:
     return True, writes
 
 
-def _function_drop(state: State, fields: Any, _now: float) -> Applied:
+def _function_drop(state: State, command: commands.FunctionDrop, _now: float) -> Applied:
     """Delete the chunks of functions whose upload was never finished because the sender died.
 
-    Chunks are large, so one call deletes only a few. The result is the fields for the next call, or
-    None after the last.
+    Chunks are large, so one call deletes only a few.
     """
-    (function_ids,) = fields
+    function_ids = command.hashes
     if state.get("unfinished", function_ids[0]) is not None:
         page = state.scan("functions", function_ids[0], _DROP_STEP)
         writes: list[Write] = [Delete("functions", key) for key, _entry in page.entries]
         if page.more:
-            return fields, writes
+            return command, writes
         writes.append(Delete("unfinished", function_ids[0]))
     else:
         writes = []
-    return (function_ids[1:],) if function_ids[1:] else None, writes
+    return commands.FunctionDrop(function_ids[1:]) if function_ids[1:] else None, writes
 
 
-def _function_get(state: State, fields: Any, _now: float) -> Applied:
-    function_id, index = fields
+def _function_get(state: State, command: commands.FunctionGet, _now: float) -> Applied:
+    function_id, index = command.hash, command.index
     entry = state.get("functions", function_id)
     if entry is None:
         return None, []
@@ -433,10 +422,6 @@ def _function_get(state: State, fields: Any, _now: float) -> Applied:
     return [code_bytes, chunk], []
 
 
-def _function_exists(state: State, fields: Any, _now: float) -> Applied:
-    return state.get("functions", fields[0]) is not None, []
-
-
 # -- key-value table and transactions ------------------------------------------------------------
 
 
@@ -446,44 +431,45 @@ def _kv_key(namespace: str, key: bytes) -> bytes:
     return namespace.encode() + b"\0" + key
 
 
-def _kv_put(state: State, fields: Any, _now: float) -> Applied:
-    namespace, key, value, overwrite = fields
-    full_key = _kv_key(namespace, key)
+def _kv_put(state: State, command: commands.KvPut, _now: float) -> Applied:
+    full_key = _kv_key(command.namespace, command.key)
     is_new = state.get("kv", full_key) is None
-    return is_new, [Put("kv", full_key, value)] if is_new or overwrite else []
+    return is_new, [Put("kv", full_key, command.value)] if is_new or command.overwrite else []
 
 
-def _kv_get(state: State, fields: Any, _now: float) -> Applied:
-    entry = state.get("kv", _kv_key(*fields))
+def _kv_get(state: State, command: commands.KvGet, _now: float) -> Applied:
+    entry = state.get("kv", _kv_key(command.namespace, command.key))
     return None if entry is None else entry.value, []
 
 
-def _kv_exists(state: State, fields: Any, _now: float) -> Applied:
-    return state.get("kv", _kv_key(*fields)) is not None, []
+def _kv_exists(state: State, command: commands.KvExists, _now: float) -> Applied:
+    return state.get("kv", _kv_key(command.namespace, command.key)) is not None, []
 
 
-def _kv_delete(state: State, fields: Any, _now: float) -> Applied:
-    full_key = _kv_key(*fields)
+def _kv_delete(state: State, command: commands.KvDelete, _now: float) -> Applied:
+    full_key = _kv_key(command.namespace, command.key)
     if state.get("kv", full_key) is None:
         return False, []
     return True, [Delete("kv", full_key)]
 
 
-def _kv_keys(state: State, fields: Any, _now: float) -> Applied:
-    namespace, prefix, limit, after = fields
+def _kv_keys(state: State, command: commands.KvKeys, _now: float) -> Applied:
+    namespace = command.namespace
     skip = len(_kv_key(namespace, b""))
-    cursor = _kv_key(namespace, after) if after else b""
-    page = _read_page(state, "kv", _kv_key(namespace, prefix), limit, cursor)
+    cursor = _kv_key(namespace, command.after) if command.after else b""
+    page = _read_page(state, "kv", _kv_key(namespace, command.prefix), command.limit, cursor)
     keys = [key[skip:] for key, _ in page.entries]
     if page.more and not keys[-1]:
         # The empty key can't serve as a cursor, because it means "from the start".
-        page = _read_page(state, "kv", _kv_key(namespace, prefix), limit, page.entries[-1][0])
+        page = _read_page(
+            state, "kv", _kv_key(namespace, command.prefix), command.limit, page.entries[-1][0]
+        )
         keys += [key[skip:] for key, _ in page.entries]
     return [keys, keys[-1] if page.more else None], []
 
 
-def _get(state: State, fields: Any, _now: float) -> Applied:
-    entry = state.get(*fields)
+def _get(state: State, command: commands.Get, _now: float) -> Applied:
+    entry = state.get(command.table, command.key)
     return None if entry is None else _row_of(entry), []
 
 
@@ -491,9 +477,8 @@ def _row_of(entry: Entry) -> list[Any]:
     return [entry.value, entry.create_revision, entry.modify_revision]
 
 
-def _range(state: State, fields: Any, _now: float) -> Applied:
-    table, prefix, limit, after = fields
-    page = _read_page(state, table, prefix, limit, after)
+def _range(state: State, command: commands.Range, _now: float) -> Applied:
+    page = _read_page(state, command.table, command.prefix, command.limit, command.after)
     rows = [
         [key, entry.value, entry.create_revision, entry.modify_revision]
         for key, entry in page.entries
@@ -522,8 +507,8 @@ def _read_page(state: State, table: str, prefix: bytes, limit: int, after: bytes
         after = entries[-1][0]
 
 
-def _transact(state: State, fields: Any, _now: float) -> Applied:
-    compare, *branches = fields
+def _transact(state: State, command: commands.Transact, _now: float) -> Applied:
+    compare, branches = command.compare, (command.success, command.failure)
     for branch in branches:
         if len({(table, key) for _kind, table, key, *_value in branch}) < len(branch):
             raise GcsError("a transaction that names one key twice is refused: merge the two")
@@ -567,49 +552,64 @@ def _compare(state: State, table: str, key: bytes, comparison: str, operand: Any
     return (entry is not None) == (comparison == "exists")
 
 
-HANDLERS: dict[str, Handler] = {
-    "SESSION_OPEN": _noop,
-    "NOOP": _noop,
-    "REFUSED": _refused,
-    "LEASE_SETTINGS": _lease_settings,
-    "JOIN": _join,
-    "LEAVE": _leave,
-    "SUCCESSOR": _successor,
-    "NODE_DIED": _node_died,
-    "NODE_ENDS": continue_node_cleanup,
-    "NAMES_FREE": free_names,
-    "PRUNE": prune,
-    "SESSION_END": end_sessions,
-    "ACTOR_REGISTER": _actor_register,
-    "ACTOR_UPDATE": _actor_update,
-    "ACTOR_END": _actor_end,
-    "JOURNAL_UPDATE": _journal_update,
-    "ACTOR_LOOKUP": _actor_lookup,
-    "ACTOR_LIST": _actor_list,
-    "JOB_START": _job_start,
-    "JOB_FINISH": _job_finish,
-    "JOB_LIST": _job_list,
-    "NODE_LIST": _node_list,
-    "FUNCTION_CHUNK": _function_chunk,
-    "FUNCTION_PUT": _function_put,
-    "FUNCTION_DROP": _function_drop,
-    "CODE_COLLECT": code_gc.collect,
-    "FUNCTION_GET": _function_get,
-    "FUNCTION_EXISTS": _function_exists,
-    "KV_PUT": _kv_put,
-    "KV_DELETE": _kv_delete,
-    "KV_GET": _kv_get,
-    "KV_EXISTS": _kv_exists,
-    "KV_KEYS": _kv_keys,
-    "NAME_CLAIM": _name_claim,
-    "NAME_RELEASE": _name_release,
-    "NAME_LOOKUP": _name_lookup,
-    "NAME_LIST": _name_list,
-    "VOTER_ADD": _voter_add,
-    "VOTER_REMOVE": _voter_remove,
-    "VOTERS_SET": _voters_set,
-    "TRANSACT": _transact,
-    "GET": _get,
-    "RANGE": _range,
+HANDLERS: dict[type[Command], Handler] = {
+    commands.SessionOpen: _noop,
+    commands.Noop: _noop,
+    commands.Refused: _refused,
+    commands.LeaseSettings: _lease_settings,
+    commands.Join: _join,
+    commands.Leave: _leave,
+    commands.Successor: _successor,
+    commands.NodeDied: _node_died,
+    commands.NodeEnds: continue_node_cleanup,
+    commands.NamesFree: free_names,
+    commands.Prune: prune,
+    commands.SessionEnd: end_sessions,
+    commands.ActorRegister: _actor_register,
+    commands.ActorUpdate: _actor_update,
+    commands.ActorEnd: _actor_end,
+    commands.JournalUpdate: _journal_update,
+    commands.ActorLookup: _actor_lookup,
+    commands.ActorList: _actor_list,
+    commands.JobStart: _job_start,
+    commands.JobFinish: _job_finish,
+    commands.JobList: _job_list,
+    commands.NodeList: _node_list,
+    commands.FunctionChunk: _function_chunk,
+    commands.FunctionPut: _function_put,
+    commands.FunctionDrop: _function_drop,
+    commands.CodeCollect: code_gc.collect,
+    commands.FunctionGet: _function_get,
+    commands.KvPut: _kv_put,
+    commands.KvDelete: _kv_delete,
+    commands.KvGet: _kv_get,
+    commands.KvExists: _kv_exists,
+    commands.KvKeys: _kv_keys,
+    commands.NameRelease: _name_release,
+    commands.NameLookup: _name_lookup,
+    commands.NameList: _name_list,
+    commands.VoterAdd: _voter_add,
+    commands.VoterRemove: _voter_remove,
+    commands.VotersSet: _voters_set,
+    commands.Transact: _transact,
+    commands.Get: _get,
+    commands.Range: _range,
 }
-"""The handler of each command that operates on the tables, by command name."""
+"""The handler of each command that operates on the tables."""
+
+
+def apply(state: State, command: Command, now: float) -> Applied:
+    """Evaluate a validated command and return (result, writes).
+
+    Args:
+        state: the tables as earlier commands left them.
+        command: a command that has a handler.
+        now: the wall-clock time of the command, in seconds.
+
+    Raises:
+        GcsError: the command is refused and writes nothing.
+    """
+    handler = HANDLERS.get(type(command))
+    if handler is None:
+        raise GcsError(f"{name_of(type(command))} does not operate on the tables")
+    return handler(state, command, now)

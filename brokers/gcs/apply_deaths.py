@@ -16,6 +16,7 @@ from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 
 from ..storage.store import Delete, Entry, Put, State, Write
+from . import commands
 from .records import ActorRecord, JobRecord, NodeRecord, Record
 
 NODE_PREFIX_BYTES = 4
@@ -41,9 +42,6 @@ SLICE_BYTES = 256 << 10
 
 _SCAN_STEP = 50
 
-SLICED_COMMANDS = frozenset(("NAMES_FREE", "SESSION_END", "FUNCTION_DROP", "CODE_COLLECT"))
-"""The commands whose result is the fields of the next slice, or None after the last. Their progress
-is not stored, so a new leader issues them again."""
 
 RecordT = TypeVar("RecordT", bound=Record)
 
@@ -61,14 +59,10 @@ def name_key(namespace: str, name: str) -> bytes:
     return namespace.encode() + b"\0" + name.encode()
 
 
-def free_names(state: State, fields: Any, _now: float) -> Applied:
-    """Free one slice of the names of dead actors whose owner nodes' leases have expired.
-
-    The result is the fields of the next slice, or None after the last.
-    """
-    prefixes, after = fields
-    prefix_set, joined_at = set(prefixes), dict[bytes, int]()
-    page = state.scan("names", limit=SLICE_ROWS, after=after)
+def free_names(state: State, command: commands.NamesFree, _now: float) -> Applied:
+    """Free one slice of the names of dead actors whose owner nodes' leases have expired."""
+    prefix_set, joined_at = set(command.prefixes), dict[bytes, int]()
+    page = state.scan("names", limit=SLICE_ROWS, after=command.after)
     writes: list[Write] = []
     for key, entry in page.entries:
         owner_prefix = entry.value[:NODE_PREFIX_BYTES]
@@ -80,7 +74,7 @@ def free_names(state: State, fields: Any, _now: float) -> Applied:
         # If the node has joined again, its new incarnation frees the names of its own actors.
         if not actor.create_revision > joined_at[owner_prefix] > 0:
             writes.append(Delete("names", key))
-    return (prefixes, page.entries[-1][0]) if page.more else None, writes
+    return commands.NamesFree(command.prefixes, page.entries[-1][0]) if page.more else None, writes
 
 
 def _join_revision(state: State, owner_prefix: bytes) -> int:
@@ -174,7 +168,7 @@ def end_node(state: State, node_id: bytes, incarnation: int, cause: str, now: fl
     return True, writes
 
 
-def continue_node_cleanup(state: State, _fields: Any, _now: float) -> Applied:
+def continue_node_cleanup(state: State, _command: commands.NodeEnds, _now: float) -> Applied:
     """Run the next slice of the cleanup after the earliest node death."""
     cleanups = state.scan(CLEANUPS).entries
     if not cleanups:
@@ -290,11 +284,11 @@ def job_key(job_id: bytes) -> bytes:
     return b"job\0" + job_id
 
 
-def prune(state: State, fields: Any, _now: float) -> Applied:
+def prune(state: State, command: commands.Prune, _now: float) -> Applied:
     """Delete old rows, except those that have changed since gc.py selected them."""
-    table, rows = fields
+    table = command.table
     writes: list[Write] = []
-    for key, revision in rows:
+    for key, revision in command.rows:
         entry = state.get(table, key)
         if entry is None or entry.modify_revision != revision:
             continue
@@ -311,17 +305,17 @@ def _holds_name(state: State, actor: ActorRecord) -> bool:
     return claim is not None and claim.value == actor.actor_id
 
 
-def end_sessions(state: State, fields: Any, _now: float) -> Applied:
-    """Delete the stored replies of sessions. Return the fields of the next slice, or None."""
-    (sessions,) = fields
+def end_sessions(state: State, command: commands.SessionEnd, _now: float) -> Applied:
+    """Delete the stored replies of sessions."""
+    sessions = command.sessions
     writes: list[Write] = []
     for position, session in enumerate(sessions):
         if len(writes) >= SLICE_ROWS:
-            return (sessions[position:],), writes
+            return commands.SessionEnd(sessions[position:]), writes
         page = state.scan("answers", session, SLICE_ROWS)
         writes += [Delete("answers", key) for key, _entry in page.entries]
         if page.more:
-            return (sessions[position:],), writes
+            return commands.SessionEnd(sessions[position:]), writes
     return None, writes
 
 

@@ -14,6 +14,7 @@ from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.journal_records import RECORD_PREFIX
 
 from ..storage.store import Delete, State, Write
+from . import commands
 from .apply_deaths import SLICE_BYTES, SLICE_ROWS, job_key
 
 COLLECT_AFTER = 500
@@ -53,7 +54,7 @@ def next_slice(state: State) -> list[Write]:
     return writes
 
 
-def collect(state: State, fields: Any, _now: float) -> tuple[Any, list[Write]]:
-    """Apply CODE_COLLECT. The result is the fields of the next slice, or None after the last."""
+def collect(state: State, command: commands.CodeCollect, _now: float) -> tuple[Any, list[Write]]:
+    """Apply CODE_COLLECT."""
     writes = next_slice(state) if is_quiescent(state) else []
-    return (fields if writes else None), writes
+    return (command if writes else None), writes

@@ -1,37 +1,26 @@
-"""The table of GCS commands, and the validation of their fields.
+"""The commands of the GCS. Each has a handler in apply.py, and its base class gives its effect.
 
-Each command has a name, a validator for each field, a handler in apply.py, a description and one of
-four effects:
-
-    write     changes the tables; has a sequence number in its session and runs exactly once
-    read      changes nothing; has a sequence number and runs at least once
-    soft      sets state that is kept only in memory; has no sequence number or deduplication
-    internal  is issued by the leader itself; is refused if a client sends it
+The log stores the changes that a command makes, never the command itself.
 """
 
-from __future__ import annotations
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Annotated, Any, Literal, NamedTuple
 
-import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from zray.errors import GcsError, RemoteProtocolError
-from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES
+from zray.errors import RemoteProtocolError
+from zray.protocol.codec import Decoder, Message, Row, convert, kind_of, kinds_of, name_of
+from zray.protocol.fields import COUNT_MAX, ActorId, Count, Integer, NodeId, ProcessId
 from zray.protocol.journal_records import ENDED, LOST, RECORD_PREFIX
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
-from zray.protocol.peer_validators import is_actor_spec
 from zray.protocol.roles import PEER_ROLES
-from zray.protocol.validators import is_count, is_flag, row_of
+from zray.protocol.specs import check_actor_spec
 
 from ..raft.log import VOTER_ID_BYTES
-from ..storage.store import CHANGES_MAX, Entry, State
-from .apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, HANDLERS, Handler
-from .apply_deaths import NODE_PREFIX_BYTES, Applied
-from .load_reports import ROW_BYTES_MAX
+from ..storage.store import CHANGES_MAX, Entry
 from .records import ActorRecord, JobRecord
-from .wire import SESSION_BYTES, Check
 
 OPEN_TABLES = frozenset(("kv", "groups", "ledgers", "checkpoints", "cluster"))
 """The tables that TRANSACT may write. Typed tables have dedicated commands that keep their
@@ -43,14 +32,421 @@ KEYS_TABLE = "keys"
 TYPED_TABLES = frozenset(("nodes", "jobs", "actors", "names", "functions"))
 PAGE_LEN_MAX = 1000
 
-Effect = Literal["write", "read", "soft", "internal"]
+CHUNK_BYTES_MAX = 1 << 20
+"""The size of a chunk of function code: small enough not to delay the messages after it."""
+
+FUNCTION_CHUNKS_MAX = 100
+LOAD_BYTES_MAX = 64 << 10
+_OPTIONS_BYTES_MAX = 64 << 10
 
 
-class Command(NamedTuple):
-    """One invocation of a command."""
+def _one_of(*words: str) -> Meta:
+    return Meta(pattern=rf"\A({'|'.join(sorted(words))})\Z")
 
+
+Number = int | float
+"""A number that keeps its type, because a record stores it as it came."""
+Prefix = Annotated[bytes, Meta(max_length=Entry.KEY_BYTES_MAX)]
+Key = Annotated[Prefix, Meta(min_length=1)]
+Hash = Annotated[bytes, Meta(min_length=16, max_length=16)]
+VoterId = Annotated[bytes, Meta(min_length=VOTER_ID_BYTES, max_length=VOTER_ID_BYTES)]
+Chunk = Annotated[bytes, Meta(max_length=CHUNK_BYTES_MAX)]
+LoadReport = Annotated[bytes, Meta(max_length=LOAD_BYTES_MAX)]
+PageLimit = Annotated[int, Meta(gt=0, le=PAGE_LEN_MAX)]
+Rows = Annotated[Sequence[Sequence[Any]], Meta(max_length=CHANGES_MAX)]
+Writable = Annotated[str, _one_of(*OPEN_TABLES, KEYS_TABLE)]
+Readable = Annotated[str, _one_of(*OPEN_TABLES, KEYS_TABLE, *TYPED_TABLES)]
+Watchable = Annotated[str, _one_of(*OPEN_TABLES, KEYS_TABLE, *TYPED_TABLES, "load")]
+
+
+class Command(Message):
+    """The base of all commands."""
+
+    def check(self) -> None:
+        """Raise ValueError if a rule is broken that the types of the fields cannot express.
+
+        This is not __post_init__, because a node's own tables accept its commands unchecked.
+        """
+
+    def _check_field(self, name: str, expected: Any) -> None:
+        try:
+            convert(getattr(self, name), expected)
+        except ValueError as error:
+            raise ValueError(f"{name!r}: {error}") from None
+
+
+class Write(Command):
+    """Changes the tables. It has a sequence number in its session, and runs exactly once."""
+
+
+class Read(Command):
+    """Changes nothing. It has a sequence number, and runs at least once."""
+
+
+class Paged(Read, kw_only=True):
+    """Returns [one page of items, the next value of `after` or None]."""
+
+    limit: PageLimit = PAGE_LEN_MAX
+    after: Prefix = b""
+
+
+class Soft(Command):
+    """Sets state that is kept only in memory. It has no sequence number or deduplication."""
+
+
+class Internal(Command):
+    """A command that the leader itself issues. The leader refuses it from a client."""
+
+
+class Sliced(Internal):
+    """Returns the command for its next slice, or None after the last.
+
+    The progress is not stored, so a new leader issues the command again.
+    """
+
+
+@cache
+def _decoder() -> Decoder[Command]:
+    return Decoder(kinds_of(Command))  # A standalone node rarely needs it, and must start quickly.
+
+
+def decode_command(packed: bytes) -> Command:
+    """Return a valid command, or raise RemoteProtocolError."""
+    command = _decoder().decode(packed)
+    try:
+        command.check()
+    except ValueError as error:
+        name = name_of(type(command))
+        raise RemoteProtocolError(f"{name} with a malformed field {error}") from None
+    return command
+
+
+# -- sessions --------------------------------------------------------------------------------------
+
+
+class SessionOpen(Write, tag=1):
+    """Opens a session, and must be its first command."""
+
+    client: str
+
+
+class Noop(Write, tag=2):
+    """Replaces a command that the client abandoned."""
+
+
+class Refused(Write, tag=3):
+    """Replaces a command that its sender may not issue."""
+
+    why: str
+
+
+class SessionEnd(Sliced, tag=4):
+    """Deletes sessions that were idle for too long."""
+
+    sessions: list[bytes]
+
+
+# -- nodes -----------------------------------------------------------------------------------------
+
+
+class LeaseSettings(Write, tag=5):
+    """Returns whether the settings changed. Only a head may change them."""
+
+    settings: dict[str, Number]
+    is_head: bool
+
+    def check(self) -> None:
+        self._check_field("settings", _Leases)
+
+
+class Join(Write, tag=6):
+    """Registers a node and binds the session to it. Returns its new incarnation."""
+
+    node_id: NodeId
+    addresses: dict[str, str]
+    resources: dict[str, Number]
+    labels: dict[str, str]
+    host: str
+    pid: Count
+    role: Annotated[str, _one_of(*PEER_ROLES)]
+
+
+class Leave(Write, tag=7):
+    """Records that a node shuts down cleanly. Returns whether it was alive."""
+
+    node_id: NodeId
+    incarnation: Count
+
+
+class Successor(Write, tag=8):
+    """Names the node that takes over on failover, or b"". Returns whether the sender is alive."""
+
+    node_id: NodeId
+    incarnation: Count
+    successor: bytes
+
+    def check(self) -> None:
+        if self.successor:
+            self._check_field("successor", NodeId)
+
+
+class NodeDied(Internal, tag=9):
+    """Records that a node's lease expired or its connection broke."""
+
+    node_id: NodeId
+    incarnation: Count
+    cause: str
+
+
+class NodeEnds(Internal, tag=10):
+    """Runs one slice of the cleanup after node deaths."""
+
+
+class NodeList(Paged, tag=11):
+    """Returns the packed records of nodes."""
+
+
+class Prune(Internal, tag=12):
+    """Deletes rows that ended long ago. Each is [key, revision]."""
+
+    table: str
+    rows: Sequence[tuple[bytes, int]]
+
+
+# -- actors and names ------------------------------------------------------------------------------
+
+
+class ActorRegister(Write, tag=13):
+    """Returns None, or the id of the name's holder, or b"" if the name is free soon."""
+
+    record: dict[str, Any]
+
+    def check(self) -> None:
+        self._check_field("record", _Actor)
+
+
+class ActorUpdate(Write, tag=14):
+    """Returns the new state. The actor's death releases its name."""
+
+    actor_id: ActorId
+    changes: dict[str, Any]
+
+    def check(self) -> None:
+        self._check_field("changes", _ActorChanges)
+
+
+class ActorEnd(Write, tag=15):
+    """Returns whether the actor was alive. It may keep its name until NAME_RELEASE."""
+
+    actor_id: ActorId
+    keeps_name: bool
+
+
+class JournalUpdate(Write, tag=16):
+    """Changes a record of the journal catalog. Returns whether that is still this actor's."""
+
+    key: Key
+    actor_id: ActorId
+    changes: dict[str, Any]
+
+    def check(self) -> None:
+        self._check_field("changes", _JournalChanges)
+        if not self.key.startswith(RECORD_PREFIX):
+            raise ValueError("'key': it is not in the journal catalog")
+
+
+class ActorLookup(Read, tag=17):
+    """Returns a packed record or None."""
+
+    actor_id: ActorId
+
+
+class ActorList(Paged, tag=18):
+    """Returns the packed records of actors."""
+
+    state: str | None = None
+    job_id: bytes | None = None
+
+
+class NameRelease(Write, tag=19):
+    """Returns whether this holder had the name."""
+
+    namespace: str
     name: str
-    fields: tuple[Any, ...] = ()
+    holder: ActorId
+
+
+class NameLookup(Read, tag=20):
+    """Returns the holder's id or None."""
+
+    namespace: str
+    name: str
+
+
+class NameList(Paged, tag=21):
+    """Returns [namespace, name, holder] for each name."""
+
+    namespace: str | None
+
+
+class NamesFree(Sliced, tag=22):
+    """Frees the names of dead actors whose ids have these prefixes of dead nodes."""
+
+    prefixes: list[bytes]
+    after: bytes
+
+
+# -- jobs and their code ---------------------------------------------------------------------------
+
+
+class JobStart(Write, tag=23):
+    """Returns whether the job is new."""
+
+    record: dict[str, Any]
+
+    def check(self) -> None:
+        self._check_field("record", _Job)
+
+
+class JobFinish(Write, tag=24):
+    """Returns the job's final state. The GCS keeps the first one."""
+
+    job_id: ProcessId
+    state: Annotated[str, _one_of(*JobRecord.STATES[1:])]
+    ended_at: Number
+    message: str
+    exit_code: Count | None
+
+
+class JobList(Paged, tag=25):
+    """Returns the packed records of jobs."""
+
+
+class FunctionChunk(Write, tag=26):
+    """Stores a chunk after the first. Returns whether it is new."""
+
+    hash: Hash
+    index: Count
+    chunk: Chunk
+
+
+class FunctionPut(Write, tag=27):
+    """Stores the first chunk, which is sent last. Returns whether the function is new."""
+
+    hash: Hash
+    code_bytes: Count
+    chunk: Chunk
+
+
+class FunctionGet(Read, tag=28):
+    """Returns [code_bytes, chunk] or None."""
+
+    hash: Hash
+    index: Annotated[int, Meta(ge=0, lt=FUNCTION_CHUNKS_MAX)]
+
+
+class FunctionDrop(Sliced, tag=29):
+    """Deletes the chunks of unfinished uploads."""
+
+    hashes: list[Hash]
+
+
+class CodeCollect(Sliced, tag=30):
+    """Deletes all code, if no job or detached actor is alive."""
+
+
+# -- keys and values -------------------------------------------------------------------------------
+
+
+class KvPut(Write, tag=31):
+    """Returns whether the key is new."""
+
+    namespace: str
+    key: Prefix
+    value: bytes
+    overwrite: bool
+
+
+class KvDelete(Write, tag=32):
+    """Returns whether the key existed."""
+
+    namespace: str
+    key: Prefix
+
+
+class KvGet(Read, tag=33):
+    """Returns the value or None."""
+
+    namespace: str
+    key: Prefix
+
+
+class KvExists(Read, tag=34):
+    """Returns whether the key exists."""
+
+    namespace: str
+    key: Prefix
+
+
+class KvKeys(Paged, tag=35):
+    """Returns the keys that have a prefix."""
+
+    namespace: str
+    prefix: Prefix
+
+
+_KV_COMMANDS: dict[str, type[Command]] = {
+    "put": KvPut,
+    "get": KvGet,
+    "delete": KvDelete,
+    "exists": KvExists,
+    "keys": KvKeys,
+}
+
+
+def kv_command(op: str, arguments: list[Any]) -> Command:
+    """Return the command for a process's KV request, or raise RemoteProtocolError."""
+    if op not in _KV_COMMANDS:
+        raise RemoteProtocolError(f"unknown KV operation {op!r}")
+    return decode_command(packb([kind_of(_KV_COMMANDS[op]), *arguments]))
+
+
+class Transact(Write, tag=36):
+    """Returns [whether all comparisons held, the result of each get]."""
+
+    compare: Rows
+    success: Rows
+    failure: Rows
+
+    def check(self) -> None:
+        self._check_field("compare", list[_Comparison])
+        self._check_field("success", _Operations)
+        self._check_field("failure", _Operations)
+
+
+class Get(Read, tag=37):
+    """Returns [value, created, modified] or None."""
+
+    table: Readable
+    key: Key
+
+
+class Range(Read, tag=38):
+    """Returns [revision, rows, more]."""
+
+    table: Readable
+    prefix: Prefix
+    limit: PageLimit
+    after: Prefix
+
+
+# -- Raft and the whole store ----------------------------------------------------------------------
+
+
+class Backup(Read, tag=39):
+    """Returns [next cursor, this part]. The cursor is b"" at the start and at the end."""
+
+    cursor: bytes
 
 
 class VoterStatus(NamedTuple):
@@ -64,437 +460,146 @@ class VoterStatus(NamedTuple):
     silent_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class CommandSpec:
-    """The definition of a command."""
+class Voters(Read, tag=40):
+    """Returns a VoterStatus for each member."""
 
-    name: str
-    effect: Effect
-    fields: Mapping[str, Check]
-    handler: Handler | None
-    description: str
-    checks: tuple[Check, ...] = field(init=False)
-    """The validators of the fields, in order."""
+
+class VoterAdd(Write, tag=41):
+    """Adds a learner, which the leader promotes once three members can vote."""
+
+    voter_id: VoterId
+    address: str
+
+
+class VoterRemove(Write, tag=42):
+    """Removes a voter or learner from the configuration."""
+
+    voter_id: VoterId
+
+
+class VotersSet(Internal, tag=43):
+    """Promotes or demotes one member. Both fields are packed configurations."""
+
+    before: bytes
+    after: bytes
+
+
+class VoterLead(Read, tag=44):
+    """Transfers the leadership to this voter."""
+
+    voter_id: VoterId
+
+
+# -- soft state ------------------------------------------------------------------------------------
+
+
+class Renew(Soft, tag=45):
+    """A heartbeat, which renews the lease if the node recently got a reply."""
+
+    stamp: float
+    silent_s: float
+    load: LoadReport | None
+
+
+class Load(Soft, tag=46):
+    """Publishes the node's current load report."""
+
+    load: LoadReport
+
+
+class Watch(Soft, tag=47):
+    """Replaces any watch of the same range."""
+
+    table: Watchable
+    prefix: Prefix
+    from_revision: Count
+
+
+class Unwatch(Soft, tag=48):
+    """Cancels the watch of this range."""
+
+    table: Watchable
+    prefix: Prefix
+
+
+# -- the maps and rows inside commands -------------------------------------------------------------
+
+
+class _Map(Struct, forbid_unknown_fields=True):
+    """The keys that a map may have. A default only marks a key as optional."""
+
+
+class _Leases(_Map):
+    lease_s: Annotated[float, Meta(ge=NODE_LEASE_S_MIN, lt=COUNT_MAX)] = 0
+    grace_s: Annotated[float, Meta(gt=0, lt=COUNT_MAX)] = 0
+
+
+class _ActorChanges(_Map):
+    state: Annotated[str, _one_of(*ActorRecord.STATES)] = ""
+    node_id: bytes = b""
+    worker_id: bytes = b""
+    worker_pid: Count = 0
+    incarnation: Count = 0
+    restarts_left: Integer = 0
+    detached: bool = False
+    options: Mapping[str, Any] = {}
+    death_cause: str = ""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "checks", tuple(self.fields.values()))
+        if len(packb(self.options)) > _OPTIONS_BYTES_MAX:
+            raise ValueError(f"the options are larger than {_OPTIONS_BYTES_MAX} bytes")
 
 
-def check_command(command: Command) -> CommandSpec:
-    """Validate a command's fields and return its definition.
+class _Actor(_ActorChanges, kw_only=True):
+    actor_id: ActorId
+    class_id: bytes
+    job_id: bytes = b""
+    name: str = ""
+    namespace: str = ""
+    class_name: str = ""
+    outlives_home: bool = False
 
-    Raises:
-        RemoteProtocolError: the command is unknown, or a field is malformed.
-    """
-    name, fields = command
-    spec = COMMANDS.get(name)
-    if spec is None:
-        raise RemoteProtocolError(f"the GCS has no command {name!r}")
-    checks = spec.checks
-    if len(fields) != len(checks):
-        raise RemoteProtocolError(
-            f"{name} takes the fields {', '.join(spec.fields) or 'none'}; {len(fields)} were given"
-        )
-    for position, value in enumerate(fields):
-        if not checks[position](value):
-            field_name = tuple(spec.fields)[position]
-            raise RemoteProtocolError(f"{name} with a malformed field {field_name!r}")
-    return spec
 
+class _Job(_Map):
+    job_id: ProcessId
+    driver_id: bytes = b""
+    driver_pid: Count = 0
+    entrypoint: str = ""
+    namespace: str = ""
+    started_at: float = 0
+    parent_job: str = ""
 
-def apply(state: State, command: Command, now: float) -> Applied:
-    """Evaluate a validated command and return (result, writes).
 
-    Args:
-        state: the tables as earlier commands left them.
-        command: a command that has a handler.
-        now: the wall-clock time of the command, in seconds.
+class _JournalChanges(_Map):
+    state: Annotated[str, _one_of(LOST, ENDED)] = ""
+    holders: Annotated[Sequence[tuple[str, bytes, str]], Meta(max_length=CHANGES_MAX)] = ()
+    class_id: bytes = b""
+    details: dict[str, Any] | UnsetType = UNSET
 
-    Raises:
-        GcsError: the command is refused and writes nothing.
-    """
-    handler = COMMANDS[command.name].handler
-    if handler is None:
-        raise GcsError(f"{command.name} does not operate on the tables")
-    return handler(state, command.fields, now)
+    def __post_init__(self) -> None:
+        if self.details is not UNSET:
+            check_actor_spec(self.details)
 
 
-# -- validators ----------------------------------------------------------------------------------
+_Comparison = tuple[
+    Readable, Key, Literal["exists", "missing", "value", "revision"], bytes | Count | None
+]
 
 
-def _bytes(value: Any) -> bool:
-    return type(value) is bytes
+class _Put(Row, tag="put"):
+    table: Writable
+    key: Key
+    value: bytes
 
 
-def _text(value: Any) -> bool:
-    return type(value) is str
+class _Delete(Row, tag="delete"):
+    table: Writable
+    key: Key
 
 
-def _integer(value: Any) -> bool:
-    return type(value) is int and -(1 << 62) < value < 1 << 62
+class _Get(Row, tag="get"):
+    table: Readable
+    key: Key
 
 
-def _number(value: Any) -> bool:
-    return type(value) in (int, float)
-
-
-def _process_id(value: Any) -> bool:
-    return type(value) is bytes and len(value) == PROCESS_ID_BYTES
-
-
-def _object_id(value: Any) -> bool:
-    return type(value) is bytes and len(value) == OBJECT_ID_BYTES
-
-
-def _key_prefix(value: Any) -> bool:
-    """Accept a key or key prefix within the length limit of the tables."""
-    return type(value) is bytes and len(value) <= Entry.KEY_BYTES_MAX
-
-
-def _key(value: Any) -> bool:
-    return _key_prefix(value) and len(value) > 0
-
-
-def _hash(value: Any) -> bool:
-    return type(value) is bytes and len(value) == 16
-
-
-def _chunk(value: Any) -> bool:
-    return type(value) is bytes and len(value) <= CHUNK_BYTES_MAX
-
-
-def _load(value: Any) -> bool:
-    return type(value) is bytes and len(value) <= ROW_BYTES_MAX
-
-
-def _page_limit(value: Any) -> bool:
-    return type(value) is int and 0 < value <= PAGE_LEN_MAX
-
-
-def _readable(value: Any) -> bool:
-    return _writable(value) or (type(value) is str and value in TYPED_TABLES)
-
-
-def _writable(value: Any) -> bool:
-    return type(value) is str and (value in OPEN_TABLES or value == KEYS_TABLE)
-
-
-def _watchable(value: Any) -> bool:
-    return _readable(value) or value == "load"
-
-
-def _sessions(value: Any) -> bool:
-    return type(value) is list and all(
-        type(item) is bytes and len(item) == SESSION_BYTES for item in value
-    )
-
-
-def _hashes(value: Any) -> bool:
-    return type(value) is list and all(map(_hash, value))
-
-
-def _node_prefix(value: Any) -> bool:
-    return type(value) is bytes and len(value) == NODE_PREFIX_BYTES
-
-
-def _key_and_revision(value: Any) -> bool:
-    return type(value) is list and len(value) == 2 and _key(value[0]) and is_count(value[1])
-
-
-def _or_none(check: Check) -> Check:
-    return lambda value: value is None or check(value)
-
-
-def _dict_of(key: Check, value: Check) -> Check:
-    return lambda mapping: (
-        type(mapping) is dict and all(key(name) and value(entry) for name, entry in mapping.items())
-    )
-
-
-def _display_options(value: Any) -> bool:
-    """Accept a small msgpack map with string keys, meant for display to an operator."""
-    return type(value) is dict and all(map(_text, value)) and len(packb(value)) <= 64 << 10
-
-
-def _some_of(checks: Mapping[str, Check], required: frozenset[str]) -> Check:
-    return lambda mapping: (
-        type(mapping) is dict
-        and required <= mapping.keys()
-        and all(name in checks and checks[name](value) for name, value in mapping.items())
-    )
-
-
-def _comparison(row: Any) -> bool:
-    if type(row) is not list or len(row) != 4:
-        return False
-    table, key, target, expected = row
-    return (
-        _readable(table)
-        and _key(key)
-        and target in ("exists", "missing", "value", "revision")
-        and (expected is None or _bytes(expected) or is_count(expected))
-    )
-
-
-def _operation(row: Any) -> bool:
-    match row:
-        case ["put", table, key, value]:
-            is_valid = _writable(table) and _key(key) and _bytes(value)
-        case ["delete", table, key]:
-            is_valid = _writable(table) and _key(key)
-        case ["get", table, key]:
-            is_valid = _readable(table) and _key(key)
-        case _:
-            is_valid = False
-    return is_valid and type(row) is list
-
-
-def _list_of(check: Check) -> Check:
-    return lambda value: (
-        type(value) is list and len(value) <= CHANGES_MAX and all(map(check, value))
-    )
-
-
-_ACTOR_CHANGES: dict[str, Check] = {
-    "state": lambda value: value in ActorRecord.STATES,
-    "node_id": _bytes,
-    "worker_id": _bytes,
-    "worker_pid": is_count,
-    "incarnation": is_count,
-    "restarts_left": _integer,
-    "detached": is_flag,
-    "options": _display_options,
-    "death_cause": _text,
-}
-_ACTOR_FIELDS: dict[str, Check] = {
-    **_ACTOR_CHANGES,
-    "actor_id": _object_id,
-    "class_id": _bytes,
-    "job_id": _bytes,
-    "name": _text,
-    "namespace": _text,
-    "class_name": _text,
-    "outlives_home": is_flag,
-}
-_JOB_FIELDS: dict[str, Check] = {
-    "job_id": _process_id,
-    "driver_id": _bytes,
-    "driver_pid": is_count,
-    "entrypoint": _text,
-    "namespace": _text,
-    "started_at": _number,
-    "parent_job": _text,
-}
-
-# ------------------------------------------------------------------------------------- the table
-
-_NAMED: dict[str, Check] = {"namespace": _text, "name": _text}
-_NAME_HOLDER: dict[str, Check] = {**_NAMED, "holder": _object_id}
-_INCARNATION: dict[str, Check] = {"node_id": _process_id, "incarnation": is_count}
-_SUCCESSOR: dict[str, Check] = {
-    **_INCARNATION,
-    "successor": lambda value: value == b"" or _process_id(value),
-}
-_PAGED: dict[str, Check] = {"limit": _page_limit, "after": _key_prefix}
-_KV_KEY: dict[str, Check] = {"namespace": _text, "key": _key_prefix}
-_HASH: dict[str, Check] = {"hash": _hash}
-_VOTER: dict[str, Check] = {
-    "voter_id": lambda value: _bytes(value) and len(value) == VOTER_ID_BYTES
-}
-_CONFIG_CHANGE: dict[str, Check] = {"before": _bytes, "group": _bytes}
-_OWNER_PREFIXES: dict[str, Check] = {
-    "homes": lambda value: type(value) is list and all(map(_node_prefix, value)),
-    "after": _key_prefix,
-}
-_PRUNE: dict[str, Check] = {
-    "table": _readable,
-    "rows": lambda value: type(value) is list and all(map(_key_and_revision, value)),
-}
-_HEARTBEAT: dict[str, Check] = {"stamp": _number, "silent_s": _number, "load": _or_none(_load)}
-_RANGE: dict[str, Check] = {"table": _watchable, "prefix": _key_prefix}
-_NODE: dict[str, Check] = {
-    "node_id": _process_id,
-    "addresses": _dict_of(_text, _text),
-    "resources": _dict_of(_text, _number),
-    "labels": _dict_of(_text, _text),
-    "host": _text,
-    "pid": is_count,
-    "role": lambda value: value in PEER_ROLES,
-}
-_LEASES: dict[str, Check] = {
-    "settings": _some_of(
-        {
-            "lease_s": lambda value: _number(value) and NODE_LEASE_S_MIN <= value < math.inf,
-            "grace_s": lambda value: _number(value) and 0 < value < math.inf,
-        },
-        frozenset(),
-    ),
-    "is_head": is_flag,
-}
-_ACTOR: dict[str, Check] = {"record": _some_of(_ACTOR_FIELDS, frozenset(("actor_id", "class_id")))}
-_CHANGE: dict[str, Check] = {
-    "actor_id": _object_id,
-    "changes": _some_of(_ACTOR_CHANGES, frozenset()),
-}
-_ACTOR_END: dict[str, Check] = {"actor_id": _object_id, "keeps_name": is_flag}
-_JOURNAL_CHANGE: dict[str, Check] = {
-    "key": lambda value: _key(value) and value.startswith(RECORD_PREFIX),
-    "actor_id": _object_id,
-    "changes": _some_of(
-        {
-            "state": lambda value: value in (LOST, ENDED),
-            "holders": _list_of(row_of(_text, _bytes, _text)),
-            "class_id": _bytes,
-            "details": is_actor_spec,
-        },
-        frozenset(),
-    ),
-}
-_ACTORS: dict[str, Check] = {"state": _or_none(_text), "job_id": _or_none(_bytes), **_PAGED}
-_JOB: dict[str, Check] = {"record": _some_of(_JOB_FIELDS, frozenset(("job_id",)))}
-_JOB_END: dict[str, Check] = {
-    "job_id": _process_id,
-    "state": lambda value: value in JobRecord.STATES[1:],
-    "ended_at": _number,
-    "message": _text,
-    "exit_code": _or_none(is_count),
-}
-_CHUNK: dict[str, Check] = {**_HASH, "index": is_count, "chunk": _chunk}
-_FUNCTION: dict[str, Check] = {**_HASH, "code_bytes": is_count, "chunk": _chunk}
-_CHUNK_INDEX: dict[str, Check] = {
-    **_HASH,
-    "index": lambda value: is_count(value) and value < FUNCTION_CHUNKS_MAX,
-}
-_TRANSACTION: dict[str, Check] = {
-    "compare": _list_of(_comparison),
-    "success": _list_of(_operation),
-    "failure": _list_of(_operation),
-}
-
-_ROWS: tuple[tuple[str, Effect, Mapping[str, Check], str], ...] = (
-    ("SESSION_OPEN", "write", {"client": _text}, "opens a session; must be its first command"),
-    ("NOOP", "write", {}, "replaces a command that the client abandoned"),
-    ("REFUSED", "write", {"why": _text}, "replaces a command that its sender may not issue"),
-    (
-        "LEASE_SETTINGS",
-        "write",
-        _LEASES,
-        "whether the settings changed; only a head may change them",
-    ),
-    ("JOIN", "write", _NODE, "registers a node and binds the session to it; its new incarnation"),
-    ("LEAVE", "write", _INCARNATION, "a node shuts down cleanly; whether it was alive"),
-    (
-        "SUCCESSOR",
-        "write",
-        _SUCCESSOR,
-        "names the node that takes over on failover; whether the sender is alive",
-    ),
-    (
-        "NODE_DIED",
-        "internal",
-        {**_INCARNATION, "cause": _text},
-        "a node's lease expired or its connection broke",
-    ),
-    ("NODE_ENDS", "internal", {}, "runs one slice of the cleanup after node deaths"),
-    (
-        "NAMES_FREE",
-        "internal",
-        _OWNER_PREFIXES,
-        "frees one slice of the names of dead nodes' dead actors",
-    ),
-    ("PRUNE", "internal", _PRUNE, "deletes the rows of nodes, jobs or actors that ended long ago"),
-    (
-        "SESSION_END",
-        "internal",
-        {"sessions": _sessions},
-        "deletes sessions that were idle for too long",
-    ),
-    (
-        "ACTOR_REGISTER",
-        "write",
-        _ACTOR,
-        "None, or the id of the name's holder, or b'' if it is free soon",
-    ),
-    ("ACTOR_UPDATE", "write", _CHANGE, "the new state; death releases the name"),
-    (
-        "ACTOR_END",
-        "write",
-        _ACTOR_END,
-        "whether it was alive; may keep the name until NAME_RELEASE",
-    ),
-    (
-        "JOURNAL_UPDATE",
-        "write",
-        _JOURNAL_CHANGE,
-        "changes a record of the journal catalog; whether it is still this actor's",
-    ),
-    ("ACTOR_LOOKUP", "read", {"actor_id": _object_id}, "a packed record or None"),
-    ("ACTOR_LIST", "read", _ACTORS, "[packed records, next cursor or None]"),
-    ("JOB_START", "write", _JOB, "whether the job is new"),
-    ("JOB_FINISH", "write", _JOB_END, "the job's final state; the first one is kept"),
-    ("JOB_LIST", "read", _PAGED, "[packed records, next cursor or None]"),
-    ("NODE_LIST", "read", _PAGED, "[packed records, next cursor or None]"),
-    ("FUNCTION_CHUNK", "write", _CHUNK, "a chunk after the first; whether it is new"),
-    ("FUNCTION_PUT", "write", _FUNCTION, "the first chunk, sent last; whether it is new"),
-    ("FUNCTION_DROP", "internal", {"hashes": _hashes}, "deletes the chunks of unfinished uploads"),
-    ("CODE_COLLECT", "internal", {}, "deletes all code, if no job or detached actor is alive"),
-    ("FUNCTION_GET", "read", _CHUNK_INDEX, "[code_bytes, chunk] or None"),
-    ("FUNCTION_EXISTS", "read", _HASH, "whether the function is stored"),
-    ("KV_PUT", "write", {**_KV_KEY, "value": _bytes, "overwrite": is_flag}, "whether it is new"),
-    ("KV_DELETE", "write", _KV_KEY, "whether the key existed"),
-    ("KV_GET", "read", _KV_KEY, "the value or None"),
-    ("KV_EXISTS", "read", _KV_KEY, "whether the key exists"),
-    (
-        "KV_KEYS",
-        "read",
-        {"namespace": _text, "prefix": _key_prefix, **_PAGED},
-        "[keys, cursor or None]",
-    ),
-    ("NAME_CLAIM", "write", _NAME_HOLDER, "None, or the id of the name's holder"),
-    ("NAME_RELEASE", "write", _NAME_HOLDER, "whether this holder had the name"),
-    ("NAME_LOOKUP", "read", _NAMED, "the holder's id or None"),
-    ("NAME_LIST", "read", {"namespace": _or_none(_text), **_PAGED}, "[rows, cursor or None]"),
-    ("TRANSACT", "write", _TRANSACTION, "[whether all comparisons held, the result of each get]"),
-    ("GET", "read", {"table": _readable, "key": _key}, "[value, created, modified] or None"),
-    (
-        "RANGE",
-        "read",
-        {"table": _readable, "prefix": _key_prefix, **_PAGED},
-        "[revision, rows, more]",
-    ),
-    (
-        "BACKUP",
-        "read",
-        {"place": _bytes},
-        "[next cursor, this part]; the cursor is b'' at the start and the end",
-    ),
-    (
-        "VOTERS",
-        "read",
-        {},
-        "[id, address, voter or learner, match index, is leader, silent_s] per member",
-    ),
-    (
-        "VOTER_ADD",
-        "write",
-        {**_VOTER, "address": _text},
-        "adds a learner; it is promoted once three can vote",
-    ),
-    ("VOTER_REMOVE", "write", _VOTER, "removes a voter or learner from the configuration"),
-    ("VOTERS_SET", "internal", _CONFIG_CHANGE, "promotes or demotes one member"),
-    ("VOTER_LEAD", "read", _VOTER, "transfers the leadership to this voter"),
-    ("RENEW", "soft", _HEARTBEAT, "a heartbeat: renews the lease if the node recently got a reply"),
-    ("LOAD", "soft", {"load": _load}, "the node's current load report"),
-    (
-        "WATCH",
-        "soft",
-        {**_RANGE, "from_revision": is_count},
-        "replaces any watch of the same range",
-    ),
-    ("UNWATCH", "soft", _RANGE, "cancels the watch of this range"),
-)
-
-COMMANDS: dict[str, CommandSpec] = {
-    name: CommandSpec(name, effect, fields, HANDLERS.get(name), text)
-    for name, effect, fields, text in _ROWS
-}
+_Operations = list[_Put | _Delete | _Get]

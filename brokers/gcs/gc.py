@@ -7,11 +7,11 @@ that it is never blocked for long, and retains the most recently ended rows of e
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any
 
 from zray.protocol.roles import Role
 
 from ..storage.store import State
+from . import commands
 from .apply_deaths import SLICE_ROWS
 from .commands import Command
 from .records import ActorRecord, JobRecord, NodeRecord, Record
@@ -59,8 +59,8 @@ class PruneScan:
         if page.more:
             self._after = page.entries[-1][0]
             return []
-        old: list[list[Any]] = [
-            [key, revision]
+        old = [
+            (key, revision)
             for rows in self._ended.values()
             for revision, key in sorted(rows)[: max(0, len(rows) - retained)]
         ]
@@ -68,6 +68,6 @@ class PruneScan:
         self._after = b""
         self._ended.clear()
         return [
-            Command("PRUNE", (table, old[start : start + SLICE_ROWS]))
+            commands.Prune(table, old[start : start + SLICE_ROWS])
             for start in range(0, len(old), SLICE_ROWS)
         ]

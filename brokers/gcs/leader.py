@@ -39,17 +39,17 @@ history. This module does no I/O and reads no clock.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zray.errors import GcsUnavailableError, RemoteProtocolError
-from zray.protocol.packing import unpack_plain
+from zray.protocol.codec import encode, encode_unbounded, name_of
 
 from ..storage.store import Change, Store
-from . import code_gc
+from . import code_gc, commands, wire
 from .apply_deaths import CLEANUPS, NODE_PREFIX_BYTES, owned_prefixes, record_of
-from .commands import Command, check_command
+from .commands import Command
 from .fencing_time import fencing_s
 from .gc import RETENTION, PruneScan
 from .load_reports import LoadPublisher
@@ -57,7 +57,6 @@ from .records import NodeRecord
 from .requests import RequestQueue
 from .state_machine import RaftHandler, Request, Session, StateMachine, refuse_raft_command
 from .watches import Send, Watchers
-from .wire import COMMANDS, REFUSED, RENEWED, UNAVAILABLE, pack, unpack
 
 TICK_S = 0.25
 """The longest interval between two calls of begin()."""
@@ -123,7 +122,7 @@ class Leader:
         local_node: bytes = b"",
     ) -> None:
         self.term = term
-        self.state_machine = StateMachine(store, raft_handler)
+        self.state_machine = StateMachine(store, raft_handler, term)
         self._store = store
         self._watchers = Watchers(store, term)
         self._requests = RequestQueue()
@@ -186,14 +185,14 @@ class Leader:
                 ignored.
         """
         try:
-            kind, fields = unpack(frame, to_gcs=True)
-            if kind == COMMANDS:
-                session, acknowledged, first, packed = fields
+            message = wire.decode_to_gcs(frame)
+            if isinstance(message, wire.Commands):
+                session, acknowledged = message.session, message.acknowledged
                 self._record_activity(peer, session, now)
-                request = Request(peer, session, acknowledged, first, packed, node)
+                request = Request(peer, session, acknowledged, message.first, message.packed, node)
                 self.dropped += not self._requests.add(request)
             else:
-                self._handle_soft(peer, fields, now)
+                self._handle_soft(peer, message, now)
         except RemoteProtocolError:
             self.malformed += 1
             raise
@@ -214,34 +213,43 @@ class Leader:
             self._session_seen_at[session] = now
         self._peer_of_session[session] = peer
 
-    def _handle_soft(self, peer: bytes, fields: list[Any], now: float) -> None:
-        session_id, acknowledged, packed = fields
-        commands = [_soft_command(item) for item in packed]
+    def _handle_soft(self, peer: bytes, message: wire.Soft, now: float) -> None:
+        session_id, acknowledged = message.session, message.acknowledged
+        received = [_soft_command(item) for item in message.packed]
         self._record_activity(peer, session_id, now)
         session = self.state_machine.sessions.get(session_id)
         if session is None and acknowledged > 1:
             text = "the GCS does not know this session"
-            self._soft_replies.append((peer, pack(REFUSED, self.term, session_id, "lost", text)))
+            self._soft_replies.append(
+                (peer, encode(wire.Refused(self.term, session_id, "lost", text)))
+            )
             return
         if session is not None:
             session.acknowledge(min(acknowledged, session.next))
-        for command in commands:
-            if command.name == "RENEW":
-                self._handle_heartbeat(peer, session_id, session, command.fields, now)
-            elif command.name == "LOAD":
-                self._set_load(session, *command.fields)
-            elif command.name == "WATCH":
-                self._watch(peer, *command.fields)
-            else:
-                self._unwatch(peer, *command.fields)
+        for command in received:
+            if isinstance(command, commands.Renew):
+                self._handle_heartbeat(peer, session_id, session, command, now)
+            elif isinstance(command, commands.Load):
+                self._set_load(session, command.load)
+            elif isinstance(command, commands.Watch):
+                self._watch(peer, command.table, command.prefix, command.from_revision)
+            elif isinstance(command, commands.Unwatch):
+                self._unwatch(peer, command.table, command.prefix)
 
     def _handle_heartbeat(
-        self, peer: bytes, session_id: bytes, session: Session | None, fields: Any, now: float
+        self,
+        peer: bytes,
+        session_id: bytes,
+        session: Session | None,
+        renew: commands.Renew,
+        now: float,
     ) -> None:
-        stamp, silent_s, load = fields
+        stamp, silent_s, load = renew.stamp, renew.silent_s, renew.load
         if session is not None and self.state_machine.is_fenced(session):
             text = f"incarnation {session.incarnation} of this node was declared dead; join again"
-            self._soft_replies.append((peer, pack(REFUSED, self.term, session_id, "fenced", text)))
+            self._soft_replies.append(
+                (peer, encode(wire.Refused(self.term, session_id, "fenced", text)))
+            )
             return
         incarnation = 0
         # A node whose JOIN is not committed yet has no lease to renew.
@@ -258,7 +266,7 @@ class Leader:
         load_position = self._loads.sent_version(peer)
         if load_position is not None:
             positions.append((_LOAD_TABLE, b"", load_position))
-        reply = pack(RENEWED, self.term, session_id, stamp, incarnation, positions)
+        reply = encode(wire.Renewed(self.term, session_id, stamp, incarnation, positions))
         self._soft_replies.append((peer, reply))
 
     def answer_heartbeat_during_commit(self, peer: bytes, frame: bytes, now: float) -> bytes | None:
@@ -271,19 +279,17 @@ class Leader:
         Raises:
             RemoteProtocolError: the message is malformed. It is ignored.
         """
-        kind, fields = unpack(frame, to_gcs=True)
-        if kind == COMMANDS:
+        message = wire.decode_to_gcs(frame)
+        if isinstance(message, wire.Commands) or len(message.packed) != 1:
             return None
-        session_id, _acknowledged, commands = fields
-        if len(commands) != 1:
-            return None
-        session, command = self.state_machine.sessions.get(session_id), _soft_command(commands[0])
+        session_id, command = message.session, _soft_command(message.packed[0])
+        session = self.state_machine.sessions.get(session_id)
         is_own_session = self._peer_of_session.get(session_id) == peer
-        if command.name != "RENEW" or session is None or not is_own_session:
+        if not isinstance(command, commands.Renew) or session is None or not is_own_session:
             return None
         if not self._is_live_session(session):
             return None
-        self._handle_heartbeat(peer, session_id, session, (*command.fields[:2], None), now)
+        self._handle_heartbeat(peer, session_id, session, replace(command, load=None), now)
         _peer, reply = self._soft_replies.pop()
         return reply
 
@@ -337,7 +343,7 @@ class Leader:
         self._peer_seen_at.pop(peer, None)
 
     def _declare_dead(self, node: bytes, incarnation: int, cause: str) -> None:
-        self.submit(Command("NODE_DIED", (node, incarnation, cause)))
+        self.submit(commands.NodeDied(node, incarnation, cause))
 
     # -- one batch -------------------------------------------------------------------------------
 
@@ -372,7 +378,7 @@ class Leader:
         self.state_machine.rollback()
         clients = dict.fromkeys((request.peer, request.session) for request in self._batch_requests)
         for peer, session in clients:
-            self._send(send, peer, pack(UNAVAILABLE, self.term, session, str(error)))
+            self._send(send, peer, encode(wire.Unavailable(self.term, session, str(error))))
 
     def finish(self, now: float, send: Send) -> None:
         """Send the replies and watch events of a committed batch.
@@ -392,8 +398,8 @@ class Leader:
         self._after_commit(self._batch_requests, result.changes, now)
         # Watch events go first, so a client that has a reply also sees the change in its watches.
         self._watchers.publish(result.changes, send)
-        for peer, kind, fields in result.replies:
-            self._send(send, peer, pack(kind, self.term, *fields))
+        for peer, reply in result.replies:
+            self._send(send, peer, encode_unbounded(reply))
 
     def flush(self, now: float, send: Send) -> None:
         """Answer the heartbeats that preceded begin(), catch watchers up, and publish loads."""
@@ -451,7 +457,7 @@ class Leader:
             if change.table == "functions":
                 self._new_code_rows += -1 if change.value is None else 1
         self._new_code_rows = max(0, self._new_code_rows)
-        command = Command("CODE_COLLECT", ())
+        command = commands.CodeCollect()
         is_due = self._new_code_rows >= code_gc.COLLECT_AFTER and command not in self._internal
         # The command itself checks for quiescence, in the order of the log.
         if is_due and any(other.value is None and other.table != "functions" for other in changes):
@@ -510,7 +516,7 @@ class Leader:
             for node in self._lease_deadlines:
                 self._lease_deadlines[node] += stall_s
         if self._cleanups:
-            self.submit(Command("NODE_ENDS"))
+            self.submit(commands.NodeEnds())
         proxy_seen_at = now if self._proxy_seen_at is None else self._proxy_seen_at
         if now - proxy_seen_at <= _STALL_S:
             self._expire_leases(now)
@@ -536,15 +542,15 @@ class Leader:
             prefix for prefix, free_at in self._names_free_at.items() if free_at <= now
         )
         if prefixes:
-            self._internal.append(Command("NAMES_FREE", (prefixes, b"")))
+            self._internal.append(commands.NamesFree(prefixes, b""))
             for prefix in prefixes:
                 del self._names_free_at[prefix]
 
     def _is_stale_death(self, command: Command, now: float) -> bool:
         """Return whether this is a NODE_DIED whose node has since renewed its expired lease."""
-        if command.name != "NODE_DIED":
+        if not isinstance(command, commands.NodeDied):
             return False
-        node_id, _incarnation, cause = command.fields
+        node_id, cause = command.node_id, command.cause
         return cause == _LEASE_EXPIRED and self._lease_deadlines.get(node_id, now) > now
 
     def _sweep(self, now: float) -> None:
@@ -576,14 +582,14 @@ class Leader:
             ]
             ended = ended[: len(sessions) - SESSIONS_MAX]
         if ended:
-            self._internal.append(Command("SESSION_END", (ended,)))
+            self._internal.append(commands.SessionEnd(ended))
         abandoned = [
             session_id
             for session_id, since in self._uploads.items()
             if now - since > UPLOAD_TIMEOUT_S
         ]
         if abandoned:
-            self._internal.append(Command("FUNCTION_DROP", (abandoned,)))
+            self._internal.append(commands.FunctionDrop(abandoned))
         if self._prune_scan is not None:
             self._prunes += self._prune_scan.step()
             self._prune_scan = None if self._prune_scan.is_done else self._prune_scan
@@ -654,17 +660,9 @@ class Leader:
 
 
 def _soft_command(packed: bytes) -> Command:
-    array = unpack_plain(packed)
-    if (
-        type(array) is not list
-        or len(array) != 2
-        or type(array[0]) is not str
-        or type(array[1]) is not list
-    ):
-        raise RemoteProtocolError("a command is an array of its name and its fields")
-    command = Command(array[0], tuple(array[1]))
-    if check_command(command).effect != "soft":
+    command = commands.decode_command(packed)
+    if not isinstance(command, commands.Soft):
         raise RemoteProtocolError(
-            f"{command.name} needs a sequence number; send it in a COMMANDS message"
+            f"{name_of(type(command))} needs a sequence number; send it in a COMMANDS message"
         )
     return command

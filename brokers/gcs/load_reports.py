@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from .wire import LOADS, pack
+from zray.protocol.codec import encode
 
-ROW_BYTES_MAX = 64 << 10
+from . import wire
 
 SPACING_S = 0.01
 """The minimum interval between two publications."""
@@ -116,7 +116,7 @@ class LoadPublisher:
             if version <= sent_version:
                 break
             changed[node] = row
-        return pack(LOADS, self._term, sent_version + 1, self._version, changed)
+        return encode(wire.Loads(self._term, sent_version + 1, self._version, changed))
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""

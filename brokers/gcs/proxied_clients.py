@@ -6,14 +6,9 @@ The number of frames shows the type of a message:
     [peer, role, frame]                    a proxied client's request
     [peer, frame]                          a reply to a proxied client
     [node, b"voter", frame]                a Raft message from another GCS process
-    [b"", [kind, peer, frames, nbytes]]    a notification from the proxy
+    [b"", notification]                    a Notification from the proxy
 
-The proxy, not the client, states the client's id and role. The notifications are:
-
-    FLOW_ACK          the peer's link has accepted this many frames and bytes
-    UNLINKED          the peer's link has closed, and frames in flight are lost
-    DEAD              the peer's port refuses connections, so its process is dead
-    SUBSCRIBE_LEADER  the proxy itself asks to be notified of leader changes
+The proxy, not the client, states the client's id and role.
 
 Each proxied client has a flow control window. send() refuses frames beyond it (backpressure), so a
 slow watcher keeps its position in the history and neither process builds a queue for it.
@@ -22,15 +17,14 @@ slow watcher keeps its position in the history and neither process builds a queu
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
-from zray.protocol.packing import packb, unpack_plain
+from zray.protocol.codec import Decoder, Message
+from zray.protocol.fields import Count
 from zray.protocol.roles import PEER_ROLES, Role
-from zray.protocol.validators import is_count
 
 from .wire import is_renewal
 
@@ -47,7 +41,6 @@ PROXY_BYTES_MAX = 64 << 20
 PEERS_MAX = 16_384
 """The maximum number of proxied clients. Messages from further ones are rejected."""
 
-FLOW_ACK, UNLINKED, DEAD, SUBSCRIBE_LEADER = 1, 2, 3, 4
 VOTER = b"voter"
 """Replaces the role or the peer in a message between two GCS processes."""
 
@@ -126,9 +119,28 @@ class _ProxiedClient(Struct):
     nbytes: int = 0
 
 
-def pack_notification(kind: int, peer: bytes, frames: int = 0, nbytes: int = 0) -> bytes:
-    """Return the second frame of a notification from the proxy."""
-    return packb((kind, peer, frames, nbytes))
+class FlowAck(Message, tag=1):
+    """The proxy has passed on this much of what the GCS has sent to a peer."""
+
+    peer: bytes
+    frames: Count
+    nbytes: Count
+
+
+class Unlinked(Message, tag=2):
+    """The proxy has lost its link to a peer. `is_dead` says that the peer's process has ended."""
+
+    peer: bytes
+    is_dead: bool
+
+
+class WatchLeader(Message, tag=3):
+    """The proxy asks to be told who the leader is."""
+
+
+Notification = FlowAck | Unlinked | WatchLeader
+"""The second frame of a message from the proxy itself."""
+_NOTIFICATIONS = Decoder[Notification]([FlowAck, Unlinked, WatchLeader])
 
 
 class Peers:
@@ -205,25 +217,26 @@ class Peers:
     def _handle_notification(
         self, connection: bytes, packed: bytes
     ) -> Disconnected | SubscribeLeader | None:
-        kind, peer, frames, nbytes = _unpack_notification(packed)
-        if kind == SUBSCRIBE_LEADER:
+        message = _NOTIFICATIONS.decode(packed)
+        if isinstance(message, WatchLeader):
             return SubscribeLeader(connection)
+        peer = message.peer
         client = self._proxied.get(peer)
         if client is not None and client.connection != connection:
             raise RemoteProtocolError(
                 f"a notification about {peer.hex()}, which another connection proxies"
             )
         if client is not None:
-            if kind == FLOW_ACK:
+            if isinstance(message, FlowAck):
                 # After a restart of this process, the proxy may acknowledge more than it was sent.
-                nbytes = min(nbytes, client.nbytes)
-                client.frames = max(0, client.frames - frames)
+                nbytes = min(message.nbytes, client.nbytes)
+                client.frames = max(0, client.frames - message.frames)
             else:
                 nbytes = client.nbytes
                 del self._proxied[peer]
             client.nbytes -= nbytes
             self._in_flight_bytes[connection] -= nbytes
-        return None if kind == FLOW_ACK else Disconnected(peer, kind == DEAD)
+        return None if isinstance(message, FlowAck) else Disconnected(peer, message.is_dead)
 
     def poll_disconnects(self) -> list[Disconnected]:
         """Return the peers that were disconnected since the last call. Call it before receive()."""
@@ -285,21 +298,3 @@ class Peers:
             assert client.nbytes >= 0, peer.hex()
             sums[client.connection] += client.nbytes
         assert sums == self._in_flight_bytes
-
-
-_NOTIFICATION_CHECKS: tuple[Callable[[Any], bool], ...] = (
-    lambda kind: kind in (FLOW_ACK, UNLINKED, DEAD, SUBSCRIBE_LEADER),
-    lambda peer: type(peer) is bytes,
-    is_count,
-    is_count,
-)
-
-
-def _unpack_notification(packed: bytes) -> tuple[int, bytes, int, int]:
-    fields = unpack_plain(packed)
-    if type(fields) is not list or len(fields) != len(_NOTIFICATION_CHECKS):
-        raise RemoteProtocolError("a proxy notification must have four fields")
-    if not all(check(field) for check, field in zip(_NOTIFICATION_CHECKS, fields, strict=True)):
-        raise RemoteProtocolError("a proxy notification with a malformed field")
-    kind, peer, frames, nbytes = fields
-    return kind, peer, frames, nbytes

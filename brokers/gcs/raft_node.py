@@ -42,6 +42,7 @@ from ..raft.progress import RESEND_BYTES_PER_S, RESEND_S
 from ..raft.raft import Message, Raft
 from ..storage.store import Change
 from ..storage.wal_store import WalStore, changes_of
+from . import commands
 from .apply import config_in_changes, stored_config
 from .backup import next_part
 from .commands import Command
@@ -483,18 +484,19 @@ class RaftNode:
 
     def _propose_config(self, leader: Leader, config: Configuration) -> None:
         before = stored_config(self._store).pack()
-        leader.submit(Command("VOTERS_SET", (before, config.pack())))
+        leader.submit(commands.VotersSet(before, config.pack()))
 
     def _handle_raft_command(self, command: Command) -> Any:
         """Handle a command that concerns Raft or the whole store, and not a table."""
         raft = self.raft
-        if command.name == "VOTERS":
+        if isinstance(command, commands.Voters):
             return [self._status_row(member) for member in raft.config.members]
-        if command.name == "BACKUP":
+        if isinstance(command, commands.Backup):
             self._backup_at = self._now
-            return next_part(self._store, *command.fields)
-        (voter,) = command.fields
-        if command.name == "VOTER_REMOVE":
+            return next_part(self._store, command.cursor)
+        assert isinstance(command, commands.VoterRemove | commands.VoterLead)
+        voter = command.voter_id
+        if isinstance(command, commands.VoterRemove):
             self._check_removal(voter)
             return None
         if voter not in raft.config.voters:

@@ -9,24 +9,22 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from zray.errors import GcsError
 
 from ..storage.store import State, Writable
 from ..storage.write_batch import WriteBatch
-from .apply import HANDLERS
+from .apply import apply
+from .commands import Command, FunctionGet, Paged
 from .records import code_hash
 
-_PAGE_LEN = 1_000
 
-
-def run(
-    store: Writable, commands: Iterable[tuple[str, tuple[Any, ...]]], now: float = 0.0
-) -> list[Any]:
+def run(store: Writable, commands: Iterable[Command], now: float = 0.0) -> list[Any]:
     """Run commands in order in one commit, and return their results.
 
     Args:
         store: the tables, which must have no other writer.
-        commands: the name and the fields of each command, as commands.py defines them.
         now: wall-clock time in seconds.
 
     Raises:
@@ -34,8 +32,8 @@ def run(
     """
     state = WriteBatch(store)
     results = []
-    for name, fields in commands:
-        result, writes = HANDLERS[name](state, fields, now)
+    for command in commands:
+        result, writes = apply(state, command, now)
         if writes:
             state.write(writes)
         results.append(result)
@@ -44,21 +42,21 @@ def run(
     return results
 
 
-def read(state: State, name: str, *fields: Any) -> Any:
+def read(state: State, command: Command) -> Any:
     """Return the result of a read-only command.
 
     Raises:
         GcsError: the command is refused, or the store can't be read.
     """
-    return HANDLERS[name](state, fields, 0.0)[0]
+    return apply(state, command, 0.0)[0]
 
 
-def read_all(state: State, name: str, *fields: Any) -> list[Any]:
-    """Return all pages of a list command. `fields` excludes the limit and the cursor."""
+def read_all(state: State, command: Paged) -> list[Any]:
+    """Return all pages of a list command."""
     items: list[Any] = []
     after: bytes | None = b""
     while after is not None:
-        page, after = read(state, name, *fields, _PAGE_LEN, after)
+        page, after = read(state, replace(command, after=after))
         items += page
     return items
 
@@ -69,7 +67,7 @@ def read_function(state: State, function_id: bytes) -> bytes | None:
     Raises:
         GcsError: a chunk is missing or damaged.
     """
-    head = read(state, "FUNCTION_GET", function_id, 0)
+    head = read(state, FunctionGet(function_id, 0))
     if head is None:
         return None
     code_bytes, first = head
@@ -77,7 +75,7 @@ def read_function(state: State, function_id: bytes) -> bytes | None:
     if code_bytes > len(first):
         # All chunks but the last are as long as the first.
         count = -(-code_bytes // len(first))
-        rest = [read(state, "FUNCTION_GET", function_id, index)[1] for index in range(1, count)]
+        rest = [read(state, FunctionGet(function_id, index))[1] for index in range(1, count)]
         code = b"".join((first, *rest))
     if code_hash(code) != function_id:
         raise GcsError(f"code {function_id.hex()} is damaged in the tables of this node")

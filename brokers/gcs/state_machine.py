@@ -39,15 +39,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
-from zray.protocol.packing import packb, unpack_plain, unpackb
+from zray.protocol.codec import name_of
+from zray.protocol.packing import packb, unpackb
 
 from ..storage.store import Change, DamagedError, Delete, Entry, Put, Store, Write
 from ..storage.write_batch import WriteBatch
-from .apply import CONFIG_COMMANDS
-from .apply_deaths import SLICED_COMMANDS
-from .commands import Command, CommandSpec, apply, check_command
+from . import commands, wire
+from .apply import CONFIG_COMMANDS, apply
+from .commands import Command, decode_command
 from .records import NodeRecord
-from .wire import EXPECTED, REFUSED, REPLIES, SESSION_BYTES
+from .wire import SESSION_BYTES
 
 REPLIES_LEN_MAX = 8192
 """The replies stored per session. Further commands wait until some are acknowledged."""
@@ -63,10 +64,10 @@ COMMIT_BYTES_MAX = 1 << 20
 COMMIT_COMMANDS_MAX = 500
 """The limit on the commands, and on the changes, of one batch. This many take 10 to 20 ms."""
 
-_SELF_ONLY_COMMANDS = ("JOIN", "LEAVE", "SUCCESSOR")
-"""The commands that a node may issue only about itself. The first field is its id."""
+_SelfOnly = commands.Join | commands.Leave | commands.Successor
+"""The commands that a node may issue only about itself."""
 
-_RAFT_READS = ("VOTERS", "VOTER_LEAD", "BACKUP")
+_RAFT_READS = (commands.Voters, commands.VoterLead, commands.Backup)
 
 _REPLIES_TABLE = "answers"
 _SCHEMA = 1
@@ -78,7 +79,7 @@ RaftHandler = Callable[[Command], Any]
 
 def refuse_raft_command(command: Command) -> Any:
     """Refuse a Raft command, for tables that are not replicated."""
-    raise GcsError(f"{command.name} is refused: these tables have no voters")
+    raise GcsError(f"{name_of(type(command))} is refused: these tables have no voters")
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,14 +130,14 @@ class Session:
 
 @dataclass(slots=True)
 class BatchResult:
-    """The result of one batch: the replies as (peer, kind, fields), the changes and the revision.
+    """The result of one batch: the replies as (peer, message), the changes and the revision.
 
     `deferred` holds the requests that the batch did not reach; they must run before any newer ones.
     `internal` is the number of internal commands that ran, and `continuations` holds the commands
     for their next slices.
     """
 
-    replies: list[tuple[bytes, int, list[Any]]] = field(default_factory=list)
+    replies: list[tuple[bytes, wire.ToSession]] = field(default_factory=list)
     deferred: list[Request] = field(default_factory=list)
     internal: int = 0
     continuations: list[Command] = field(default_factory=list)
@@ -164,12 +165,16 @@ class StateMachine:
         store: the tables, which must have no other writer.
         raft_handler: answers the reads that concern Raft and not the tables. It raises GcsError for
             a VOTER_REMOVE that is unsafe now.
+        term: the term that the replies carry.
 
     Raises:
         GcsError: the store is damaged.
     """
 
-    def __init__(self, store: Store, raft_handler: RaftHandler = refuse_raft_command) -> None:
+    def __init__(
+        self, store: Store, raft_handler: RaftHandler = refuse_raft_command, term: bytes = b""
+    ) -> None:
+        self.term = term
         self._store = store
         self.raft_handler = raft_handler
         self.sessions: dict[bytes, Session] = {}
@@ -337,10 +342,10 @@ class _Batch:
         self.write_batch.write(writes)
         self.result.internal += 1
         self._track(command, result, None)
-        if command.name in SLICED_COMMANDS and result is not None:
-            self.result.continuations.append(Command(command.name, result))
-        if command.name == "SESSION_END":
-            for session_id in command.fields[0]:
+        if isinstance(command, commands.Sliced) and result is not None:
+            self.result.continuations.append(result)
+        if isinstance(command, commands.SessionEnd):
+            for session_id in command.sessions:
                 self._machine.sessions.pop(session_id, None)
 
     def run_request(self, request: Request) -> None:
@@ -349,19 +354,21 @@ class _Batch:
             self._deferred.append(request)
             return
         sessions = self._machine.sessions
-        session = sessions.get(request.session)
+        session, to = sessions.get(request.session), (self._machine.term, request.session)
         if session is None:
             if request.acknowledged <= 1 and request.first > 1:
                 # The session has had no reply yet, so its first request was lost in transit.
-                self._reply(request, EXPECTED, [1])
+                self._reply(request, wire.Expected(*to, 1))
                 return
             if not _opens_session(request):
-                self._reply(request, REFUSED, ["lost", "the GCS does not know this session"])
+                self._reply(
+                    request, wire.Refused(*to, "lost", "the GCS does not know this session")
+                )
                 return
             session = sessions[request.session] = Session()
         session.acknowledge(min(request.acknowledged, request.first + len(request.packed)))
         if request.first > session.next:
-            self._reply(request, EXPECTED, [session.next])
+            self._reply(request, wire.Expected(*to, session.next))
             return
         start = max(request.first, session.acknowledged)
         replies: list[list[Any]] = []
@@ -379,10 +386,10 @@ class _Batch:
             replies.append(self._run_command(request, session, number, packed))
         if replies:
             self._replied.append((request, start, replies))
-            self._reply(request, REPLIES, [start, replies])
+            self._reply(request, wire.Replies(*to, start, replies))
 
-    def _reply(self, request: Request, kind: int, fields: list[Any]) -> None:
-        self.result.replies.append((request.peer, kind, [request.session, *fields]))
+    def _reply(self, request: Request, message: wire.ToSession) -> None:
+        self.result.replies.append((request.peer, message))
 
     def _run_command(
         self, request: Request, session: Session, number: int, packed: bytes
@@ -397,27 +404,24 @@ class _Batch:
         repeated = number < session.next
         session.next = max(session.next, number + 1)
         try:
-            command, spec = _parse_command(packed)
+            command = _parse_command(packed)
         except RemoteProtocolError as error:
             # The command uses up its sequence number. Otherwise the session could never continue.
             return self._cache_reply(
                 session_id, session, number, [False, ["malformed", str(error)]]
             )
-        if spec.effect == "read":
+        if isinstance(command, commands.Read):
             reply: list[Any] = [True, None]
             if self._machine.is_fenced(session):
                 return _fenced_reply(session)
             self._reads.append((reply, command))
             return reply
         if repeated:
-            return [False, ["malformed", f"number {number} was a read, and is now {spec.name}"]]
+            name = name_of(type(command))
+            return [False, ["malformed", f"number {number} was a read, and is now {name}"]]
         if self._machine.is_fenced(session):
             return self._cache_reply(session_id, session, number, _fenced_reply(session))
-        if (
-            request.node
-            and command.name in _SELF_ONLY_COMMANDS
-            and command.fields[0] != request.node
-        ):
+        if request.node and isinstance(command, _SelfOnly) and command.node_id != request.node:
             return self._cache_reply(
                 session_id, session, number, _wrong_node_reply(command, request.node)
             )
@@ -434,7 +438,7 @@ class _Batch:
 
     def _write(self, session: Session, command: Command) -> list[Any]:
         try:
-            if command.name == "VOTER_REMOVE":
+            if isinstance(command, commands.VoterRemove):
                 self._machine.raft_handler(command)  # Only the leader knows which voters answer.
             result, writes = apply(self.write_batch, command, self._now)
             self.write_batch.write(writes)
@@ -448,12 +452,12 @@ class _Batch:
     def _track(self, command: Command, result: Any, session: Session | None) -> None:
         """Track configuration changes, the living nodes, and the incarnation of each session."""
         alive = self._machine.alive
-        self._changes_config |= command.name in CONFIG_COMMANDS
-        if command.name == "JOIN" and session is not None:
-            session.node, session.incarnation = command.fields[0], result
+        self._changes_config |= type(command) in CONFIG_COMMANDS
+        if isinstance(command, commands.Join) and session is not None:
+            session.node, session.incarnation = command.node_id, result
             alive[session.node] = result
-        elif command.name in ("LEAVE", "NODE_DIED") and result:
-            alive.pop(command.fields[0], None)
+        elif isinstance(command, commands.Leave | commands.NodeDied) and result:
+            alive.pop(command.node_id, None)
 
     def store_replies(self) -> None:
         """Add the new replies to the batch, so that they are committed with their writes."""
@@ -484,7 +488,7 @@ class _Batch:
                 reply.clear()
                 continue
             try:
-                if command.name in _RAFT_READS:
+                if isinstance(command, _RAFT_READS):
                     reply[1] = self._machine.raft_handler(command)
                 else:
                     reply[1], _ = apply(store, command, self._now)
@@ -512,23 +516,16 @@ def _opens_session(request: Request) -> bool:
     if request.first != 1 or request.acknowledged > 1 or not request.packed:
         return False
     try:
-        return _parse_command(request.packed[0])[0].name == "SESSION_OPEN"
+        return isinstance(decode_command(request.packed[0]), commands.SessionOpen)
     except RemoteProtocolError:
         return False
 
 
-def _parse_command(packed: bytes) -> tuple[Command, CommandSpec]:
-    array = unpack_plain(packed)
-    if type(array) is not list or len(array) != 2 or type(array[1]) is not list:
-        raise RemoteProtocolError("a command is an array of its name and its fields")
-    name, fields = array
-    if type(name) is not str:
-        raise RemoteProtocolError("a command's name must be a string")
-    command = Command(name, tuple(fields))
-    spec = check_command(command)
-    if spec.effect not in ("write", "read"):
-        raise RemoteProtocolError(f"{name} can't be sent as a sequenced command")
-    return command, spec
+def _parse_command(packed: bytes) -> Command:
+    command = decode_command(packed)
+    if not isinstance(command, commands.Write | commands.Read):
+        raise RemoteProtocolError(f"{name_of(type(command))} can't be sent as a sequenced command")
+    return command
 
 
 def _fenced_reply(session: Session) -> list[Any]:
@@ -539,8 +536,9 @@ def _fenced_reply(session: Session) -> list[Any]:
     return [False, ["fenced", text]]
 
 
-def _wrong_node_reply(command: Command, node: bytes) -> list[Any]:
-    text = f"{command.name} of node {command.fields[0].hex()} is refused to node {node.hex()}"
+def _wrong_node_reply(command: _SelfOnly, node: bytes) -> list[Any]:
+    name = name_of(type(command))
+    text = f"{name} of node {command.node_id.hex()} is refused to node {node.hex()}"
     return [False, ["refused", text]]
 
 

@@ -16,9 +16,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray.errors import GcsCompactedError
+from zray.protocol.codec import encode
 
 from ..storage.store import Change, Store
-from .wire import COMPACTED, EVENTS, pack
+from . import wire
 
 EVENTS_BYTES_MAX = 256 << 10
 """A message of changes ends with the revision that reaches this size."""
@@ -140,8 +141,8 @@ class Watchers:
                 changes = watch.events()
                 watch.close()
         except GcsCompactedError as error:
-            message = pack(
-                COMPACTED, self._term, watched.table, watched.prefix, error.oldest_revision
+            message = encode(
+                wire.Compacted(self._term, watched.table, watched.prefix, error.oldest_revision)
             )
             if send(peer, message):
                 self.remove(peer, watched.table, watched.prefix)
@@ -163,7 +164,7 @@ class Watchers:
         rows: list[Any] = [
             [change.revision, change.key, change.value, change.create_revision] for change in part
         ]
-        return pack(EVENTS, self._term, watched.table, watched.prefix, after, upto, rows)
+        return encode(wire.Events(self._term, watched.table, watched.prefix, after, upto, rows))
 
     @property
     def has_lagging(self) -> bool:

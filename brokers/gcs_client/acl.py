@@ -15,7 +15,8 @@ from zray.net.acl import Acl, parse_acl
 from zray.net.curve import ClusterKeys
 from zray.protocol.packing import packb, unpack_plain
 
-from ..gcs.commands import KEYS_TABLE, Command
+from ..gcs import commands as gcs_commands
+from ..gcs.commands import KEYS_TABLE
 from .session import GcsSession
 from .watches import RangeUpdate
 
@@ -88,7 +89,7 @@ class AclSync:
         put = [["put", KEYS_TABLE, _KEY, packb(desired.to_plain())]]
         self._is_in_flight = True
         try:
-            self._session.request(Command("TRANSACT", (compare, put, [])), self._on_reply)
+            self._session.request(gcs_commands.Transact(compare, put, []), self._on_reply)
         except GcsUnavailableError as error:
             self._on_reply(None, error)
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError
 
+from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command, VoterStatus
 from ..raft.configuration import target_voter_count
 from .session import Done
@@ -64,7 +65,7 @@ class MemberRegistration:
                 self._on_registered(voter)
             elif voter in addresses or self._address in addresses.values() or self._should_join:
                 # Another id at this address is this process from before it lost its disk.
-                self._try_request(Command("VOTER_ADD", (voter, self._address)), on_added)
+                self._try_request(gcs_commands.VoterAdd(voter, self._address), on_added)
 
         def on_added(_result: Any, error: GcsError | None) -> None:
             self._is_in_flight = False
@@ -73,7 +74,7 @@ class MemberRegistration:
             else:
                 self.error = str(error)
 
-        self._try_request(Command("VOTERS", ()), on_members)
+        self._try_request(gcs_commands.Voters(), on_members)
 
     @property
     def is_pending(self) -> bool:
@@ -90,7 +91,7 @@ class MemberRegistration:
             if error is None:
                 self._awaits_vote = _is_promotion_due(rows)
 
-        self._try_request(Command("VOTERS", ()), on_members)
+        self._try_request(gcs_commands.Voters(), on_members)
 
     def set_should_join(self, *, should_join: bool) -> None:
         """Set whether the operator wants this process to be a member."""

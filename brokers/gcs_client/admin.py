@@ -6,18 +6,23 @@ does not check whether a change is safe: the leader refuses one that would lose 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import GcsError, RemoteProtocolError
 from zray.protocol.ids import NodeId
 
-from ..gcs.commands import VoterStatus
+from ..gcs import commands as gcs_commands
+from ..gcs.commands import Command, VoterStatus
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
 
 
-_CHANGES = {"remove": "VOTER_REMOVE", "lead": "VOTER_LEAD"}
+_CHANGES: dict[str, Callable[[bytes], Command]] = {
+    "remove": gcs_commands.VoterRemove,
+    "lead": gcs_commands.VoterLead,
+}
 _OPERATOR_TIMEOUT_S = 8.0
 """The timeout for an operator's request to the GCS. It must be below the 10 s after which
 zray/launch/admin_client.py considers this node dead."""
@@ -45,15 +50,15 @@ class VoterAdmin:
                 raise GcsError(f"node {node.hex()} is not there")
             service.request_replica(node, True)
         elif op in _CHANGES and node is not None:
-            await self._request(_CHANGES[op], await self._voter_id(node))
+            await self._request(_CHANGES[op](await self._voter_id(node)))
             if op == "remove" and node in living:
                 service.request_replica(node, False)
         elif op != "list":
             raise RemoteProtocolError(f"invalid voter operation {op!r}")
-        return [_row(each) for each in await self._request("VOTERS")]
+        return [_row(each) for each in await self._request(gcs_commands.Voters())]
 
     async def _voter_id(self, node: NodeId) -> bytes:
-        members = map(VoterStatus._make, await self._request("VOTERS"))
+        members = map(VoterStatus._make, await self._request(gcs_commands.Voters()))
         row = self._cluster.membership.living.get(node)
         for member in members:
             if member.voter_id == node or (row is not None and member.address == row.address):
@@ -63,10 +68,10 @@ class VoterAdmin:
 
     async def backup(self, cursor: bytes) -> Any:
         """Return one part of a backup; see brokers/gcs/backup.py."""
-        return await self._request("BACKUP", cursor)
+        return await self._request(gcs_commands.Backup(cursor))
 
-    async def _request(self, name: str, *fields: Any) -> Any:
-        return await self._cluster.gcs.session.call(name, *fields, timeout_s=_OPERATOR_TIMEOUT_S)
+    async def _request(self, command: Command) -> Any:
+        return await self._cluster.gcs.session.call(command, timeout_s=_OPERATOR_TIMEOUT_S)
 
 
 def _row(voter: list[Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
 from zray.protocol.roles import Role
 
-from ..gcs.commands import Command
+from ..gcs import commands as gcs_commands
 from ..gcs.fencing_time import fencing_s
 from ..gcs.records import NodeRecord
 from ..gcs.wire import is_soft
@@ -326,6 +326,6 @@ class GcsConnection:
     def close(self) -> None:
         """Tell the GCS that this node is shutting down cleanly."""
         if self.is_joined and not self._membership.must_end:
-            leave = Command("LEAVE", (self._node, self.session.incarnation))
+            leave = gcs_commands.Leave(self._node, self.session.incarnation)
             self.session.request(leave, lambda _result, _error: None)
             self.session.flush()

@@ -13,6 +13,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError
 
+from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command, VoterStatus
 from .leader_tracker import LeaderTracker
 from .session import Done
@@ -69,7 +70,7 @@ class VoterHandover:
             self._is_done = not (is_needed and self._voter() and any(map(self._is_linked, others)))
             if not self._is_done:
                 self._try_request(
-                    Command("VOTERS"),
+                    gcs_commands.Voters(),
                     lambda rows: self._on_members(rows, is_permanent=is_permanent),
                 )
         if self._is_transferring and self._leader_tracker.leader not in (
@@ -94,14 +95,14 @@ class VoterHandover:
         if self._leader_tracker.is_leader_local and candidates:
             self._is_transferring = True
             transferee = max(candidates, key=lambda row: row.match_index)
-            self._try_request(Command("VOTER_LEAD", (transferee.voter_id,)), lambda _result: None)
+            self._try_request(gcs_commands.VoterLead(transferee.voter_id), lambda _result: None)
         else:
             self._remove_voter()
 
     def _remove_voter(self) -> None:
         if self._should_remove_voter:
             self._try_request(
-                Command("VOTER_REMOVE", (self._voter(),)), lambda _result: self._finish()
+                gcs_commands.VoterRemove(self._voter()), lambda _result: self._finish()
             )
         else:
             self._finish()
@@ -118,7 +119,7 @@ class VoterHandover:
         def done(result: Any, error: GcsError | None) -> None:
             if error is None:
                 on_success(result)
-            elif command.name == "VOTER_REMOVE" and type(error) is GcsError:
+            elif isinstance(command, gcs_commands.VoterRemove) and type(error) is GcsError:
                 # A new leader may not have had a response from every voter yet.
                 self._removal_error = error
             else:

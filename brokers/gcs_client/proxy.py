@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import peer_messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
 from zray.protocol.packing import unpack_plain
@@ -29,13 +30,12 @@ from zray.protocol.roles import Role, may_claim
 
 from ..gcs.proxied_clients import (
     AUTHORITY,
-    DEAD,
-    FLOW_ACK,
-    SUBSCRIBE_LEADER,
-    UNLINKED,
     WINDOW_BYTES,
     WINDOW_FRAMES,
-    pack_notification,
+    FlowAck,
+    Notification,
+    Unlinked,
+    WatchLeader,
 )
 from ..gcs.wire import is_renewal, is_soft
 from ..peers.members import Members
@@ -216,9 +216,8 @@ class GcsProxy:
             is_authority = client.role is Role.NODE and self._is_authority(sender.key)
             self.send(peer, AUTHORITY if is_authority else client.role.value.encode(), frame)
 
-    def _notify(self, kind: int, peer: NodeId, unacked: _Unacked | None = None) -> None:
-        frames, nbytes = (0, 0) if unacked is None else (unacked.frames, unacked.nbytes)
-        self._notifications.append((b"", pack_notification(kind, peer, frames, nbytes)))
+    def _notify(self, message: Notification) -> None:
+        self._notifications.append((b"", encode(message)))
         self._flush_notifications()
 
     def _flush_notifications(self) -> None:
@@ -273,7 +272,7 @@ class GcsProxy:
         self._incoming.pop(peer, None)
         self._unacked.pop(peer, None)
         self._waiting.pop(peer, None)
-        self._notify(UNLINKED, peer)
+        self._notify(Unlinked(peer, is_dead=False))
         self._prober.probe(peer, address)
 
     # -- from the GCS ----------------------------------------------------------------------------
@@ -301,7 +300,7 @@ class GcsProxy:
         for peer in self._prober.take_dead():
             self._died_at = {**self._recent_deaths(), peer: self._loop.now}
             if self._link_of(peer) is None:  # Otherwise the node has reconnected.
-                self._notify(DEAD, peer)
+                self._notify(Unlinked(peer, is_dead=True))
         self._flush_notifications()
         if self._peer.has_message():
             self._on_readable()  # The descriptor does not signal data that is already buffered.
@@ -325,7 +324,7 @@ class GcsProxy:
         now = self._loop.now
         if not self._is_leader and now >= self._subscribe_at:
             self._subscribe_at = now + _SUBSCRIBE_INTERVAL_S
-            self._peer.send(b"", pack_notification(SUBSCRIBE_LEADER, b""))
+            self._peer.send(b"", encode(WatchLeader()))
 
     def _dispatch(self, frames: list[bytes]) -> None:
         if len(frames) == 1:
@@ -342,7 +341,7 @@ class GcsProxy:
             return
         for peer in self._recent_deaths():
             if self._link_of(peer) is None:
-                self._notify(DEAD, peer)
+                self._notify(Unlinked(peer, is_dead=True))
 
     def _recent_deaths(self) -> dict[NodeId, float]:
         return {
@@ -388,7 +387,8 @@ class GcsProxy:
         unacked.nbytes += len(fragment)
         unacked.frames += offset + len(fragment) == nbytes
         if unacked.is_ack_due:
-            self._notify(FLOW_ACK, peer, self._unacked.pop(peer))
+            unacked = self._unacked.pop(peer)
+            self._notify(FlowAck(peer, unacked.frames, unacked.nbytes))
 
     def close(self) -> None:
         """Close the connections and stop the GCS process cleanly."""

@@ -25,26 +25,19 @@ from zray.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
+from zray.protocol.codec import encode, name_of
 from zray.protocol.limits import NODE_LEASE_S_MIN
-from zray.protocol.packing import packb
 
-from ..gcs.apply import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, function_commands
-from ..gcs.commands import Command, check_command
-from ..gcs.records import code_hash
-from ..gcs.wire import (
-    COMMANDS,
-    COMPACTED,
-    EVENTS,
-    EXPECTED,
-    LOADS,
-    REFUSED,
-    RENEWED,
-    REPLIES,
-    SOFT,
-    UNAVAILABLE,
-    pack,
-    unpack,
+from ..gcs import commands as gcs_commands
+from ..gcs import wire
+from ..gcs.apply import function_commands
+from ..gcs.commands import (
+    CHUNK_BYTES_MAX,
+    FUNCTION_CHUNKS_MAX,
+    Command,
+    decode_command,
 )
+from ..gcs.records import code_hash
 from ..processes.futures import Future
 from .watches import RANGES_MAX, OnRange, WatchedRanges
 
@@ -69,19 +62,27 @@ Done = Callable[[Any, GcsError | None], None]
 OnLoads = Callable[[Mapping[bytes, bytes]], None]
 
 _EXPIRE_S = 0.1
-_JOINING_COMMANDS = ("LEASE_SETTINGS", "JOIN")
-_NOOP = packb(("NOOP", ()))
+_JOINING_COMMANDS = (gcs_commands.LeaseSettings, gcs_commands.Join)
+_NOOP = encode(gcs_commands.Noop())
 
 
 class _PendingRequest(Struct):
     packed: bytes
     done: Done | None
     deadline: float
-    name: str
+    kind: type[Command]
 
 
 def _new_request(command: Command, done: Done | None, deadline: float) -> _PendingRequest:
-    return _PendingRequest(packb((command.name, command.fields)), done, deadline, command.name)
+    return _PendingRequest(encode(command), done, deadline, type(command))
+
+
+def _check(packed: bytes) -> None:
+    """Raise LocalProtocolError if the GCS would refuse a command as malformed."""
+    try:
+        decode_command(packed)
+    except RemoteProtocolError as error:
+        raise LocalProtocolError(str(error)) from None
 
 
 class GcsSession:
@@ -151,7 +152,7 @@ class GcsSession:
         self._expected, self._expected_at = 0, self._now
         self._progress_at = self._now
         self._resend_s = RESEND_S
-        self._enqueue(Command("SESSION_OPEN", (self._client,)), None, float("inf"))
+        self._enqueue(gcs_commands.SessionOpen(self._client), None, float("inf"))
 
     # -- requests --------------------------------------------------------------------------------
 
@@ -181,30 +182,28 @@ class GcsSession:
             LocalProtocolError: the command is malformed, or is neither a read nor a write.
             GcsUnavailableError: too many requests are pending (backpressure). It was not sent.
         """
-        try:
-            spec = check_command(command)
-        except RemoteProtocolError as error:
-            raise LocalProtocolError(str(error)) from None
-        if spec.effect not in ("write", "read"):
-            raise LocalProtocolError(f"{command.name} can't be sent as a sequenced command")
-        is_joining, nbytes = command.name in _JOINING_COMMANDS, self._queue_bytes + self._held_bytes
+        request = _new_request(command, done, self._now + timeout_s)
+        _check(request.packed)
+        if not isinstance(command, gcs_commands.Write | gcs_commands.Read):
+            raise LocalProtocolError(f"{name_of(request.kind)} is not a sequenced command")
+        is_joining = isinstance(command, _JOINING_COMMANDS)
+        nbytes = self._queue_bytes + self._held_bytes
         if not is_joining and (self.unanswered >= QUEUE_LEN_MAX or nbytes >= QUEUE_BYTES_MAX):
             raise GcsUnavailableError(
                 f"{self.unanswered} commands ({nbytes} bytes) wait for the GCS already"
                 f" ({self.outage_reason or self._reason}); nothing was sent, try again when it"
                 " answers"
             )
-        request = _new_request(command, done, self._now + timeout_s)
         if self._held is None or is_joining:
             self._append(request)
         else:
             self._held.append(request)
             self._held_bytes += len(request.packed)
 
-    def call(self, name: str, *fields: Any, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
+    def call(self, command: Command, *, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
         """Queue a command as request() does, for a coroutine that awaits the result."""
         reply: Future[Any] = Future()
-        self.request(Command(name, fields), reply.complete, timeout_s=timeout_s)
+        self.request(command, reply.complete, timeout_s=timeout_s)
         return reply
 
     def _enqueue(self, command: Command, done: Done | None, deadline: float) -> None:
@@ -262,13 +261,13 @@ class GcsSession:
 
         fields = (node_id, dict(addresses), dict(resources), dict(labels), host, pid, role)
         # No deadline: a node may wait for a quorum for days.
-        self.request(Command("JOIN", fields), on_reply, timeout_s=float("inf"))
+        self.request(gcs_commands.Join(*fields), on_reply, timeout_s=float("inf"))
 
     def set_load(self, row: bytes) -> None:
         """Report this node's load. Heartbeats repeat the report in case it is lost."""
         self._load = row
         if self.incarnation:
-            self._send_soft(Command("LOAD", (row,)))
+            self._send_soft(gcs_commands.Load(row))
 
     def put_function(
         self, code: bytes, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
@@ -289,8 +288,8 @@ class GcsSession:
             )
         for chunk in chunks:
             # If a chunk is refused, the last command fails too and reports that to `done`.
-            self.request(Command(*chunk), lambda _result, _error: None, timeout_s=timeout_s)
-        self.request(Command(*last), done, timeout_s=timeout_s)
+            self.request(chunk, lambda _result, _error: None, timeout_s=timeout_s)
+        self.request(last, done, timeout_s=timeout_s)
         return function_id
 
     def get_function(
@@ -305,7 +304,7 @@ class GcsSession:
         deadline = self._now + timeout_s
 
         def request_chunk(index: int) -> None:
-            command = Command("FUNCTION_GET", (function_id, index))
+            command = gcs_commands.FunctionGet(function_id, index)
             self.request(command, on_chunk, timeout_s=max(0.0, deadline - self._now))
 
         def on_chunk(result: Any, error: GcsError | None) -> None:
@@ -341,7 +340,7 @@ class GcsSession:
         Raises:
             LocalProtocolError: the table is unknown, or there are RANGES_MAX watches already.
         """
-        self._check_soft(Command("WATCH", (table, prefix, 0)))
+        _check(encode(gcs_commands.Watch(table, prefix, 0)))
         if self._ranges.is_full:
             raise LocalProtocolError(
                 f"a watch beyond {RANGES_MAX} of one session is refused: watch a shorter prefix "
@@ -351,7 +350,7 @@ class GcsSession:
 
     def unwatch(self, table: str, prefix: bytes) -> None:
         self._ranges.remove(table, prefix)
-        self._set_watch(Command("UNWATCH", (table, prefix)))
+        self._set_watch(gcs_commands.Unwatch(table, prefix))
 
     def catch_up(self, table: str, prefix: bytes, done: Callable[[], None]) -> None:
         """Read a watched range again, and call `done` once the local copy is up to date.
@@ -360,7 +359,7 @@ class GcsSession:
         replies.
         """
         # A write precedes the read, because only a current leader can commit it.
-        self._enqueue(Command("NOOP", ()), None, float("inf"))
+        self._enqueue(gcs_commands.Noop(), None, float("inf"))
         self._ranges.reread(table, prefix, done)
 
     def watch_loads(self, on_loads: OnLoads) -> None:
@@ -370,13 +369,7 @@ class GcsSession:
 
     def _watch_loads(self) -> None:
         self._loads_version = -1
-        self._set_watch(Command("WATCH", ("load", b"", 0)))
-
-    def _check_soft(self, command: Command) -> None:
-        try:
-            check_command(command)
-        except RemoteProtocolError as error:
-            raise LocalProtocolError(str(error)) from None
+        self._set_watch(gcs_commands.Watch("load", b"", 0))
 
     def _set_watch(self, command: Command) -> None:
         """Send WATCH or UNWATCH. If it is lost, the next heartbeat reply reveals that."""
@@ -384,8 +377,8 @@ class GcsSession:
         self._send_soft(command)
 
     def _send_soft(self, command: Command) -> None:
-        packed = packb((command.name, command.fields))
-        self._send(pack(SOFT, self.session, self._first, [packed]))
+        packed = encode(command)
+        self._send(encode(wire.Soft(self.session, self._first, [packed])))
 
     def _renew_watches(self) -> None:
         if self._on_loads is not None:
@@ -404,44 +397,45 @@ class GcsSession:
         Raises:
             RemoteProtocolError: the frame is malformed. It is ignored.
         """
-        kind, fields = unpack(frame, to_gcs=False)
-        term, *rest = fields
+        message = wire.decode_from_gcs(frame)
+        term = message.term
         if term < self._term:
             return  # The frame comes from a deposed leader.
         self._now = now
         self.last_received_at = now
-        if kind == REPLIES:
+        if isinstance(message, wire.Replies):
             self._reason = "it answers slowly"
         if term != self._term:
             self._on_new_term(term)
-        if kind == EVENTS:
-            self._ranges.on_events(*rest)
-        elif kind == COMPACTED:
-            self._ranges.on_compacted(*rest[:2])
-        elif kind == LOADS:
-            self._handle_loads(*rest)
-        elif rest[0] == self.session:
-            self._handle_session_message(kind, rest[1:])
+        if isinstance(message, wire.Events):
+            self._ranges.on_events(
+                message.table, message.prefix, message.after, message.upto, message.changes
+            )
+        elif isinstance(message, wire.Compacted):
+            self._ranges.on_compacted(message.table, message.prefix)
+        elif isinstance(message, wire.Loads):
+            self._handle_loads(message.first_version, message.last_version, message.reports)
+        elif isinstance(message, wire.ToSession) and message.session == self.session:
+            self._handle_session_message(message)
 
-    def _handle_session_message(self, kind: int, fields: list[Any]) -> None:
+    def _handle_session_message(self, message: wire.ToSession) -> None:
         """Handle a message that is addressed to this session."""
-        if kind == REPLIES:
-            self._handle_replies(*fields)
-        elif kind == EXPECTED:
-            (number,) = fields
+        if isinstance(message, wire.Replies):
+            self._handle_replies(message.first, message.replies)
+        elif isinstance(message, wire.Expected):
+            number = message.number
             # After a loss the GCS refuses every later message, but one retransmission is enough.
             is_new = number != self._expected or self._now - self._expected_at > RESEND_S / 2
             if is_new and self._first <= number < self._unsent:
                 self._expected, self._expected_at = number, self._now
                 self._retransmit(number)
-        elif kind == RENEWED:
-            self._handle_heartbeat_reply(*fields)
-        elif kind == REFUSED:
-            reason, text = fields
-            error_class = GcsFencedError if reason == "fenced" else GcsSessionLostError
-            self._restart(error_class(text))
-        elif kind == UNAVAILABLE:
-            self._reason = fields[0]
+        elif isinstance(message, wire.Renewed):
+            self._handle_heartbeat_reply(message.stamp, message.incarnation, message.watches)
+        elif isinstance(message, wire.Refused):
+            error_class = GcsFencedError if message.reason == "fenced" else GcsSessionLostError
+            self._restart(error_class(message.text))
+        elif isinstance(message, wire.Unavailable):
+            self._reason = message.text
 
     def _on_new_term(self, term: bytes) -> None:
         """Resend the requests and the watches to a new leader, which knows neither."""
@@ -483,7 +477,7 @@ class GcsSession:
             request.done(None, error)
 
     def _handle_heartbeat_reply(
-        self, stamp: float, incarnation: int, watches: list[list[Any]]
+        self, stamp: float, incarnation: int, watches: list[tuple[str, bytes, int]]
     ) -> None:
         if incarnation and incarnation == self.incarnation:
             self.lease_expires_at = max(self.lease_expires_at, stamp + self.lease_s)
@@ -502,7 +496,7 @@ class GcsSession:
         elif self._is_behind(reported) and not self._is_barrier_pending:
             # The heartbeat reply may have overtaken the events, but a command's reply can't.
             self._is_barrier_pending = True
-            self._enqueue(Command("NOOP", ()), partial(self._on_barrier, reported), float("inf"))
+            self._enqueue(gcs_commands.Noop(), partial(self._on_barrier, reported), float("inf"))
 
     def _on_barrier(
         self, reported: dict[tuple[str, bytes], int], _: Any, error: GcsError | None
@@ -575,7 +569,9 @@ class GcsSession:
                 last += 1
             if self._in_flight_bytes(window) + size > window and self._unsent > self._first:
                 return
-            if not self._send(pack(COMMANDS, self.session, self._first, self._unsent, batch)):
+            if not self._send(
+                encode(wire.Commands(self.session, self._first, self._unsent, batch))
+            ):
                 return
             self._unsent = last
 
@@ -606,8 +602,8 @@ class GcsSession:
             self._retransmit(self._first)
         if now >= self._next_heartbeat_at:
             self._next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
-            heartbeat = packb(("RENEW", (now, now - self.last_received_at, self._load)))
-            self._send(pack(SOFT, self.session, self._first, [heartbeat]))
+            heartbeat = encode(gcs_commands.Renew(now, now - self.last_received_at, self._load))
+            self._send(encode(wire.Soft(self.session, self._first, [heartbeat])))
         self.flush()
 
     def _expire(self, now: float) -> None:
@@ -619,13 +615,13 @@ class GcsSession:
         for number, request in expired:
             # The sequence number must still be used, but a retransmission must not run the command
             # late.
-            self._pending[number] = _PendingRequest(_NOOP, None, float("inf"), request.name)
+            self._pending[number] = _PendingRequest(_NOOP, None, float("inf"), request.kind)
             self._queue_bytes += len(_NOOP) - len(request.packed)
         silent_s = now - self.last_received_at
         for _, request in expired:
             if request.done is not None:
                 text = (
-                    f"the GCS has not answered {request.name} in time"
+                    f"the GCS has not answered {name_of(request.kind)} in time"
                     f" ({self.outage_reason or self._reason}; last heard "
                     f"{silent_s:.1f} s ago), which may or may not have happened; look at the GCS "
                     "process and its log, then try again"
@@ -640,9 +636,9 @@ class GcsSession:
         for request in expired:
             self._held_bytes -= len(request.packed)
             text = (
-                f"this node has not joined its cluster, so {request.name} was not sent to the GCS"
-                f" ({self.outage_reason or self._reason}): check that the head is running and"
-                " that this machine reaches it (`zray-node doctor`), then try again"
+                f"this node has not joined its cluster, so {name_of(request.kind)} was not sent"
+                f" to the GCS ({self.outage_reason or self._reason}): check that the head is"
+                " running and that this machine reaches it (`zray-node doctor`), then try again"
             )
             assert request.done is not None
             request.done(None, GcsUnavailableError(text))

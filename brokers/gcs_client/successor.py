@@ -12,6 +12,7 @@ from collections.abc import Callable
 from zray.errors import GcsError, GcsUnavailableError
 from zray.protocol.ids import NodeId
 
+from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command
 from .session import Done
 
@@ -77,6 +78,6 @@ class SuccessorRegistration:
                 self.tick()
 
         try:
-            self._request(Command("SUCCESSOR", (self._node, incarnation, replica)), on_reply)
+            self._request(gcs_commands.Successor(self._node, incarnation, replica), on_reply)
         except GcsUnavailableError:
             self._is_in_flight = False  # The session's queue is full. The next tick retries.

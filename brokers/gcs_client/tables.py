@@ -16,18 +16,22 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from zray import errors
+from zray.protocol.codec import name_of
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, HandleSpec
 
+from ..gcs import commands as gcs_commands
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
 from ..gcs.code_gc import detached_key
-from ..gcs.commands import PAGE_LEN_MAX
+from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_issue
 from ..gcs.records import ActorRecord, new_job
-from ..lineage.local_tables import KV_COMMANDS, STATES
+from ..lineage.local_tables import STATES
 from ..processes.futures import Future
 from ..processes.jobs import JOB_VARIABLE
 from .session import REQUEST_TIMEOUT_S, GcsSession
@@ -61,23 +65,23 @@ class GcsTables:
         self.failures = 0
         """The number of failed updates that no caller was waiting for."""
 
-    def _request(
-        self, name: str, *fields: Any, timeout_s: float = REQUEST_TIMEOUT_S
-    ) -> Future[Any]:
-        if not may_issue(self._node.role, name):
-            raise errors.SecurityError(f"a {self._node.role} may not ask for {name}")
-        return self._session.call(name, *fields, timeout_s=timeout_s)
+    def _request(self, command: Command, *, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
+        if not may_issue(self._node.role, command):
+            raise errors.SecurityError(
+                f"a {self._node.role} may not ask for {name_of(type(command))}"
+            )
+        return self._session.call(command, timeout_s=timeout_s)
 
-    async def _list(self, name: str, *fields: Any) -> list[Any]:
+    async def _list(self, command: gcs_commands.Paged) -> list[Any]:
         """Return the rows of all pages of a listing."""
         rows: list[Any] = []
         cursor: bytes | None = b""
         while cursor is not None:
-            page, cursor = await self._request(name, *fields, PAGE_LEN_MAX, cursor)
+            page, cursor = await self._request(replace(command, after=cursor))
             rows += page
         return rows
 
-    def _update(self, name: str, *fields: Any, frees: ActorId = b"") -> None:
+    def _update(self, command: Command, *, frees: ActorId = b"") -> None:
         """Send an update that no caller waits for. It is retransmitted without a deadline.
 
         Args:
@@ -86,7 +90,7 @@ class GcsTables:
 
         async def update() -> None:
             try:
-                await self._request(name, *fields, timeout_s=math.inf)
+                await self._request(command, timeout_s=math.inf)
             except errors.ZrayError as error:
                 self._update_failed(error)
             if frees:
@@ -116,7 +120,7 @@ class GcsTables:
         except errors.GcsUnavailableError:
             # The registration may have succeeded or may still, and would hold the name forever.
             with contextlib.suppress(errors.GcsUnavailableError):
-                self._request("ACTOR_UPDATE", actor, {"state": "dead"})
+                self._request(gcs_commands.ActorUpdate(actor, {"state": "dead"}))
             raise
         finally:
             # The timer lets the caller create the actor before the waiting requests look for it.
@@ -128,7 +132,7 @@ class GcsTables:
         """Register a record, and retry while a dead actor has its name."""
         loop, remote = self._node.loop, self._cluster.remote_actors
         deadline = loop.now + REQUEST_TIMEOUT_S
-        while (holder := await self._request("ACTOR_REGISTER", record)) is not None:
+        while (holder := await self._request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
                 return False
             if holder and await remote.incarnations(await remote.owner_node(holder), holder):
@@ -172,13 +176,13 @@ class GcsTables:
             self._registered[actor.actor] = self._record(
                 actor.actor, actor.class_id, job, actor.details
             )
-            self._update("ACTOR_UPDATE", actor.actor, {"node_id": self._node.node_id})
+            self._update(gcs_commands.ActorUpdate(actor.actor, {"node_id": self._node.node_id}))
         elif actor.details["detached"]:
             self.mark_detached(actor.actor)
 
     def mark_detached(self, actor: ActorId) -> None:
         self._unnamed_detached.add(actor)
-        self._update("TRANSACT", [], [["put", "cluster", detached_key(actor), b""]], [])
+        self._update(gcs_commands.Transact([], [["put", "cluster", detached_key(actor), b""]], []))
 
     async def end_unknown_actors(self, owner_node: NodeId) -> None:
         """End the actors of a dead owner node that this node does not know, to free their names."""
@@ -186,14 +190,16 @@ class GcsTables:
         cursor, has_more = b"", True
         while has_more:
             try:
-                page = await self._request("RANGE", "actors", prefix, PAGE_LEN_MAX, cursor)
+                page = await self._request(
+                    gcs_commands.Range("actors", prefix, PAGE_LEN_MAX, cursor)
+                )
             except errors.ZrayError as error:
                 self._update_failed(error)
                 return
             _revision, rows, has_more = page
             for actor, packed, *_revisions in rows:
                 if actor not in known and ActorRecord.field_of(packed, "state") != "dead":
-                    self._update("ACTOR_END", actor, False)
+                    self._update(gcs_commands.ActorEnd(actor, False))
                 cursor = actor
 
     def actor_changed(
@@ -210,45 +216,47 @@ class GcsTables:
             "restarts_left": restarts_left,
         }
         record.update(changes)
-        self._update("ACTOR_UPDATE", actor, changes)
+        self._update(gcs_commands.ActorUpdate(actor, changes))
 
     def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
         record = self._registered.get(actor)
         if record is not None:
             record["options"] = self._record(actor, class_id, "", details)["options"]
-            self._update("ACTOR_UPDATE", actor, {"options": record["options"]})
+            self._update(gcs_commands.ActorUpdate(actor, {"options": record["options"]}))
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Free the name of a dead actor that this node owned, or keep it until free_name()."""
         if actor in self._unnamed_detached:
             self._unnamed_detached.remove(actor)
-            self._update("TRANSACT", [], [["delete", "cluster", detached_key(actor)]], [])
+            self._update(
+                gcs_commands.Transact([], [["delete", "cluster", detached_key(actor)]], [])
+            )
         record = self._registered.pop(actor, None)
         if record is None:
             self._node.actor_terminations.name_released(actor)
         elif keeps_name:
-            self._update("ACTOR_END", actor, keeps_name)
+            self._update(gcs_commands.ActorEnd(actor, keeps_name))
             self._reserved_names[actor] = (record["namespace"], record["name"])
         else:
-            self._update("ACTOR_END", actor, keeps_name, frees=actor)
+            self._update(gcs_commands.ActorEnd(actor, keeps_name), frees=actor)
 
     def free_name(self, actor: ActorId) -> None:
         name = self._reserved_names.pop(actor, None)
         if name is not None:
-            self._update("NAME_RELEASE", *name, actor, frees=actor)
+            self._update(gcs_commands.NameRelease(*name, actor), frees=actor)
 
     async def find_actor(self, name: str, namespace: str, add_ref: AddRef) -> FoundActor | None:
         node, cluster = self._node, self._cluster
         if found := await find_owned_actor(node, name, namespace, add_ref):
             return found
-        actor = await self._request("NAME_LOOKUP", namespace, name)
+        actor = await self._request(gcs_commands.NameLookup(namespace, name))
         if actor is None:
             return None
         if cluster.successors.owner_node_of(actor) == node.node_id:
             # The actor is being registered, or has died and the GCS does not know yet.
             await self.wait_registered(actor)
             return await find_owned_actor(node, name, namespace, add_ref)
-        packed = await self._request("ACTOR_LOOKUP", actor)
+        packed = await self._request(gcs_commands.ActorLookup(actor))
         if packed is None or (record := ActorRecord.unpack(packed)).state == "dead":
             return None
         if self._is_unreachable(cluster.membership.owner_node_of(actor)):
@@ -266,19 +274,21 @@ class GcsTables:
         return row is not None and Role.NODE not in (row.role, self._node.role)
 
     async def actor_names(self, namespace: str | None) -> list[list[str]]:
-        return [[space, name] for space, name, _actor in await self._list("NAME_LIST", namespace)]
+        return [
+            [space, name]
+            for space, name, _actor in await self._list(gcs_commands.NameList(namespace))
+        ]
 
     # -- key-value -------------------------------------------------------------------------------
 
     async def kv(self, op: str, arguments: list[Any]) -> Any:
-        if op == "keys":
-            return await self._list("KV_KEYS", *arguments)
-        if op not in KV_COMMANDS:
-            raise errors.RemoteProtocolError(f"unknown KV operation {op!r}")
         try:
-            return await self._request(KV_COMMANDS[op], *arguments)
-        except errors.LocalProtocolError as error:
+            command = gcs_commands.kv_command(op, arguments)
+        except errors.RemoteProtocolError as error:
             raise errors.GcsError(f"kv.{op}() is refused: {error}") from None
+        if isinstance(command, gcs_commands.Paged):
+            return await self._list(command)
+        return await self._request(command)
 
     # -- code and jobs ---------------------------------------------------------------------------
 
@@ -298,30 +308,32 @@ class GcsTables:
         self, function: bytes, job: str
     ) -> tuple[bytes | None, dict[str, Any] | None]:
         """Return a function's code and a job's details, as far as the GCS has them."""
-        row = await self._request("GET", "cluster", job_key(bytes.fromhex(job)))
+        row = await self._request(gcs_commands.Get("cluster", job_key(bytes.fromhex(job))))
         code: Future[bytes | None] = Future()
         self._session.get_function(function, code.complete)
         return await code, None if row is None else unpackb(row[0])
 
     def job_started(self, driver: ProcessId, pid: int, hello: dict[str, Any], now: float) -> None:
         """Register a job and its details with the GCS."""
-        self._update("JOB_START", new_job(driver, pid, hello, now))
+        self._update(gcs_commands.JobStart(new_job(driver, pid, hello, now)))
         if self._node.role is not Role.GATEWAY:  # No worker ever runs a gateway's code.
             self.put_job_details(driver, self._node.processes.jobs[driver.hex()])
 
     def job_ended(self, driver: ProcessId, state: str, now: float, code: int | None) -> None:
         """Record the end of a job in the GCS."""
-        self._update("JOB_FINISH", driver, state, now, "", code)
+        self._update(gcs_commands.JobFinish(driver, state, now, "", code))
         if self._node.role is not Role.GATEWAY:
             self.delete_job_details(driver)
 
     def put_job_details(self, driver: ProcessId, details: dict[str, Any]) -> None:
         """Store the details that a job's workers need, such as its import paths."""
-        self._update("TRANSACT", [], [["put", "cluster", job_key(driver), packb(details)]], [])
+        self._update(
+            gcs_commands.Transact([], [["put", "cluster", job_key(driver), packb(details)]], [])
+        )
 
     def delete_job_details(self, driver: ProcessId) -> None:
         """Delete a job's details, because no further worker will start for it."""
-        self._update("TRANSACT", [], [["delete", "cluster", job_key(driver)]], [])
+        self._update(gcs_commands.Transact([], [["delete", "cluster", job_key(driver)]], []))
 
     # -- joining ---------------------------------------------------------------------------------
 
@@ -336,7 +348,7 @@ class GcsTables:
         """Restore an actor's name in a GCS that has lost its tables, or else end the actor."""
         while record := self._registered.get(actor):
             try:
-                holder = await self._request("ACTOR_REGISTER", record, timeout_s=math.inf)
+                holder = await self._request(gcs_commands.ActorRegister(record), timeout_s=math.inf)
             except errors.ZrayError as error:
                 self._update_failed(error)
                 return

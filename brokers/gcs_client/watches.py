@@ -14,6 +14,7 @@ from typing import Any
 
 from zray.errors import GcsError
 
+from ..gcs import commands as gcs_commands
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.watches import WATCHES_MAX
 from ..storage.store import Change
@@ -121,7 +122,7 @@ class WatchedRanges:
         self._read(watched)
 
     def _watch(self, watched: _Range, position: int) -> None:
-        self._send_soft(Command("WATCH", (watched.table, watched.prefix, position + 1)))
+        self._send_soft(gcs_commands.Watch(watched.table, watched.prefix, position + 1))
 
     # ----------------------------------------------------------------------------------- reading
 
@@ -147,7 +148,7 @@ class WatchedRanges:
                 self._handle_page(watched, *result)
 
         self._request(
-            Command("RANGE", (watched.table, watched.prefix, PAGE_LEN_MAX, after)), on_page
+            gcs_commands.Range(watched.table, watched.prefix, PAGE_LEN_MAX, after), on_page
         )
 
     def _handle_page(self, watched: _Range, revision: int, rows: list[Any], more: bool) -> None:
@@ -171,7 +172,12 @@ class WatchedRanges:
     # ---------------------------------------------------------------------------------- following
 
     def on_events(
-        self, table: str, prefix: bytes, after: int, upto: int, rows: list[list[Any]]
+        self,
+        table: str,
+        prefix: bytes,
+        after: int,
+        upto: int,
+        rows: list[tuple[int, bytes, bytes | None, int]],
     ) -> None:
         """Handle a message of changes."""
         watched = self._ranges.get((table, prefix))

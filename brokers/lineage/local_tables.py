@@ -26,8 +26,9 @@ from zray.protocol.rows import Batch, Report, TaskStats
 from zray.protocol.specs import ActorSpec
 
 from ..gcs import code_gc
+from ..gcs import commands as gcs_commands
 from ..gcs.apply import function_commands
-from ..gcs.commands import Command, check_command
+from ..gcs.commands import Command
 from ..gcs.records import ActorRecord, JobRecord, new_job
 from ..gcs.standalone import read, read_all, read_function, run
 from ..storage.fsync_thread import FsyncThread
@@ -50,12 +51,6 @@ STATES = {
 }
 """Maps the actor manager's states of living actors to those of ActorRecord."""
 
-KV_COMMANDS = {
-    "put": "KV_PUT",
-    "get": "KV_GET",
-    "delete": "KV_DELETE",
-    "exists": "KV_EXISTS",
-}
 """The GCS command for each key-value operation except "keys"."""
 
 _LONG_ARGUMENTS_BYTES = 512
@@ -157,12 +152,12 @@ class LocalTables:
                 dead.append((entry.modify_revision, actor))
             else:
                 living.append(actor)
-        commands: list[tuple[str, tuple[Any, ...]]] = [
-            ("ACTOR_UPDATE", (actor, {"state": "dead", "death_cause": _STOPPED}))
+        commands: list[Command] = [
+            gcs_commands.ActorUpdate(actor, {"state": "dead", "death_cause": _STOPPED})
             for actor in living
         ]
         commands += [
-            ("JOB_FINISH", (job.job_id, "failed", time.time(), _STOPPED, None))
+            gcs_commands.JobFinish(job.job_id, "failed", time.time(), _STOPPED, None)
             for job in self.jobs()
             if job.state == "running"
         ]
@@ -174,20 +169,20 @@ class LocalTables:
             write(self.store, [Delete("names", key) for key, _entry in names])
         self._add_dead_ids([actor for _revision, actor in sorted(dead)] + living)
 
-    def _run_command(self, name: str, *fields: Any) -> Any:
+    def _run_command(self, command: Command) -> Any:
         """Run one GCS command on the local tables."""
-        return run(self.store, ((name, fields),))[0]
+        return run(self.store, (command,))[0]
 
     # -- jobs ------------------------------------------------------------------------------------
 
     def job_started(self, driver: bytes, pid: int, details: dict[str, Any], now: float) -> None:
         record = new_job(driver, pid, details, now)
-        self._run_command("JOB_START", record)
+        self._run_command(gcs_commands.JobStart(record))
         self.events.record("job_started", now, driver.hex(), pid, record["entrypoint"])
 
     def job_ended(self, driver: bytes, state: str, now: float, code: int | None = None) -> None:
         """Record the end of a job, and prune the oldest ended jobs."""
-        self._run_command("JOB_FINISH", driver, state, now, "", code)
+        self._run_command(gcs_commands.JobFinish(driver, state, now, "", code))
         self._ended_jobs.append(driver)
         excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
         if excess > 0:
@@ -216,7 +211,7 @@ class LocalTables:
             "detached": details["detached"],
         }
         if details["name"] is not None:
-            holder: bytes | None = self._run_command("ACTOR_REGISTER", record)
+            holder: bytes | None = self._run_command(gcs_commands.ActorRegister(record))
             if holder is not None:
                 return holder
         self._actors[actor] = ActorRecord(**record)
@@ -244,7 +239,7 @@ class LocalTables:
             return
         self._unwritten.pop(actor, None)
         if record.name:
-            self._run_command("ACTOR_END", actor, False)
+            self._run_command(gcs_commands.ActorEnd(actor, False))
             self._add_dead_ids([actor])
         else:
             self._dead[actor] = replace(record, state="dead")
@@ -321,12 +316,12 @@ class LocalTables:
 
     def actor_named(self, name: str, namespace: str) -> bytes | None:
         """Return the living actor with this name, or None."""
-        actor_id: bytes | None = read(self.store, "NAME_LOOKUP", namespace, name)
+        actor_id: bytes | None = read(self.store, gcs_commands.NameLookup(namespace, name))
         return actor_id
 
     def actor_names(self, namespace: str | None) -> list[list[str]]:
         """Return [namespace, name] for each living named actor."""
-        rows = read_all(self.store, "NAME_LIST", namespace)
+        rows = read_all(self.store, gcs_commands.NameList(namespace))
         return [[space, name] for space, name, _actor in rows]
 
     # -- functions ---------------------------------------------------------------------------------
@@ -510,15 +505,11 @@ class LocalTables:
 
     def _kv(self, op: str, arguments: list[Any]) -> Any:
         on_disk = self.store.store  # Bypass the write-behind buffer: users rely on a stored value.
-        if op == "keys":
-            return read_all(on_disk, "KV_KEYS", *arguments)
-        name = KV_COMMANDS.get(op)
-        if name is None:
-            raise RemoteProtocolError(f"unknown KV operation {op!r}")
-        command = Command(name, tuple(arguments))
-        check_command(command)
-        if op in ("get", "exists"):
-            return read(on_disk, name, *command.fields)
+        command = gcs_commands.kv_command(op, arguments)
+        if isinstance(command, gcs_commands.Paged):
+            return read_all(on_disk, command)
+        if isinstance(command, gcs_commands.Read):
+            return read(on_disk, command)
         return run(on_disk, (command,))[0]
 
     # -- maintenance -----------------------------------------------------------------------------

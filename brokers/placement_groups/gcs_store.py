@@ -10,6 +10,7 @@ from typing import Any
 
 from zray.errors import ZrayError
 
+from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command
 from ..gcs_client.session import REQUEST_TIMEOUT_S, GcsSession
 from ..gcs_client.watches import RangeUpdate
@@ -46,7 +47,7 @@ class GcsStore:
 
         compare, operations = transaction
         self._request(
-            Command("TRANSACT", (compare, operations, [])), on_result, no_timeout=no_timeout
+            gcs_commands.Transact(compare, operations, []), on_result, no_timeout=no_timeout
         )
 
     def get(self, key: bytes, done: Done) -> None:
@@ -55,7 +56,7 @@ class GcsStore:
         def on_result(row: Any, error: Exception | None) -> None:
             done(None if error is not None or row is None else row[0], error)
 
-        self._request(Command("GET", (TABLE, key)), on_result, no_timeout=False)
+        self._request(gcs_commands.Get(TABLE, key), on_result, no_timeout=False)
 
     def _request(self, command: Command, done: Done, *, no_timeout: bool) -> None:
         timeout_s = float("inf") if no_timeout else REQUEST_TIMEOUT_S

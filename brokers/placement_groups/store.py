@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ..gcs.apply import HANDLERS
+from ..gcs import commands as gcs_commands
+from ..gcs.apply import apply
 from ..storage.memory_store import MemoryStore
 from ..storage.write_batch import WriteBatch
 from .transactions import TABLE, Transaction
@@ -48,7 +49,7 @@ class LocalStore:
 
     def transact(self, transaction: Transaction, done: Done, *, no_timeout: bool = False) -> None:
         state = WriteBatch(self._store)
-        (succeeded, _results), writes = HANDLERS["TRANSACT"](state, (*transaction, []), 0.0)
+        (succeeded, _results), writes = apply(state, gcs_commands.Transact(*transaction, []), 0.0)
         state.write(writes)
         self._store.commit(state.changes)
         if state.changes:

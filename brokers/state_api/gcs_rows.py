@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.protocol.limits import QUERY_REPLY_S
 
-from ..gcs.commands import PAGE_LEN_MAX
+from ..gcs import commands as gcs_commands
 from ..gcs.records import ActorRecord, JobRecord, NodeRecord
 from . import state_rows
 
@@ -42,22 +42,23 @@ def _node(packed: bytes) -> dict[str, Any]:
     )
 
 
-GCS_TABLES: dict[str, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
-    "nodes": ("NODE_LIST", _node),
-    "jobs": ("JOB_LIST", lambda packed: state_rows.job_row(JobRecord.unpack(packed))),
-    "actors": ("ACTOR_LIST", lambda packed: state_rows.record_row(ActorRecord.unpack(packed))),
+GCS_TABLES: dict[str, tuple[type[gcs_commands.Paged], Callable[[bytes], dict[str, Any]]]] = {
+    "nodes": (gcs_commands.NodeList, _node),
+    "jobs": (gcs_commands.JobList, lambda packed: state_rows.job_row(JobRecord.unpack(packed))),
+    "actors": (
+        gcs_commands.ActorList,
+        lambda packed: state_rows.record_row(ActorRecord.unpack(packed)),
+    ),
 }
 """The tables that the GCS has rows of, each with its list command and its record parser."""
 
 
 async def read_table(gcs: GcsConnection, table: str) -> list[dict[str, Any]]:
     """Read up to ROWS_MAX rows of a table, page by page."""
-    name, row_of = GCS_TABLES[table]
-    filters = (None, None) if table == "actors" else ()
+    command, row_of = GCS_TABLES[table]
     rows: list[dict[str, Any]] = []
     cursor: bytes | None = b""
     while cursor is not None and len(rows) < ROWS_MAX:
-        fields = (*filters, PAGE_LEN_MAX, cursor)
-        records, cursor = await gcs.session.call(name, *fields, timeout_s=QUERY_REPLY_S)
+        records, cursor = await gcs.session.call(command(after=cursor), timeout_s=QUERY_REPLY_S)
         rows.extend(map(row_of, records))
     return rows

@@ -18,6 +18,7 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Row
 from scripts.bench.measuring import Latency
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.storage.lmdb_store import LmdbStore
@@ -70,9 +71,9 @@ class Asker:
             self.step()
         return got
 
-    def command(self, name: str, *fields: Any) -> Any:
+    def command(self, command: Command) -> Any:
         """Send one command and wait for its reply."""
-        return self.ask(lambda done: self.session.request(Command(name, fields), done))[0]
+        return self.ask(lambda done: self.session.request(command, done))[0]
 
 
 @contextmanager
@@ -147,7 +148,7 @@ def _figures(asker: Asker, curve: Curve, raw: Latency, seconds: float) -> None:
     number = iter(range(1 << 60))
 
     def put() -> None:
-        asker.command("KV_PUT", "b", b"%d" % (next(number) % 5000), b"v" * 100, True)
+        asker.command(gcs_commands.KvPut("b", b"%d" % (next(number) % 5000), b"v" * 100, True))
 
     def row(what: str, per_s: float, latency: Latency | None) -> None:
         curve.add(
@@ -164,7 +165,7 @@ def _figures(asker: Asker, curve: Curve, raw: Latency, seconds: float) -> None:
     latency = measuring.latency(put, seconds)
     row("sequential writes", latency.per_s, latency)
     row("pipelined writes", pipelined_per_s(asker, seconds, number), None)
-    read = measuring.latency(lambda: asker.command("KV_GET", "b", b"1"), seconds / 2)
+    read = measuring.latency(lambda: asker.command(gcs_commands.KvGet("b", b"1")), seconds / 2)
     row("sequential reads", read.per_s, read)
 
 
@@ -182,7 +183,7 @@ def pipelined_per_s(asker: Asker, seconds: float, number: Iterator[int]) -> floa
     while time.perf_counter() - started < seconds:
         while asker.session.unanswered < OUTSTANDING:
             fields = ("b", b"%d" % (next(number) % 5000), b"v" * 100, True)
-            asker.session.request(Command("KV_PUT", fields), done)
+            asker.session.request(gcs_commands.KvPut(*fields), done)
         asker.step()
     return answered / (time.perf_counter() - started)
 

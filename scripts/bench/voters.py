@@ -16,6 +16,7 @@ from scripts.bench import measuring
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve
 from scripts.bench.gcs import Asker, pipelined_per_s, started_gcs
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change
 from zray.brokers.storage.wal import DiskWalDirectory, WriteAheadLog
@@ -86,7 +87,9 @@ def _log(folder: Path) -> Generator[Turn, None, None]:
 
 def _put(asker: Asker) -> Turn:
     numbers = count()
-    return lambda: asker.command("KV_PUT", "b", b"%d" % (next(numbers) % 5000), VALUE, True)
+    return lambda: asker.command(
+        gcs_commands.KvPut("b", b"%d" % (next(numbers) % 5000), VALUE, True)
+    )
 
 
 @contextmanager

@@ -14,6 +14,7 @@ import pytest
 
 from tests.brokers.gcs.gcs_process import Driven, GcsProcess
 from tests.faults.injection import Faults
+from zray.brokers.gcs import commands as gcs_commands
 
 CALLS = ("write", "sync", "room", "name")
 STEPS_MAX = 60
@@ -40,13 +41,13 @@ def test_each_write_is_applied_once_when_the_gcs_is_killed_in_any_disk_call(
         faults.fail(*CALLS, under=gcs.folder / "gcs", skip=step, count=1, delay_s=600)
         while not faults.failed:
             key = b"%d" % next(numbers)
-            answers[key] = one.start("KV_PUT", "", key, VALUE, False)
+            answers[key] = one.start(gcs_commands.KvPut("", key, VALUE, False))
             one.until(lambda key=key: answers[key] or faults.failed)  # type: ignore[misc]
         gcs.kill()
         faults.heal()
         gcs.start()
         one.until(lambda: all(answers.values()))
     assert [got for got in answers.values() if got != [(True, None)]] == []
-    found = [key for key in answers if one.ask("KV_EXISTS", "", key)]
+    found = [key for key in answers if one.ask(gcs_commands.KvExists("", key))]
     assert found == list(answers)
     one.close()

@@ -15,6 +15,7 @@ import pytest
 
 from tests.brokers.gcs.test_raft_processes import WAIT_S, Place, Places, places
 from tests.faults.injection import Faults
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.storage.lmdb_env import WAL_DIRECTORY
 
 __all__ = ["places"]
@@ -52,7 +53,7 @@ class Writer:
         while not faults.failed:
             key = b"%d" % next(self.numbers)
             answer = self.answers[key] = []
-            self.places.start(answer, "KV_PUT", "n", key, VALUE, False)
+            self.places.start(answer, gcs_commands.KvPut("n", key, VALUE, False))
             while not (answer or faults.failed):
                 self.places.step()
 
@@ -63,7 +64,7 @@ class Writer:
             assert time.monotonic() < deadline, "a write got no reply"
             self.places.step()
         assert [got for got in self.answers.values() if got != [(True, None)]] == []
-        assert all(self.places.ask("KV_EXISTS", "n", key) for key in self.answers)
+        assert all(self.places.ask(gcs_commands.KvExists("n", key)) for key in self.answers)
 
 
 def kill(places: Places, victim: Place, faults: Faults) -> None:
@@ -78,7 +79,7 @@ def await_whole(places: Places) -> None:
     """Wait until all three are voters and have caught up."""
     deadline = time.monotonic() + WAIT_S
     while True:
-        rows = places.ask("VOTERS")
+        rows = places.ask(gcs_commands.Voters())
         assert time.monotonic() < deadline, rows
         if [row[2] for row in rows] == ["voter"] * 3 and len({row[3] for row in rows}) == 1:
             return
@@ -93,7 +94,7 @@ def test_each_write_is_applied_once_when_any_voter_is_killed_at_any_crash_point(
     if not every:
         cases = [(*one, number % 2 == 0) for number, one in enumerate(BOUNDARIES)]
     for one in places.all[1:]:
-        places.ask("VOTER_ADD", one.voter_id, one.address)
+        places.ask(gcs_commands.VoterAdd(one.voter_id, one.address))
     await_whole(places)
     writer = Writer(places)
     for call, where, skip, leads in cases:
@@ -112,21 +113,21 @@ def test_a_voter_that_is_killed_while_it_installs_a_snapshot_catches_up(
 ) -> None:
     keys = [b"%d" % number for number in range(8)]
     for key in keys:
-        assert places.ask("KV_PUT", "n", key, VALUE, False) is True
+        assert places.ask(gcs_commands.KvPut("n", key, VALUE, False)) is True
     joining = places.all[1]
-    places.ask("VOTER_ADD", joining.voter_id, joining.address)
+    places.ask(gcs_commands.VoterAdd(joining.voter_id, joining.address))
     for step in faults.steps(STEPS_MAX):
         pid = joining.process.process.pid
         faults.fail(*DISK, pid=pid, skip=step, count=1, delay_s=600)
-        while not faults.failed and places.ask("VOTERS")[1][3] < len(keys):
+        while not faults.failed and places.ask(gcs_commands.Voters())[1][3] < len(keys):
             places.step()
         kill(places, joining, faults)
     third = places.all[2]
-    places.ask("VOTER_ADD", third.voter_id, third.address)
+    places.ask(gcs_commands.VoterAdd(third.voter_id, third.address))
     await_whole(places)
-    places.ask("VOTER_LEAD", joining.voter_id)
+    places.ask(gcs_commands.VoterLead(joining.voter_id))
     deadline = time.monotonic() + WAIT_S
     while places.leader is not joining:
         assert time.monotonic() < deadline
         places.step()
-    assert [places.ask("KV_GET", "n", key) for key in keys] == [VALUE] * len(keys)
+    assert [places.ask(gcs_commands.KvGet("n", key)) for key in keys] == [VALUE] * len(keys)

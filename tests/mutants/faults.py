@@ -156,9 +156,8 @@ FAULTS = (
     Fault(
         "a follower acknowledges an entry before it is synced",
         "brokers/raft/raft.py",
-        "        self._send_after_sync(sender, APPEND_ENTRIES_RESPONSE, True, match_index, re"
-        "ad_round)\n",
-        "        self._send(sender, AppendEntriesResponse(True, match_index",
+        "self._send_after_sync(sender, AppendEntriesResponse(True, ",
+        "self._send(sender, AppendEntriesResponse(True, ",
         _CONSENSUS + "test_an_entry_is_persisted_before_it_is_acknowledged",
     ),
     Fault(

@@ -57,8 +57,8 @@ VOTERS = (
     Fault(
         "a reply to an earlier round confirms the latest one",
         "brokers/raft/raft.py",
-        "(read_round,) = fields\n",
-        "read_round = self.read_round\n",
+        "progress.read_round, rpc.read_round)\n        elif",
+        "progress.read_round, self.read_round)\n        elif",
         _CONSENSUS + "test_a_read_index_round_completes_when_a_quorum_acknowledges_it",
     ),
     Fault(
@@ -128,8 +128,8 @@ VOTERS = (
     Fault(
         "any client may submit the leader's internal commands",
         "brokers/gcs/state_machine.py",
-        'if spec.effect not in ("write", "read"):',
-        'if spec.effect == "soft":',
+        "if not isinstance(command, commands.Write | commands.Read):",
+        "if isinstance(command, commands.Soft):",
         "tests/brokers/gcs/test_leader.py::"
         "test_a_malformed_command_gets_an_error_and_consumes_its_sequence_number",
     ),

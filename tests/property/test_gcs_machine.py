@@ -23,6 +23,7 @@ from hypothesis.stateful import (
     rule,
 )
 
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.standalone import run
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change, Entry
@@ -130,7 +131,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(drawn=st.lists(transactions(), min_size=1, max_size=4))
     def transact(self, drawn):
-        results = run(self.store, [("TRANSACT", fields) for fields in drawn])
+        results = run(self.store, [gcs_commands.Transact(*fields) for fields in drawn])
         assert results == [self.model.transact(*fields) for fields in drawn]
 
     @rule(target=watches, table=st.sampled_from(TABLES), prefix=PREFIXES)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from tests.brokers.gcs.gcs_world import Follower, World
-from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs import commands as gcs_commands
 
 
 class BadNetwork(RuleBasedStateMachine):
@@ -77,7 +77,7 @@ class BadNetwork(RuleBasedStateMachine):
                 self.done[place] += 1
                 self.acknowledged[place] = before + 1
 
-            client.session.request(Command("TRANSACT", ([compare], [put_it], [])), done)
+            client.session.request(gcs_commands.Transact([compare], [put_it], []), done)
 
     @rule(which=st.integers(0, 1))
     def read_back(self, which):
@@ -89,7 +89,7 @@ class BadNetwork(RuleBasedStateMachine):
             assert error is None
             assert int(result[0] if result else 0) >= least, "a read missed an earlier write"
 
-        client.session.request(Command("GET", ("kv", place)), done)
+        client.session.request(gcs_commands.Get("kv", place), done)
 
     @rule(name=st.sampled_from(("x", "y", "z")))
     def contend(self, name):
@@ -97,14 +97,15 @@ class BadNetwork(RuleBasedStateMachine):
             return
         self.claims[name] = {}
         for client in self.clients:
-            holder = client.name.ljust(16, b"_")
+            holder = (client.name + name.encode()).ljust(16, b"_")
 
             def done(result, error, holder=holder):
                 assert error is None
                 assert holder not in self.claims[name], "the request got two replies"
                 self.claims[name][holder] = result
 
-            client.session.request(Command("NAME_CLAIM", ("n", name, holder)), done)
+            record = {"actor_id": holder, "class_id": b"c", "namespace": "n", "name": name}
+            client.session.request(gcs_commands.ActorRegister(record), done)
 
     @rule(which=st.integers(0, 1))
     def flush(self, which):

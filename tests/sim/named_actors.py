@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply_deaths import CLEANUPS
-from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.records import ActorRecord, NodeRecord
 from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.storage.store import State
@@ -28,7 +28,7 @@ def register_actors(session: GcsSession, node: bytes, incarnation: int) -> None:
     for number in range(_ACTORS):
         actor = key_prefix + number.to_bytes(4, "big")
         record = {"actor_id": actor, "class_id": b"c", "name": actor.hex(), "node_id": node}
-        session.request(Command("ACTOR_REGISTER", (record,)), _ignore)
+        session.request(gcs_commands.ActorRegister(record), _ignore)
 
 
 def _ignore(_result: Any, _error: Exception | None) -> None:

@@ -11,6 +11,7 @@ from itertools import count
 from typing import Any, Protocol
 
 from tests.history import Operation, find_violation
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import GcsSession
 from zray.errors import GcsError
@@ -46,13 +47,15 @@ class Registers:
         value = b"%d" % next(self._numbers)
         arguments: tuple[Any, ...] = ()
         if name in ("put", "add"):
-            command = Command("KV_PUT", (NAMESPACE, key, value, name == "put"))
+            command = gcs_commands.KvPut(NAMESPACE, key, value, name == "put")
             arguments = (value,)
         elif name == "swap":
             arguments = (self._last.get(key, b""), value)
             command = _swap(key, *arguments)
         else:
-            command = Command("KV_GET" if name == "get" else "KV_DELETE", (NAMESPACE, key))
+            command = (gcs_commands.KvGet if name == "get" else gcs_commands.KvDelete)(
+                NAMESPACE, key
+            )
         begin = self._clock.now
 
         def done(result: Any, error: GcsError | None) -> None:
@@ -75,4 +78,4 @@ class Registers:
 
 def _swap(key: bytes, old: bytes, new: bytes) -> Command:
     place = NAMESPACE.encode() + b"\0" + key
-    return Command("TRANSACT", ([["kv", place, "value", old]], [["put", "kv", place, new]], []))
+    return gcs_commands.Transact([["kv", place, "value", old]], [["put", "kv", place, new]], [])

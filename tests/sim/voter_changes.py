@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.sim.voters import SimVoter, VotersWorld, run_world
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.errors import GcsError
 
@@ -30,7 +31,7 @@ class ChurnWorld(VotersWorld):
                 self.after(self.rng.uniform(0.0, 1.0), lambda: self._add(one))
 
             session = next(iter(self.nodes.values())).session
-            session.request(Command("VOTER_REMOVE", (one.voter_id,)), done)
+            session.request(gcs_commands.VoterRemove(one.voter_id), done)
         super()._inject_fault()
 
 
@@ -50,7 +51,7 @@ class ScriptedWorld(VotersWorld):
         self.until(lambda: self.votes() == len(self.voters), "all voters to vote")
         self.run_for(0.5)
         self._scenario(self)
-        assert self.request("KV_PUT", "n", b"last", b"v", True) is None
+        assert self.request(gcs_commands.KvPut("n", b"last", b"v", True)) is None
 
     def until(self, condition: Callable[[], object], what: str) -> None:
         """Run until a condition holds."""
@@ -65,12 +66,12 @@ class ScriptedWorld(VotersWorld):
         end = self.now + seconds
         self.until(lambda: self.now >= end, "the clock")
 
-    def request(self, name: str, *fields: Any) -> GcsError | None:
+    def request(self, command: Command) -> GcsError | None:
         """Send a command, wait for its reply, and return its error."""
         errors: list[GcsError | None] = []
         session = next(iter(self.nodes.values())).session
-        session.request(Command(name, fields), lambda _result, error: errors.append(error))
-        self.until(lambda: errors, f"the reply to {name}")
+        session.request(command, lambda _result, error: errors.append(error))
+        self.until(lambda: errors, f"the reply to {command}")
         return errors[0]
 
     def leader(self) -> SimVoter | None:
@@ -100,7 +101,7 @@ def removal_with_dead_voters(world: ScriptedWorld) -> None:
     world.run_for(0.3)
     removed = world.rng.choice(voters)
     live = len([one for one in voters if one not in dead and one is not removed])
-    error = world.request("VOTER_REMOVE", removed.voter_id)
+    error = world.request(gcs_commands.VoterRemove(removed.voter_id))
     assert (error is None) == (live > (len(voters) - 1) // 2), error
 
 
@@ -121,7 +122,7 @@ def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
             send(sender, to, arrives)
 
     world.send = only_to_the_demoted  # type: ignore[method-assign]
-    assert world.request("VOTER_REMOVE", removed.voter_id) is None
+    assert world.request(gcs_commands.VoterRemove(removed.voter_id)) is None
     world.until(lambda: len(raft.config.voters) == 3, "the demotion")
     world.run_for(0.2)
     world.power_off(leader)
@@ -130,7 +131,7 @@ def leader_dies_during_a_demotion(world: ScriptedWorld) -> None:
 def voters_start_one_after_another(world: ScriptedWorld) -> None:
     """After a power loss any majority elects a leader, however long its first voters waited."""
     voters = list(world.voters.values())
-    assert world.request("KV_PUT", "n", b"before", b"v", True) is None
+    assert world.request(gcs_commands.KvPut("n", b"before", b"v", True)) is None
     for one in voters:
         world.power_off(one)
     for one in world.rng.sample(voters, len(voters) // 2 + 1):

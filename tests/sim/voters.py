@@ -27,7 +27,7 @@ from tests.sim.disk import DiskFaults, PowerLoss, SimDirectory, SimTables
 from tests.sim.named_actors import SLICE_ROWS, check_dead_incarnations, register_actors
 from tests.sim.registers import Registers
 from zray.brokers.gcs import apply_deaths
-from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.raft_node import RaftNode
 from zray.brokers.gcs.records import LeaseSettings, NodeRecord
 from zray.brokers.gcs_client.session import GcsSession
@@ -299,7 +299,7 @@ class SimClient:
                 self.written.add(key)
 
         value = self.rng.randbytes(self.rng.choice((10, 10, 100, 2000)))
-        self.session.request(Command("KV_PUT", ("n", key, value, False)), done)
+        self.session.request(gcs_commands.KvPut("n", key, value, False), done)
 
 
 class VotersWorld:
@@ -409,7 +409,7 @@ class VotersWorld:
 
         fields = (one.voter_id, one.address)
         try:
-            node.session.request(Command("VOTER_ADD", fields), done)
+            node.session.request(gcs_commands.VoterAdd(*fields), done)
         except GcsError as error:
             done(None, error)
 
@@ -450,7 +450,7 @@ class VotersWorld:
     def _transfer_leadership(self, leader: SimVoter, transferee: SimVoter) -> None:
         node = self.rng.choice(list(self.nodes.values()))
         if node.target is leader:
-            node.session.request(Command("VOTER_LEAD", (transferee.voter_id,)), lambda *_done: None)
+            node.session.request(gcs_commands.VoterLead(transferee.voter_id), lambda *_done: None)
 
     def _isolate(self, node: SimClient) -> None:
         """Isolate a client node for about the length of its lease."""

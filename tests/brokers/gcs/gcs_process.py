@@ -113,19 +113,19 @@ class Driven:
             for one in (self, *others):
                 one.step()
 
-    def start(self, name: str, *fields: Any, timeout_s: float = 30.0) -> list[Any]:
+    def start(self, command: Command, timeout_s: float = 30.0) -> list[Any]:
         """Send a request and return a list that receives (result, error)."""
         got: list[Any] = []
         self.session.request(
-            Command(name, fields),
+            command,
             lambda result, error: got.append((result, error)),
             timeout_s=timeout_s,
         )
         return got
 
-    def ask(self, name: str, *fields: Any, timeout_s: float = 20.0) -> Any:
+    def ask(self, command: Command, timeout_s: float = 20.0) -> Any:
         """Send a request and return its result, or raise its error."""
-        return self.wait(self.start(name, *fields, timeout_s=timeout_s), timeout_s + 5)
+        return self.wait(self.start(command, timeout_s=timeout_s), timeout_s + 5)
 
     def wait(self, got: list[Any], timeout_s: float = 20.0) -> Any:
         """Wait for a started request and return its result, or raise its error."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.leader import Leader
 from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.storage.wal_store import open_wal_store
@@ -31,15 +30,13 @@ class Client:
         self.sent.append(frame)
         return True
 
-    def start(self, name, *fields, timeout_s=30.0):
+    def start(self, command, timeout_s=30.0):
         got = []
-        self.session.request(
-            Command(name, fields), lambda *done: got.append(done), timeout_s=timeout_s
-        )
+        self.session.request(command, lambda *done: got.append(done), timeout_s=timeout_s)
         return got
 
-    def ask(self, name, *fields):
-        got = self.start(name, *fields)
+    def ask(self, command):
+        got = self.start(command)
         self.session.flush()
         self.world.settle()
         ((result, error),) = got

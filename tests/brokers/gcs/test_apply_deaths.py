@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zray.brokers.gcs import apply_deaths
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
@@ -36,8 +37,8 @@ def populated(world, node, **details):
     session.join(node)
     for number in range(MANY):
         record = {"actor_id": actor(number), "class_id": b"c", "name": f"a{number}"}
-        session.start("ACTOR_REGISTER", {**record, "node_id": node, **details})
-    session.start("JOB_START", {"job_id": node[:4] + b"driv"})
+        session.start(gcs_commands.ActorRegister({**record, "node_id": node, **details}))
+    session.start(gcs_commands.JobStart({"job_id": node[:4] + b"driv"}))
     session.session.flush()
     world.settle()
     return session
@@ -92,9 +93,9 @@ def test_later_slices_do_not_overwrite_actors_that_the_successor_has_adopted(wor
     heir = world.client(b"heir")
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
-    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    assert node.ask(gcs_commands.Successor(NODE, 1, HEIR))
     place = apply_deaths.job_key(NODE[:4] + b"driv")
-    node.ask("TRANSACT", [], [["put", "cluster", place, b"old"]], [])
+    node.ask(gcs_commands.Transact([], [["put", "cluster", place, b"old"]], []))
     dies(world, node)
     world.run()
     last = actor(MANY - 1)
@@ -111,8 +112,8 @@ def test_later_slices_do_not_overwrite_actors_that_the_successor_has_adopted(wor
 
 def heir_frame(heir, last, place):
     """Return a frame with the successor's first updates."""
-    heir.start("ACTOR_UPDATE", last, {"node_id": HEIR, "state": "alive"})
-    heir.start("TRANSACT", [], [["put", "cluster", place, b"new"]], [])
+    heir.start(gcs_commands.ActorUpdate(last, {"node_id": HEIR, "state": "alive"}))
+    heir.start(gcs_commands.Transact([], [["put", "cluster", place, b"new"]], []))
     heir.session.flush()
     (frame,) = heir.sent
     heir.sent = []
@@ -124,7 +125,7 @@ def test_the_death_of_a_successor_waits_for_the_remaining_slices_of_the_first_de
     heir = world.client(b"heir")
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
-    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    assert node.ask(gcs_commands.Successor(NODE, 1, HEIR))
     dies(world, node)
     world.run()
     dies(world, heir)
@@ -153,8 +154,12 @@ def test_old_names_are_freed_if_the_node_rejoins_before_its_lease_expires(world,
     assert world.client(b"back").join(NODE) == 2  # The join and the death share one batch.
     kept = NODE[:4] + b"next" + bytes(8)
     back = world.clients[b"back"]
-    back.ask("ACTOR_REGISTER", {"actor_id": kept, "class_id": b"c", "name": "k", "node_id": NODE})
-    assert back.ask("ACTOR_END", kept, True)
+    back.ask(
+        gcs_commands.ActorRegister(
+            {"actor_id": kept, "class_id": b"c", "name": "k", "node_id": NODE}
+        )
+    )
+    assert back.ask(gcs_commands.ActorEnd(kept, True))
     assert len(world.store.scan("names").entries) == MANY + 1
     if not leads_on:
         world.open()
@@ -167,7 +172,7 @@ def test_names_of_adopted_actors_are_freed_if_the_successor_dies_and_rejoins(wor
     heir = world.client(b"heir")
     heir.join(HEIR)
     node = populated(world, NODE, outlives_home=True, restarts_left=1)
-    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    assert node.ask(gcs_commands.Successor(NODE, 1, HEIR))
     dies(world, node)
     world.passes(NODE_LEASE_S_MIN + 1)
     assert set(states(world)) == {"restarting"}
@@ -192,17 +197,17 @@ def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_ow
     heir.join(HEIR)
     lives = {"outlives_home": True, "restarts_left": 5}
     node = populated(world, NODE, **lives)
-    assert node.ask("SUCCESSOR", NODE, 1, HEIR)
+    assert node.ask(gcs_commands.Successor(NODE, 1, HEIR))
     dies(world, node)
     world.passes(NODE_LEASE_S_MIN + 1)
     for number in range(MANY):
-        heir.ask("ACTOR_UPDATE", actor(number), {"state": "alive", "node_id": HEIR})
+        heir.ask(gcs_commands.ActorUpdate(actor(number), {"state": "alive", "node_id": HEIR}))
     own = NODE[:4] + b"next" + bytes(8)
     for life in (2, 3):
         back = world.client(b"back%d" % life)
         assert back.join(NODE) == life
         record = {"actor_id": own, "class_id": b"c", "name": f"own{life}", "node_id": NODE}
-        back.ask("ACTOR_REGISTER", record)
+        back.ask(gcs_commands.ActorRegister(record))
         if life == 3:
             break
         dies(world, back)

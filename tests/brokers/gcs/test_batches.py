@@ -2,8 +2,8 @@
 
 import pytest
 
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs import gc, state_machine
-from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.state_machine import COMMIT_BYTES_MAX, COMMIT_COMMANDS_MAX
 from zray.errors import GcsUnavailableError
 
@@ -26,7 +26,7 @@ def put_all(client, values):
     answers = []
     for value in values:
         fields = ("n", b"k", value, True)
-        client.session.request(Command("KV_PUT", fields), lambda *done: answers.append(done))
+        client.session.request(gcs_commands.KvPut(*fields), lambda *done: answers.append(done))
     client.session.flush()
     client.world.settle()
     return answers
@@ -34,7 +34,7 @@ def put_all(client, values):
 
 def test_many_commands_span_several_commits_and_run_once_in_order(world, commits):
     client = world.client()
-    assert client.ask("KV_PUT", "n", b"other", b"", True) is True
+    assert client.ask(gcs_commands.KvPut("n", b"other", b"", True)) is True
     del commits[:]
     count = 3 * COMMIT_COMMANDS_MAX
     answers = put_all(client, [b"%d" % number for number in range(count)])
@@ -44,7 +44,7 @@ def test_many_commands_span_several_commits_and_run_once_in_order(world, commits
     assert max(map(len, commits)) < COMMIT_COMMANDS_MAX + 10, (
         "the count includes the stored replies"
     )
-    assert client.ask("KV_GET", "n", b"k") == b"%d" % (count - 1)
+    assert client.ask(gcs_commands.KvGet("n", b"k")) == b"%d" % (count - 1)
 
 
 def test_large_values_span_several_commits(world, commits):
@@ -60,10 +60,10 @@ def test_reads_deferred_to_the_next_batch_are_answered_once_and_in_order(world, 
     """Both the read limit and the command limit split one request."""
     monkeypatch.setattr("zray.brokers.gcs.state_machine.READ_BYTES_MAX", 1000)
     client = world.client()
-    client.ask("KV_PUT", "n", b"k", bytes(100), True)
+    client.ask(gcs_commands.KvPut("n", b"k", bytes(100), True))
     answers = []
     for _ in range(2 * COMMIT_COMMANDS_MAX):
-        client.session.request(Command("KV_GET", ("n", b"k")), lambda *done: answers.append(done))
+        client.session.request(gcs_commands.KvGet("n", b"k"), lambda *done: answers.append(done))
     client.session.flush()
     world.settle()
     assert answers == [(bytes(100), None)] * (2 * COMMIT_COMMANDS_MAX)
@@ -73,7 +73,7 @@ def test_the_deaths_of_many_nodes_span_several_commits(world, commits):
     client = world.client()
     nodes = [b"%04d" % number + bytes(4) for number in range(COMMIT_COMMANDS_MAX + 50)]
     for node in nodes:
-        client.start("JOIN", node, {}, {}, {}, "host", 1, "node")
+        client.start(gcs_commands.Join(node, {}, {}, {}, "host", 1, "node"))
     client.session.flush()
     world.settle()
     assert len(world.replica.state_machine.alive) == len(nodes)
@@ -92,13 +92,15 @@ def test_pruning_does_not_delay_client_requests(world, monkeypatch):
     client = world.client()
     for number in range(100):
         actor = NODE + number.to_bytes(8, "big")
-        client.ask("ACTOR_REGISTER", {"actor_id": actor, "class_id": b"c", "state": "dead"})
+        client.ask(
+            gcs_commands.ActorRegister({"actor_id": actor, "class_id": b"c", "state": "dead"})
+        )
     world.now += 60.0
     rounds = 0
     while world.store.scan("actors").entries:
         world.now += 1.0
         rounds += 1
-        client.start("KV_PUT", "n", b"%d" % rounds, b"", True)
+        client.start(gcs_commands.KvPut("n", b"%d" % rounds, b"", True))
         client.session.flush()
         for frame in client.sent:
             world.arrive(client.name, frame)
@@ -111,7 +113,7 @@ def test_pruning_does_not_delay_client_requests(world, monkeypatch):
 
 def test_a_write_is_retried_after_a_read_error_in_the_store(world, monkeypatch):
     client = world.client()
-    client.ask("KV_PUT", "n", b"other", b"", True)
+    client.ask(gcs_commands.KvPut("n", b"other", b"", True))
     reader = world.store.reader
     failed = []
 
@@ -129,7 +131,7 @@ def test_a_write_is_retried_after_a_read_error_in_the_store(world, monkeypatch):
             raise GcsUnavailableError("no free reader slot")
 
     monkeypatch.setattr(world.store, "reader", OnceUnreadable)
-    got = client.start("KV_PUT", "n", b"k", b"v", False)
+    got = client.start(gcs_commands.KvPut("n", b"k", b"v", False))
     client.session.flush()
     for frame in client.sent:
         world.arrive(client.name, frame)
@@ -140,4 +142,4 @@ def test_a_write_is_retried_after_a_read_error_in_the_store(world, monkeypatch):
     monkeypatch.setattr(world.store, "reader", reader)
     world.passes(5.0)
     assert got == [(True, None)], "the key was new, so the write ran once"
-    assert client.ask("KV_GET", "n", b"k") == b"v"
+    assert client.ask(gcs_commands.KvGet("n", b"k")) == b"v"

@@ -8,6 +8,7 @@ import pytest
 
 from tests.brokers.gcs.voters_world import One, World
 from zray.brokers.gcs import apply, restore
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.standalone import run
 from zray.brokers.raft import configuration
 from zray.brokers.storage.store import Row
@@ -19,7 +20,7 @@ HEAD = b"voter000"
 
 def put(world: World, at: One, key: bytes) -> None:
     """Write one key through the session."""
-    at.hear(("KV_PUT", ("n", key, b"v", True)))
+    at.hear(gcs_commands.KvPut("n", key, b"v", True))
     world.passes(0.5)
 
 
@@ -75,7 +76,7 @@ def test_tables_of_another_cluster_are_neither_merged_nor_replaced(
     world.voters = [emptied, follower]
     world.passes(1.0)
     world.numbers = count(1)
-    emptied.hear(("SESSION_OPEN", ("test",)))
+    emptied.hear(gcs_commands.SessionOpen("test"))
     # Otherwise no entry would look new to the follower.
     while emptied.store.applied_index <= follower.store.applied_index:
         put(world, emptied, b"new")
@@ -95,7 +96,7 @@ def test_a_node_with_tables_of_another_cluster_cannot_join() -> None:
     def join(cluster: bytes) -> object:
         addresses = {"links": "tcp://a:1", "cluster": cluster.hex()}
         fields = (b"node0002", addresses, {}, {}, "host", 1, "node")
-        return apply.HANDLERS["JOIN"](one.store, fields, 0.0)[0]
+        return apply.apply(one.store, gcs_commands.Join(*fields), 0.0)[0]
 
     assert join(HEAD) == join(b"") == 1
     with pytest.raises(GcsError, match=f"the cluster there is {HEAD.hex()}.*gcs recover"):
@@ -109,7 +110,7 @@ def test_tables_from_a_release_without_cluster_ids_get_an_id_when_opened() -> No
         members = one.voter.raft.config.members
         row = packb([(each.voter_id, each.address, each.is_voter) for each in members])
         assert configuration.Configuration.unpack(row) == configuration.Configuration(members)
-        run(one.store, [("VOTERS_SET", (apply.stored_config(one.store).pack(), row))])
+        run(one.store, [gcs_commands.VotersSet(apply.stored_config(one.store).pack(), row)])
         one.store.close()
         one.open()
         assert one.voter.cluster_ids == ()

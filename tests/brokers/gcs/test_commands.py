@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import pytest
 
+from tests.wire import forged
 from zray.brokers.gcs import apply as rules
 from zray.brokers.gcs import apply_deaths, gc
-from zray.brokers.gcs.commands import COMMANDS, Command, apply, check_command
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs.apply import apply
+from zray.brokers.gcs.commands import Command, decode_command
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
 from zray.brokers.gcs.standalone import read_function
 from zray.brokers.raft.configuration import Configuration
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.write_batch import WriteBatch
 from zray.errors import GcsError, RemoteProtocolError
+from zray.protocol.codec import encode, kinds_of, name_of
 from zray.protocol.journal_records import ENDED, RECORD_PREFIX
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.packing import packb
 
 NODE = b"node" + bytes(4)
 HEIR = b"heir" + bytes(4)
@@ -22,6 +26,7 @@ DRIVER = b"nodedriv"
 ACTOR = b"nodedriv" + bytes(8)
 FOREIGN = b"elsedriv" + bytes(8)
 
+COMMANDS = {name_of(each): each for each in kinds_of(Command)}
 GOOD = {
     "SESSION_OPEN": ["me"],
     "NOOP": [],
@@ -50,13 +55,11 @@ GOOD = {
     "CODE_COLLECT": [],
     "FUNCTION_DROP": [[bytes(16)]],
     "FUNCTION_GET": [bytes(16), 0],
-    "FUNCTION_EXISTS": [bytes(16)],
     "KV_PUT": ["n", b"k", b"v", True],
     "KV_DELETE": ["n", b"k"],
     "KV_GET": ["n", b"k"],
     "KV_EXISTS": ["n", b"k"],
     "KV_KEYS": ["n", b"", 10, b""],
-    "NAME_CLAIM": ["n", "a", ACTOR],
     "NAME_RELEASE": ["n", "a", ACTOR],
     "NAME_LOOKUP": ["n", "a"],
     "NAME_LIST": [None, 10, b""],
@@ -80,7 +83,6 @@ GOOD = {
 }
 # These values are invalid for every field, apart from the exceptions below.
 NEVER: tuple[object, ...] = (
-    object(),
     -1,
     [1],
     {1: 2},
@@ -101,7 +103,16 @@ TAKES_ANY_TEXT = {
     "message",
     "state",
 }
-TAKES_ANY_BYTES = {"value", "place", "group", "before", "chunk", "job_id", "load"}
+TAKES_ANY_BYTES = {"value", "cursor", "chunk", "job_id", "load"}
+
+
+def check_command(command):
+    return decode_command(encode(command))
+
+
+def claim(namespace, name, actor):
+    record = {"actor_id": actor, "class_id": b"c", "namespace": namespace, "name": name}
+    return gcs_commands.ActorRegister(record)
 
 
 @pytest.fixture
@@ -114,13 +125,12 @@ def store(tmp_path):
 def run(store):
     """Return a function that runs one command as the state machine does."""
 
-    def do(name, *fields, now=1.0):
-        given = Command(name, tuple(unpackb(packb(fields), strict_map_key=False)))
-        check_command(given)
+    def do(command, now=1.0):
+        given = check_command(command)
         overlay = WriteBatch(store)
         result, writes = apply(overlay, given, now)
         assert (result, writes) == apply(overlay, given, now), "the command is not deterministic"
-        assert COMMANDS[name].effect in ("write", "internal") or not writes
+        assert isinstance(given, gcs_commands.Write | gcs_commands.Internal) or not writes
         overlay.write(writes)
         store.commit(overlay.changes)
         assert store.revision == overlay.revision
@@ -134,13 +144,15 @@ def test_there_is_an_example_of_every_command():
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_well_formed_fields_pass(name):
-    assert check_command(Command(name, tuple(GOOD[name]))).name == name
+def test_well_formed_fields_pass_even_with_an_unknown_trailing_one(name):
+    assert type(decode_command(forged(COMMANDS[name], *GOOD[name], "later"))) is COMMANDS[name]
 
 
-@pytest.mark.parametrize("name", [name for name, fields in GOOD.items() if fields])
+@pytest.mark.parametrize(
+    "name", [name for name, kind in COMMANDS.items() if not issubclass(kind, gcs_commands.Internal)]
+)
 def test_a_malformed_field_is_rejected_by_name(name):
-    for place, field in enumerate(COMMANDS[name].fields):
+    for place, field in enumerate(COMMANDS[name].__struct_fields__):
         for wrong in NEVER:
             if isinstance(wrong, str) and field in TAKES_ANY_TEXT:
                 continue
@@ -155,48 +167,40 @@ def test_a_malformed_field_is_rejected_by_name(name):
             fields = list(GOOD[name])
             fields[place] = wrong
             with pytest.raises(RemoteProtocolError, match=field):
-                check_command(Command(name, tuple(fields)))
-
-
-@pytest.mark.parametrize("name", GOOD)
-def test_an_extra_or_missing_field_is_rejected(name):
-    fields = tuple(GOOD[name])
-    for wrong in ((*fields, None), fields[:-1] if fields else (None,)):
-        with pytest.raises(RemoteProtocolError, match="takes the fields"):
-            check_command(Command(name, wrong))
+                decode_command(forged(COMMANDS[name], *fields))
 
 
 def test_an_unknown_command_is_refused():
-    with pytest.raises(RemoteProtocolError, match="'DROP'"):
-        check_command(Command("DROP"))
+    with pytest.raises(RemoteProtocolError, match="not a message"):
+        decode_command(packb([99]))
 
 
 @pytest.mark.parametrize("table", ["nodes", "epochs", "answers", "names", "_meta", "new"])
 def test_a_transaction_may_not_write_typed_or_unknown_tables(table):
     for operation in (["put", table, b"k", b"v"], ["delete", table, b"k"]):
         with pytest.raises(RemoteProtocolError, match="success"):
-            check_command(Command("TRANSACT", ([], [operation], [])))
+            check_command(gcs_commands.Transact([], [operation], []))
 
 
 # ----------------------------------------------------------------------------------------- nodes
 
 
 def test_each_join_gives_a_higher_incarnation(run, store):
-    assert run("JOIN", *GOOD["JOIN"], now=5.0) == 1
-    assert run("JOIN", *GOOD["JOIN"]) == 2
-    assert run("LEAVE", NODE, 2) is True
-    assert run("JOIN", *GOOD["JOIN"]) == 3
+    assert run(gcs_commands.Join(*GOOD["JOIN"]), now=5.0) == 1
+    assert run(gcs_commands.Join(*GOOD["JOIN"])) == 2
+    assert run(gcs_commands.Leave(NODE, 2)) is True
+    assert run(gcs_commands.Join(*GOOD["JOIN"])) == 3
     record = NodeRecord.unpack(store.get("nodes", NODE).value)
     assert (record.incarnation, record.state, record.resources) == (3, "alive", {"CPU": 2.0})
 
 
 def test_only_the_current_incarnation_of_a_node_can_leave_or_die(run, store):
-    run("JOIN", *GOOD["JOIN"])
-    run("JOIN", *GOOD["JOIN"])
-    assert run("NODE_DIED", NODE, 1, "late news") is False
-    assert run("NODE_DIED", NODE, 2, "news") is True
-    assert run("LEAVE", NODE, 2) is False
-    assert run("LEAVE", b"nobody!!", 1) is False
+    run(gcs_commands.Join(*GOOD["JOIN"]))
+    run(gcs_commands.Join(*GOOD["JOIN"]))
+    assert run(gcs_commands.NodeDied(NODE, 1, "late news")) is False
+    assert run(gcs_commands.NodeDied(NODE, 2, "news")) is True
+    assert run(gcs_commands.Leave(NODE, 2)) is False
+    assert run(gcs_commands.Leave(b"nobody!!", 1)) is False
     assert NodeRecord.unpack(store.get("nodes", NODE).value).state == "dead"
 
 
@@ -206,17 +210,21 @@ def successor_of(store, node):
 
 def join(run, *nodes):
     for node in nodes:
-        run("JOIN", node, *GOOD["JOIN"][1:])
+        run(gcs_commands.Join(node, *GOOD["JOIN"][1:]))
 
 
-@pytest.mark.parametrize("end", [("LEAVE", NODE, 1), ("NODE_DIED", NODE, 1, "silence")])
+@pytest.mark.parametrize(
+    "end", [gcs_commands.Leave(NODE, 1), gcs_commands.NodeDied(NODE, 1, "silence")]
+)
 def test_a_dead_node_keeps_the_successor_that_it_chose(run, store, end):
     join(run, NODE, HEIR)
-    assert run("SUCCESSOR", NODE, 1, HEIR) is True
-    assert run(*end) is True
+    assert run(gcs_commands.Successor(NODE, 1, HEIR)) is True
+    assert run(end) is True
     assert successor_of(store, NODE) == HEIR
-    assert run("SUCCESSOR", NODE, 1, b"") is False, "a dead node cannot choose a successor"
-    run("LEAVE", HEIR, 1)
+    assert run(gcs_commands.Successor(NODE, 1, b"")) is False, (
+        "a dead node cannot choose a successor"
+    )
+    run(gcs_commands.Leave(HEIR, 1))
     assert successor_of(store, NODE) == HEIR, (
         "its metadata failed over together with its successor's"
     )
@@ -224,18 +232,18 @@ def test_a_dead_node_keeps_the_successor_that_it_chose(run, store, end):
 
 def test_a_dead_node_cannot_become_a_successor(run, store):
     join(run, NODE, HEIR)
-    run("SUCCESSOR", NODE, 1, HEIR)
-    run("LEAVE", HEIR, 1)
-    run("LEAVE", NODE, 1)
+    run(gcs_commands.Successor(NODE, 1, HEIR))
+    run(gcs_commands.Leave(HEIR, 1))
+    run(gcs_commands.Leave(NODE, 1))
     assert successor_of(store, NODE) == b""
 
 
 def test_a_new_incarnation_does_not_inherit_the_choice_of_successor(run, store):
     join(run, NODE, HEIR)
-    run("SUCCESSOR", NODE, 1, HEIR)
+    run(gcs_commands.Successor(NODE, 1, HEIR))
     join(run, NODE)
-    assert run("SUCCESSOR", NODE, 1, HEIR) is False
-    run("LEAVE", NODE, 2)
+    assert run(gcs_commands.Successor(NODE, 1, HEIR)) is False
+    run(gcs_commands.Leave(NODE, 2))
     assert successor_of(store, NODE) == b""
 
 
@@ -246,41 +254,45 @@ def state_of(store, actor):
 def test_actors_that_outlive_their_owner_node_follow_the_chain_of_successors(run, store):
     third = b"thrd" + bytes(4)
     join(run, NODE, HEIR, third)
-    run("SUCCESSOR", NODE, 1, HEIR)
-    run("SUCCESSOR", HEIR, 1, third)
+    run(gcs_commands.Successor(NODE, 1, HEIR))
+    run(gcs_commands.Successor(HEIR, 1, third))
     mortal, spent = (ACTOR[:8] + bytes(7) + bytes([each]) for each in (1, 2))
     lasting = {"outlives_home": True, "class_id": b"c"}
-    run("ACTOR_REGISTER", {**lasting, "actor_id": ACTOR, "name": "a", "restarts_left": 1})
-    run("ACTOR_REGISTER", {"actor_id": mortal, "class_id": b"c", "name": "m", "restarts_left": 1})
-    run("ACTOR_REGISTER", {**lasting, "actor_id": spent, "name": "s", "restarts_left": 0})
-    run("LEAVE", NODE, 1)
+    run(gcs_commands.ActorRegister({**lasting, "actor_id": ACTOR, "name": "a", "restarts_left": 1}))
+    run(
+        gcs_commands.ActorRegister(
+            {"actor_id": mortal, "class_id": b"c", "name": "m", "restarts_left": 1}
+        )
+    )
+    run(gcs_commands.ActorRegister({**lasting, "actor_id": spent, "name": "s", "restarts_left": 0}))
+    run(gcs_commands.Leave(NODE, 1))
     assert [state_of(store, each) for each in (ACTOR, mortal, spent)] == [
         "restarting",
         "dead",
         "dead",
     ]
-    run("NAMES_FREE", [NODE[:4]], b"")
-    assert run("NAME_LIST", None, 10, b"")[0] == [["", "a", ACTOR]]
-    run("LEAVE", HEIR, 1)
+    run(gcs_commands.NamesFree([NODE[:4]], b""))
+    assert run(gcs_commands.NameList(None, limit=10, after=b""))[0] == [["", "a", ACTOR]]
+    run(gcs_commands.Leave(HEIR, 1))
     assert state_of(store, ACTOR) == "restarting"
-    run("LEAVE", third, 1)
+    run(gcs_commands.Leave(third, 1))
     assert state_of(store, ACTOR) == "dead", "no live node has the actor's spec"
-    assert run("NAME_CLAIM", "", "a", FOREIGN) == ACTOR
-    run("NAMES_FREE", apply_deaths.owned_prefixes(store, third), b"")
-    assert run("NAME_CLAIM", "", "a", FOREIGN) is None
+    assert run(claim("", "a", FOREIGN)) == b""
+    run(gcs_commands.NamesFree(apply_deaths.owned_prefixes(store, third), b""))
+    assert run(claim("", "a", FOREIGN)) is None
 
 
 def test_an_owner_node_that_failed_over_twice_is_processed_once_when_its_successor_dies(run, store):
     """Otherwise the transaction would name each actor twice, fail, and crash every GCS process."""
     join(run, NODE, HEIR)
     lasting = {"outlives_home": True, "class_id": b"c", "restarts_left": 1}
-    run("ACTOR_REGISTER", {**lasting, "actor_id": ACTOR, "name": "a"})
-    run("SUCCESSOR", NODE, 1, HEIR)
-    run("NODE_DIED", NODE, 1, "silence")
+    run(gcs_commands.ActorRegister({**lasting, "actor_id": ACTOR, "name": "a"}))
+    run(gcs_commands.Successor(NODE, 1, HEIR))
+    run(gcs_commands.NodeDied(NODE, 1, "silence"))
     join(run, NODE)
-    run("SUCCESSOR", NODE, 2, HEIR)
-    run("NODE_DIED", NODE, 2, "silence")
-    run("NODE_DIED", HEIR, 1, "silence")
+    run(gcs_commands.Successor(NODE, 2, HEIR))
+    run(gcs_commands.NodeDied(NODE, 2, "silence"))
+    run(gcs_commands.NodeDied(HEIR, 1, "silence"))
     assert state_of(store, ACTOR) == "dead"
 
 
@@ -289,40 +301,40 @@ def prune(run, store, monkeypatch, table, keep):
     monkeypatch.setitem(gc.RETENTION, table, (*gc.RETENTION[table][:2], keep))
     look = gc.PruneScan(store)
     while not look.is_done:
-        for name, fields in look.step():
-            run(name, *fields)
+        for command in look.step():
+            run(command)
 
 
 def test_a_pruned_node_rejoins_with_a_higher_incarnation(run, store, monkeypatch):
     """The GCS must still reject messages from the earlier incarnation."""
-    run("JOIN", *GOOD["JOIN"])
-    run("LEAVE", NODE, 1)
+    run(gcs_commands.Join(*GOOD["JOIN"]))
+    run(gcs_commands.Leave(NODE, 1))
     record = NodeRecord.unpack(store.get("nodes", NODE).value)
     assert (record.state, record.host) == ("dead", "host")
     prune(run, store, monkeypatch, "nodes", 0)
     assert store.get("nodes", NODE) is None
-    assert run("JOIN", *GOOD["JOIN"]) == 2
+    assert run(gcs_commands.Join(*GOOD["JOIN"])) == 2
 
 
 def test_a_node_death_ends_only_the_actors_names_and_jobs_of_that_node(run, store):
-    run("JOIN", *GOOD["JOIN"])
-    run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "here"})
-    run("ACTOR_REGISTER", {"actor_id": FOREIGN, "class_id": b"c", "name": "there"})
-    run("JOB_START", {"job_id": DRIVER})
-    run("JOB_START", {"job_id": b"elsedriv"})
-    run("NODE_DIED", NODE, 1, "silence", now=9.0)
+    run(gcs_commands.Join(*GOOD["JOIN"]))
+    run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "here"}))
+    run(gcs_commands.ActorRegister({"actor_id": FOREIGN, "class_id": b"c", "name": "there"}))
+    run(gcs_commands.JobStart({"job_id": DRIVER}))
+    run(gcs_commands.JobStart({"job_id": b"elsedriv"}))
+    run(gcs_commands.NodeDied(NODE, 1, "silence"), now=9.0)
     here = ActorRecord.unpack(store.get("actors", ACTOR).value)
     assert here.state == "dead"
     assert "silence" in here.death_cause
-    assert run("NAME_LOOKUP", "", "here") is None
-    assert run("NAME_LOOKUP", "", "there") == FOREIGN
+    assert run(gcs_commands.NameLookup("", "here")) is None
+    assert run(gcs_commands.NameLookup("", "there")) == FOREIGN
     rival = {"actor_id": b"elseelse" + bytes(8), "class_id": b"c", "name": "here"}
     # The actor may run until its lease expires.
-    assert run("ACTOR_REGISTER", rival) == b""
-    run("NAMES_FREE", [b"else"], b"")
-    assert run("ACTOR_REGISTER", rival) == b""
-    run("NAMES_FREE", [NODE[:4]], b"")
-    assert run("ACTOR_REGISTER", rival) is None
+    assert run(gcs_commands.ActorRegister(rival)) == b""
+    run(gcs_commands.NamesFree([b"else"], b""))
+    assert run(gcs_commands.ActorRegister(rival)) == b""
+    run(gcs_commands.NamesFree([NODE[:4]], b""))
+    assert run(gcs_commands.ActorRegister(rival)) is None
     ended = JobRecord.unpack(store.get("jobs", DRIVER).value)
     assert (ended.state, ended.ended_at) == ("failed", 9.0)
     assert JobRecord.unpack(store.get("jobs", b"elsedriv").value).state == "running"
@@ -332,19 +344,19 @@ def test_pruning_keeps_live_records_and_the_newest_dead_ones(run, store, monkeyp
     monkeypatch.setattr(gc, "STEP_ROWS", 2)
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(5)]
     for actor_id in ids:
-        run("ACTOR_REGISTER", {"actor_id": actor_id, "class_id": b"c"})
+        run(gcs_commands.ActorRegister({"actor_id": actor_id, "class_id": b"c"}))
     for actor_id in (ids[3], ids[1], ids[0], ids[2]):
-        run("ACTOR_UPDATE", actor_id, {"state": "dead"})
+        run(gcs_commands.ActorUpdate(actor_id, {"state": "dead"}))
     prune(run, store, monkeypatch, "actors", 2)
     assert [key for key, _ in store.scan("actors").entries] == [ids[0], ids[2], ids[4]]
 
 
 def test_pruning_skips_a_record_that_changed_after_it_was_selected(run, store):
-    run("JOIN", *GOOD["JOIN"])
-    run("LEAVE", NODE, 1)
+    run(gcs_commands.Join(*GOOD["JOIN"]))
+    run(gcs_commands.Leave(NODE, 1))
     chosen = [[NODE, store.get("nodes", NODE).modify_revision]]
-    run("JOIN", *GOOD["JOIN"])
-    assert run("PRUNE", "nodes", chosen) == 0
+    run(gcs_commands.Join(*GOOD["JOIN"]))
+    assert run(gcs_commands.Prune("nodes", chosen)) == 0
     assert store.get("nodes", NODE) is not None
 
 
@@ -353,16 +365,24 @@ def test_pruning_skips_a_record_that_changed_after_it_was_selected(run, store):
 
 def test_a_name_belongs_to_one_actor_until_it_dies(run):
     other = DRIVER + b"\1" * 8
-    assert run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"}) is None
-    assert run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"}) is None
-    assert run("ACTOR_REGISTER", {"actor_id": other, "class_id": b"c", "name": "a"}) == ACTOR
-    assert run("ACTOR_LOOKUP", other) is None
-    assert run("ACTOR_UPDATE", ACTOR, {"state": "dead", "death_cause": "first"}) == "dead"
-    assert run("ACTOR_UPDATE", ACTOR, {"state": "dead", "death_cause": "again"}) == "dead"
-    assert ActorRecord.unpack(run("ACTOR_LOOKUP", ACTOR)).death_cause == "first"
-    assert run("ACTOR_REGISTER", {"actor_id": other, "class_id": b"c", "name": "a"}) is None
+    assert (
+        run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a"})) is None
+    )
+    assert (
+        run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a"})) is None
+    )
+    assert (
+        run(gcs_commands.ActorRegister({"actor_id": other, "class_id": b"c", "name": "a"})) == ACTOR
+    )
+    assert run(gcs_commands.ActorLookup(other)) is None
+    assert run(gcs_commands.ActorUpdate(ACTOR, {"state": "dead", "death_cause": "first"})) == "dead"
+    assert run(gcs_commands.ActorUpdate(ACTOR, {"state": "dead", "death_cause": "again"})) == "dead"
+    assert ActorRecord.unpack(run(gcs_commands.ActorLookup(ACTOR))).death_cause == "first"
+    assert (
+        run(gcs_commands.ActorRegister({"actor_id": other, "class_id": b"c", "name": "a"})) is None
+    )
     with pytest.raises(GcsError, match="dead"):
-        run("ACTOR_UPDATE", ACTOR, {"state": "alive"})
+        run(gcs_commands.ActorUpdate(ACTOR, {"state": "alive"}))
 
 
 def test_a_registered_actor_is_found_by_id_and_by_name(run):
@@ -371,56 +391,59 @@ def test_a_registered_actor_is_found_by_id_and_by_name(run):
         **{"job_id": DRIVER, "detached": True, "restarts_left": -1},
         "options": {"num_cpus": 1, "labels": ["a"]},
     }
-    assert run("ACTOR_REGISTER", fields) is None
-    assert ActorRecord.unpack(run("ACTOR_LOOKUP", ACTOR)) == ActorRecord(**fields)
-    assert run("NAME_LOOKUP", "demo", "counter") == ACTOR
-    assert run("NAME_LOOKUP", "", "counter") is None
-    assert run("ACTOR_REGISTER", {**fields, "actor_id": FOREIGN, "namespace": "other"}) is None
+    assert run(gcs_commands.ActorRegister(fields)) is None
+    assert ActorRecord.unpack(run(gcs_commands.ActorLookup(ACTOR))) == ActorRecord(**fields)
+    assert run(gcs_commands.NameLookup("demo", "counter")) == ACTOR
+    assert run(gcs_commands.NameLookup("", "counter")) is None
+    assert (
+        run(gcs_commands.ActorRegister({**fields, "actor_id": FOREIGN, "namespace": "other"}))
+        is None
+    )
 
 
 def test_a_repeated_registration_changes_nothing(run):
     record = {"actor_id": ACTOR, "class_id": b"c", "name": "a"}
-    run("ACTOR_REGISTER", record)
-    run("ACTOR_UPDATE", ACTOR, {"state": "alive"})
-    assert run("ACTOR_REGISTER", record) is None
-    assert ActorRecord.unpack(run("ACTOR_LOOKUP", ACTOR)).state == "alive"
+    run(gcs_commands.ActorRegister(record))
+    run(gcs_commands.ActorUpdate(ACTOR, {"state": "alive"}))
+    assert run(gcs_commands.ActorRegister(record)) is None
+    assert ActorRecord.unpack(run(gcs_commands.ActorLookup(ACTOR))).state == "alive"
 
 
 def test_an_actor_death_releases_the_name_in_the_same_revision(run, store):
-    run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
+    run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a"}))
     before = store.revision
-    run("ACTOR_UPDATE", ACTOR, {"state": "dead", "death_cause": "killed"})
+    run(gcs_commands.ActorUpdate(ACTOR, {"state": "dead", "death_cause": "killed"}))
     assert store.revision == before + 1
-    assert run("NAME_CLAIM", "", "a", FOREIGN) is None
+    assert run(claim("", "a", FOREIGN)) is None
 
 
 def test_a_repeated_actor_death_does_not_release_a_reused_name(run):
-    run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
-    assert run("ACTOR_END", ACTOR, False) is True
-    run("ACTOR_REGISTER", {"actor_id": FOREIGN, "class_id": b"c", "name": "a"})
-    assert run("ACTOR_END", ACTOR, False) is False
-    run("ACTOR_UPDATE", ACTOR, {"state": "dead"})
-    assert run("NAME_LOOKUP", "", "a") == FOREIGN
+    run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a"}))
+    assert run(gcs_commands.ActorEnd(ACTOR, False)) is True
+    run(gcs_commands.ActorRegister({"actor_id": FOREIGN, "class_id": b"c", "name": "a"}))
+    assert run(gcs_commands.ActorEnd(ACTOR, False)) is False
+    run(gcs_commands.ActorUpdate(ACTOR, {"state": "dead"}))
+    assert run(gcs_commands.NameLookup("", "a")) == FOREIGN
 
 
 def test_an_invalid_actor_update_is_rejected(run):
     with pytest.raises(GcsError, match="register it first"):
-        run("ACTOR_UPDATE", ACTOR, {"state": "alive"})
+        run(gcs_commands.ActorUpdate(ACTOR, {"state": "alive"}))
     for change in ({"name": "other"}, {"actor_id": FOREIGN}, {"state": "asleep"}):
         with pytest.raises(RemoteProtocolError, match="changes"):
-            check_command(Command("ACTOR_UPDATE", (ACTOR, change)))
+            check_command(gcs_commands.ActorUpdate(ACTOR, change))
     with pytest.raises(GcsError, match="zero"):
-        run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a\0b"})
+        run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a\0b"}))
 
 
 def test_actors_are_listed_by_state_and_job(run):
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(3)]
     for actor_id, job in zip(ids, (b"a", b"b", b"b"), strict=True):
-        run("ACTOR_REGISTER", {"actor_id": actor_id, "class_id": b"c", "job_id": job})
-    run("ACTOR_UPDATE", ids[2], {"state": "alive"})
+        run(gcs_commands.ActorRegister({"actor_id": actor_id, "class_id": b"c", "job_id": job}))
+    run(gcs_commands.ActorUpdate(ids[2], {"state": "alive"}))
 
     def listed(state, job):
-        records, _after = run("ACTOR_LIST", state, job, 10, b"")
+        records, _after = run(gcs_commands.ActorList(state, job, limit=10, after=b""))
         return [ActorRecord.unpack(record).actor_id for record in records]
 
     assert listed(None, b"b") == ids[1:]
@@ -428,33 +451,40 @@ def test_actors_are_listed_by_state_and_job(run):
 
 
 def test_names_are_listed_by_namespace(run):
-    run("NAME_CLAIM", "a", "x", ACTOR)
-    run("NAME_CLAIM", "ab", "y", FOREIGN)
-    assert run("NAME_LIST", None, 10, b"")[0] == [["a", "x", ACTOR], ["ab", "y", FOREIGN]]
-    assert run("NAME_LIST", "a", 10, b"")[0] == [["a", "x", ACTOR]]
+    run(claim("a", "x", ACTOR))
+    run(claim("ab", "y", FOREIGN))
+    assert run(gcs_commands.NameList(None, limit=10, after=b""))[0] == [
+        ["a", "x", ACTOR],
+        ["ab", "y", FOREIGN],
+    ]
+    assert run(gcs_commands.NameList("a", limit=10, after=b""))[0] == [["a", "x", ACTOR]]
 
 
 def test_a_dead_actor_does_not_release_a_name_that_another_actor_has_claimed(run):
-    run("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a", "namespace": "n"})
-    assert run("NAME_RELEASE", "n", "a", FOREIGN) is False
-    assert run("NAME_RELEASE", "n", "a", ACTOR) is True
-    assert run("NAME_CLAIM", "n", "a", FOREIGN) is None
-    assert run("NAME_CLAIM", "n", "a", FOREIGN) is None
-    assert run("NAME_CLAIM", "n", "a", ACTOR) == FOREIGN
-    run("ACTOR_UPDATE", ACTOR, {"state": "dead"})
-    assert run("NAME_LOOKUP", "n", "a") == FOREIGN
-    assert run("NAME_LIST", "n", 10, b"") == [[["n", "a", FOREIGN]], None]
-    assert run("NAME_LIST", "m", 10, b"") == [[], None]
+    run(
+        gcs_commands.ActorRegister(
+            {"actor_id": ACTOR, "class_id": b"c", "name": "a", "namespace": "n"}
+        )
+    )
+    assert run(gcs_commands.NameRelease("n", "a", FOREIGN)) is False
+    assert run(gcs_commands.NameRelease("n", "a", ACTOR)) is True
+    assert run(claim("n", "a", FOREIGN)) is None
+    assert run(claim("n", "a", FOREIGN)) is None
+    assert run(claim("n", "a", bytes(16))) == FOREIGN
+    run(gcs_commands.ActorUpdate(ACTOR, {"state": "dead"}))
+    assert run(gcs_commands.NameLookup("n", "a")) == FOREIGN
+    assert run(gcs_commands.NameList("n", limit=10, after=b"")) == [[["n", "a", FOREIGN]], None]
+    assert run(gcs_commands.NameList("m", limit=10, after=b"")) == [[], None]
 
 
 def test_a_listing_continues_after_the_previous_page(run):
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(7)]
     for number, actor_id in enumerate(ids):
         state = "alive" if number % 2 else "pending"
-        run("ACTOR_REGISTER", {"actor_id": actor_id, "class_id": b"c", "state": state})
+        run(gcs_commands.ActorRegister({"actor_id": actor_id, "class_id": b"c", "state": state}))
     found, after = [], b""
     while after is not None:
-        records, after = run("ACTOR_LIST", "alive", None, 2, after)
+        records, after = run(gcs_commands.ActorList("alive", None, limit=2, after=after))
         found += [ActorRecord.unpack(record).actor_id for record in records]
     assert found == ids[1::2]
 
@@ -469,81 +499,85 @@ def test_a_function_exists_once_all_chunks_are_stored_and_is_then_immutable(
     code = b"abcdefghij"
     name = code_hash(code)
     with pytest.raises(GcsError, match="chunk 1"):
-        run("FUNCTION_PUT", name, 10, b"abcd")
-    assert run("FUNCTION_CHUNK", name, 1, b"xxxx") is True
-    assert run("FUNCTION_CHUNK", name, 2, b"ij") is True
+        run(gcs_commands.FunctionPut(name, 10, b"abcd"))
+    assert run(gcs_commands.FunctionChunk(name, 1, b"xxxx")) is True
+    assert run(gcs_commands.FunctionChunk(name, 2, b"ij")) is True
     with pytest.raises(GcsError, match="hash"):
-        run("FUNCTION_PUT", name, 10, b"abcd")
-    assert run("FUNCTION_CHUNK", name, 1, b"efgh") is True
-    assert run("FUNCTION_CHUNK", name, 7, b"zz") is True
-    assert run("FUNCTION_EXISTS", name) is False
-    assert run("FUNCTION_PUT", name, 10, b"abcd") is True
-    assert run("FUNCTION_PUT", name, 10, b"abcd") is False
-    assert run("FUNCTION_CHUNK", name, 1, b"evil") is False
-    assert run("FUNCTION_CHUNK", name, 9, b"evil") is False
-    assert [run("FUNCTION_GET", name, index)[1] for index in range(3)] == [b"abcd", b"efgh", b"ij"]
+        run(gcs_commands.FunctionPut(name, 10, b"abcd"))
+    assert run(gcs_commands.FunctionChunk(name, 1, b"efgh")) is True
+    assert run(gcs_commands.FunctionChunk(name, 7, b"zz")) is True
+    assert run(gcs_commands.FunctionGet(name, 0)) is None
+    assert run(gcs_commands.FunctionPut(name, 10, b"abcd")) is True
+    assert run(gcs_commands.FunctionPut(name, 10, b"abcd")) is False
+    assert run(gcs_commands.FunctionChunk(name, 1, b"evil")) is False
+    assert run(gcs_commands.FunctionChunk(name, 9, b"evil")) is False
+    assert [run(gcs_commands.FunctionGet(name, index))[1] for index in range(3)] == [
+        b"abcd",
+        b"efgh",
+        b"ij",
+    ]
     assert read_function(store, name) == code
     with pytest.raises(GcsError, match="no chunk 3"):
-        run("FUNCTION_GET", name, 3)
+        run(gcs_commands.FunctionGet(name, 3))
 
 
 def test_nodes_and_jobs_are_listed_page_by_page(run):
     for number in range(3):
-        run("JOIN", b"node%04d" % number, *GOOD["JOIN"][1:])
-        run("JOB_START", {"job_id": b"jobs%04d" % number})
+        run(gcs_commands.Join(b"node%04d" % number, *GOOD["JOIN"][1:]))
+        run(gcs_commands.JobStart({"job_id": b"jobs%04d" % number}))
     for name, record in (("NODE_LIST", NodeRecord), ("JOB_LIST", JobRecord)):
-        first, after = run(name, 2, b"")
-        rest, end = run(name, 2, after)
+        first, after = run(COMMANDS[name](limit=2, after=b""))
+        rest, end = run(COMMANDS[name](limit=2, after=after))
         assert end is None
         assert [record.unpack(one).pack() for one in (*first, *rest)] == [*first, *rest]
         assert (len(first), len(rest)) == (2, 1)
 
 
 def test_a_job_keeps_its_first_final_state(run):
-    assert run("JOB_START", {"job_id": DRIVER}) is True
-    assert run("JOB_START", {"job_id": DRIVER}) is False
-    assert run("JOB_FINISH", DRIVER, "failed", 2.0, "x", None) == "failed"
-    assert run("JOB_FINISH", DRIVER, "succeeded", 3.0, "y", None) == "failed"
-    ((packed,), _after) = run("JOB_LIST", 10, b"")
+    assert run(gcs_commands.JobStart({"job_id": DRIVER})) is True
+    assert run(gcs_commands.JobStart({"job_id": DRIVER})) is False
+    assert run(gcs_commands.JobFinish(DRIVER, "failed", 2.0, "x", None)) == "failed"
+    assert run(gcs_commands.JobFinish(DRIVER, "succeeded", 3.0, "y", None)) == "failed"
+    ((packed,), _after) = run(gcs_commands.JobList(limit=10, after=b""))
     ended = JobRecord.unpack(packed)
     assert (ended.state, ended.ended_at, ended.message) == ("failed", 2.0, "x")
     with pytest.raises(GcsError, match="not known"):
-        run("JOB_FINISH", b"nobody!!", "failed", 2.0, "x", None)
+        run(gcs_commands.JobFinish(b"nobody!!", "failed", 2.0, "x", None))
     with pytest.raises(RemoteProtocolError, match="state"):
-        check_command(Command("JOB_FINISH", (DRIVER, "running", 2.0, "", None)))
+        check_command(gcs_commands.JobFinish(DRIVER, "running", 2.0, "", None))
 
 
 def test_keys_and_values(run):
-    assert run("KV_PUT", "n", b"k", b"1", False) is True
-    assert run("KV_PUT", "n", b"k", b"2", False) is False
-    assert run("KV_GET", "n", b"k") == b"1"
-    assert run("KV_PUT", "n", b"k", b"2", True) is False
-    assert run("KV_GET", "n", b"k") == b"2"
-    assert run("KV_EXISTS", "m", b"k") is False
-    run("KV_PUT", "n", b"k2", b"", True)
-    run("KV_PUT", "n2", b"k3", b"", True)
-    assert run("KV_KEYS", "n", b"k", 1, b"") == [[b"k"], b"k"]
-    assert run("KV_KEYS", "n", b"k", 1, b"k") == [[b"k2"], None]
-    assert run("KV_DELETE", "n", b"k") is True
-    assert run("KV_DELETE", "n", b"k") is False
+    assert run(gcs_commands.KvPut("n", b"k", b"1", False)) is True
+    assert run(gcs_commands.KvPut("n", b"k", b"2", False)) is False
+    assert run(gcs_commands.KvGet("n", b"k")) == b"1"
+    assert run(gcs_commands.KvPut("n", b"k", b"2", True)) is False
+    assert run(gcs_commands.KvGet("n", b"k")) == b"2"
+    assert run(gcs_commands.KvExists("m", b"k")) is False
+    run(gcs_commands.KvPut("n", b"k2", b"", True))
+    run(gcs_commands.KvPut("n2", b"k3", b"", True))
+    assert run(gcs_commands.KvKeys("n", b"k", limit=1, after=b"")) == [[b"k"], b"k"]
+    assert run(gcs_commands.KvKeys("n", b"k", limit=1, after=b"k")) == [[b"k2"], None]
+    assert run(gcs_commands.KvDelete("n", b"k")) is True
+    assert run(gcs_commands.KvDelete("n", b"k")) is False
     with pytest.raises(GcsError, match="zero character"):
-        run("KV_PUT", "a\0b", b"k", b"", True)
+        run(gcs_commands.KvPut("a\0b", b"k", b"", True))
 
 
 def test_the_empty_key_does_not_restart_pagination(run):
-    run("KV_PUT", "n", b"", bytes(rules.REPLY_BYTES_MAX), True)
-    run("KV_PUT", "n", b"a", b"", True)
-    run("KV_PUT", "n", b"b", b"", True)
-    assert run("KV_KEYS", "n", b"", 10, b"") == [[b"", b"a", b"b"], None]
+    run(gcs_commands.KvPut("n", b"", bytes(rules.REPLY_BYTES_MAX), True))
+    run(gcs_commands.KvPut("n", b"a", b"", True))
+    run(gcs_commands.KvPut("n", b"b", b"", True))
+    assert run(gcs_commands.KvKeys("n", b"", limit=10, after=b"")) == [[b"", b"a", b"b"], None]
 
 
 def test_a_page_respects_the_byte_limit_but_has_at_least_one_row(run, monkeypatch):
     monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     for number in range(4):
-        run("KV_PUT", "", b"%d" % number, b"v" * 60 * (1 + number), True)
+        run(gcs_commands.KvPut("", b"%d" % number, b"v" * 60 * (1 + number), True))
     after, sizes = b"", []
     while True:
-        _, rows, more = run("RANGE", "kv", b"", 10, after)
+        _, rows, more = run(gcs_commands.Range("kv", b"", 10, after))
         sizes.append(len(rows))
         if not more:
             break
@@ -566,70 +600,70 @@ def test_a_page_respects_the_byte_limit_but_has_at_least_one_row(run, monkeypatc
 def test_each_comparison_evaluates_correctly_for_missing_and_present_keys(
     run, how, operand, holds_when_missing, holds_for_entry
 ):
-    run("TRANSACT", [], [["put", "kv", b"a", b"1"]], [])
+    run(gcs_commands.Transact([], [["put", "kv", b"a", b"1"]], []))
     for key, expected in ((b"missing", holds_when_missing), (b"a", holds_for_entry)):
-        assert run("TRANSACT", [["kv", key, how, operand]], [], [])[0] is expected
+        assert run(gcs_commands.Transact([["kv", key, how, operand]], [], []))[0] is expected
 
 
 def test_one_failed_comparison_runs_only_the_failure_branch(run):
-    run("TRANSACT", [], [["put", "kv", b"a", b"1"]], [])
+    run(gcs_commands.Transact([], [["put", "kv", b"a", b"1"]], []))
     compare = [["kv", b"a", "exists", None], ["kv", b"b", "exists", None]]
     second = [["put", "kv", b"c", b"second"], ["get", "kv", b"a"]]
-    found = run("TRANSACT", compare, [["put", "kv", b"a", b"first"]], second)
+    found = run(gcs_commands.Transact(compare, [["put", "kv", b"a", b"first"]], second))
     assert found == [False, [[b"1", 1, 1]]]
-    assert run("GET", "kv", b"a")[0] == b"1"
-    assert run("GET", "kv", b"c") == [b"second", 2, 2]
+    assert run(gcs_commands.Get("kv", b"a"))[0] == b"1"
+    assert run(gcs_commands.Get("kv", b"c")) == [b"second", 2, 2]
 
 
 @pytest.mark.parametrize(("how", "operand"), [("exists", b""), ("value", None), ("revision", b"1")])
 def test_a_comparison_rejects_an_invalid_operand(run, how, operand):
     rival = ["kv", b"a", "exists", None]  # This comparison fails first.
     with pytest.raises(GcsError, match="comparison"):
-        run("TRANSACT", [rival, ["kv", b"k", how, operand]], [], [])
+        run(gcs_commands.Transact([rival, ["kv", b"k", how, operand]], [], []))
 
 
 def test_an_unknown_comparison_is_rejected():
     with pytest.raises(RemoteProtocolError, match="compare"):
-        check_command(Command("TRANSACT", ([["kv", b"k", "larger", 1]], [], [])))
+        check_command(gcs_commands.Transact([["kv", b"k", "larger", 1]], [], []))
 
 
 def test_a_transaction_cannot_write_a_key_twice(run):
     twice = [["put", "kv", b"k", b"1"], ["delete", "kv", b"k"]]
     for branches in ((twice, []), ([], twice)):
         with pytest.raises(GcsError, match="one key twice"):
-            run("TRANSACT", [], *branches)
-    run("TRANSACT", [], [["put", "kv", b"k", b"1"], ["delete", "groups", b"k"]], [])
+            run(gcs_commands.Transact([], *branches))
+    run(gcs_commands.Transact([], [["put", "kv", b"k", b"1"], ["delete", "groups", b"k"]], []))
 
 
 def test_the_size_of_a_transaction_is_bounded():
     puts = [["put", "kv", b"%d" % index, b""] for index in range(4097)]
-    check_command(Command("TRANSACT", ([], puts[:4096], [])))
+    check_command(gcs_commands.Transact([], puts[:4096], []))
     with pytest.raises(RemoteProtocolError, match="success"):
-        check_command(Command("TRANSACT", ([], puts, [])))
+        check_command(gcs_commands.Transact([], puts, []))
 
 
 def test_a_transaction_runs_one_branch_atomically(run):
     missing = [["kv", b"k", "missing", None]]
     put = [["put", "kv", b"k", b"1"], ["put", "groups", b"g", b"2"]]
     seen = [["get", "kv", b"k"], ["get", "kv", b"none"]]
-    assert run("TRANSACT", missing, put, seen) == [True, []]
-    assert run("TRANSACT", missing, put, seen) == [False, [[b"1", 1, 1], None]]
+    assert run(gcs_commands.Transact(missing, put, seen)) == [True, []]
+    assert run(gcs_commands.Transact(missing, put, seen)) == [False, [[b"1", 1, 1], None]]
     revision = [["kv", b"k", "revision", 1]]
-    assert run("TRANSACT", revision, [["delete", "kv", b"k"]], [])[0] is True
-    assert run("GET", "kv", b"k") is None
-    assert run("GET", "groups", b"g") == [b"2", 1, 1]
+    assert run(gcs_commands.Transact(revision, [["delete", "kv", b"k"]], []))[0] is True
+    assert run(gcs_commands.Get("kv", b"k")) is None
+    assert run(gcs_commands.Get("groups", b"g")) == [b"2", 1, 1]
     with pytest.raises(GcsError, match="one key twice"):
-        run("TRANSACT", [], [put[0], put[0]], [])
+        run(gcs_commands.Transact([], [put[0], put[0]], []))
     with pytest.raises(GcsError, match="comparison"):
-        run("TRANSACT", [["kv", b"k", "value", 7]], [], [])
+        run(gcs_commands.Transact([["kv", b"k", "value", 7]], [], []))
 
 
 def test_a_transaction_with_an_oversized_reply_is_rejected(run, monkeypatch):
-    run("KV_PUT", "", b"k", b"v" * 200, True)
+    run(gcs_commands.KvPut("", b"k", b"v" * 200, True))
     monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     with pytest.raises(GcsError, match="read large values with GET"):
-        run("TRANSACT", [], [["get", "kv", b"\0k"], ["put", "kv", b"x", b""]], [])
-    assert run("GET", "kv", b"x") is None
+        run(gcs_commands.Transact([], [["get", "kv", b"\0k"], ["put", "kv", b"x", b""]], []))
+    assert run(gcs_commands.Get("kv", b"x")) is None
 
 
 def test_a_job_record_of_schema_1_has_no_exit_code() -> None:

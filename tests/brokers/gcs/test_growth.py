@@ -6,6 +6,7 @@ import pytest
 
 from tests.brokers.gcs import voters_world
 from zray.brokers.gcs import code_gc, gc, leader, raft_node
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply_deaths import job_key
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.lineage import local_tables as catalog_module
@@ -37,10 +38,10 @@ def test_finished_jobs_and_actors_are_pruned_even_if_no_node_dies(world, small_l
     world.passes(70.0, step=0.5)
     for number in range(15 * KEPT):
         job = b"head" + number.to_bytes(4, "big")
-        node.start("JOB_START", {"job_id": job})
-        node.start("ACTOR_REGISTER", named_actor(job, f"actor {number}"))
-        node.start("ACTOR_END", job + bytes(8), False)
-        node.start("JOB_FINISH", job, "succeeded", 1.0, "", None)
+        node.start(gcs_commands.JobStart({"job_id": job}))
+        node.start(gcs_commands.ActorRegister(named_actor(job, f"actor {number}")))
+        node.start(gcs_commands.ActorEnd(job + bytes(8), False))
+        node.start(gcs_commands.JobFinish(job, "succeeded", 1.0, "", None))
         if number % KEPT == 0:
             world.passes(1.0, step=0.5)
     world.passes(10.0, step=0.5)
@@ -52,25 +53,27 @@ def test_a_dead_actor_is_not_pruned_while_it_keeps_its_name(world, small_limits)
     node.join(HEAD)
     for number in range(3 * KEPT):
         job = b"head" + number.to_bytes(4, "big")
-        node.start("ACTOR_REGISTER", named_actor(job, f"actor {number}"))
-        node.start("ACTOR_END", job + bytes(8), number == 0)
+        node.start(gcs_commands.ActorRegister(named_actor(job, f"actor {number}")))
+        node.start(gcs_commands.ActorEnd(job + bytes(8), number == 0))
     world.passes(10.0, step=0.5)
     assert rows(world, "actors") == KEPT + 1
-    assert node.ask("NAME_LOOKUP", "", "actor 0") is None, "the name belongs to a dead actor"
+    assert node.ask(gcs_commands.NameLookup("", "actor 0")) is None, (
+        "the name belongs to a dead actor"
+    )
 
 
 def test_remote_drivers_are_pruned_without_evicting_successor_records(world, small_limits):
     world.client(HEIR).join(HEIR)
     head = world.client(HEAD)
     head.join(HEAD)
-    head.ask("SUCCESSOR", HEAD, 1, HEIR)
-    head.ask("LEAVE", HEAD, 1)
+    head.ask(gcs_commands.Successor(HEAD, 1, HEIR))
+    head.ask(gcs_commands.Leave(HEAD, 1))
     head.is_connected = False
     for number in range(3 * KEPT):
         name = b"%04d" % number + bytes(4)
         driver = world.client(name)
-        driver.start("JOIN", name, {}, {}, {}, "", 1, "client")
-        driver.ask("LEAVE", name, 1)
+        driver.start(gcs_commands.Join(name, {}, {}, {}, "", 1, "client"))
+        driver.ask(gcs_commands.Leave(name, 1))
         driver.is_connected = False
     world.passes(leader.DEAD_SESSION_S - 1.0, step=0.5)
     assert len(world.replica.state_machine.sessions) == 3 * KEPT + 2
@@ -87,12 +90,12 @@ def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
 
     def write() -> list[int]:
         for number in range(5 * KEPT):
-            world.leader.hear(("KV_PUT", ("n", b"k", b"%d" % number, True)))
+            world.leader.hear(gcs_commands.KvPut("n", b"k", b"%d" % number, True))
         world.passes(0.5)
         return [one.store.revision - one.store.compacted_revision for one in world.voters]
 
     assert max(write()) < 2 * KEPT
-    world.leader.hear(("BACKUP", (b"",)))
+    world.leader.hear(gcs_commands.Backup(b""))
     world.settle()
     assert write()[0] > 5 * KEPT
 
@@ -118,18 +121,18 @@ def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root
     node.join(HEAD)
 
     def change(operation, key, *value):
-        node.ask("TRANSACT", [], [[operation, "cluster", key, *value]], [])
+        node.ask(gcs_commands.Transact([], [[operation, "cluster", key, *value]], []))
 
     def run_job(number):
         job, code = b"head" + number.to_bytes(4, "big"), b"class %d" % number
         change("put", job_key(job), b"")
-        node.ask("FUNCTION_PUT", code_hash(code), len(code), code)
+        node.ask(gcs_commands.FunctionPut(code_hash(code), len(code), code))
         change("delete", job_key(job))
         world.settle()
 
     key = job_key(b"headlong") if root == "job" else code_gc.detached_key(HEAD + bytes(8))
     if root == "named actor":
-        node.ask("ACTOR_REGISTER", named_actor(HEAD, "service"))
+        node.ask(gcs_commands.ActorRegister(named_actor(HEAD, "service")))
     else:
         change("put", key, b"")
     for number in range(10 * KEPT):
@@ -137,7 +140,7 @@ def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root
     assert rows(world, "functions") == 10 * KEPT
 
     if root == "named actor":
-        node.ask("ACTOR_END", HEAD + bytes(8), False)
+        node.ask(gcs_commands.ActorEnd(HEAD + bytes(8), False))
     else:
         change("delete", key)
     world.passes(1.0)

@@ -7,12 +7,13 @@ import time
 
 import pytest
 
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import wire
 from zray.brokers.gcs.backup import next_part, rows_from_parts
 from zray.brokers.gcs.heartbeat_thread import HeartbeatThread
 from zray.brokers.gcs.requests import BATCH_BYTES_MAX, RequestQueue
 from zray.brokers.gcs.snapshot import CHUNK_BYTES
 from zray.brokers.gcs.state_machine import READ_BYTES_MAX, Request
-from zray.brokers.gcs.wire import RENEWED, unpack
 from zray.brokers.storage.store import Entry
 from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer
 from zray.protocol.limits import NODE_LEASE_S_MIN
@@ -21,11 +22,13 @@ NODE = b"node" + bytes(4)
 MIB = 1 << 20
 
 
-@pytest.mark.parametrize("question", [("KV_GET", "", b"large"), ("GET", "kv", b"\0large")])
+@pytest.mark.parametrize(
+    "question", [gcs_commands.KvGet("", b"large"), gcs_commands.Get("kv", b"\0large")]
+)
 def test_many_large_reads_in_one_request_are_split_over_several_replies(world, question):
     assert READ_BYTES_MAX + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
-    client.ask("KV_PUT", "", b"large", bytes(3 * MIB), True)
+    client.ask(gcs_commands.KvPut("", b"large", bytes(3 * MIB), True))
     longest = 0
     post = world.post
 
@@ -37,8 +40,8 @@ def test_many_large_reads_in_one_request_are_split_over_several_replies(world, q
     world.post = measured
     asked = []
     for number in range(10):
-        asked.append(client.start(*question))
-        asked.append(client.start("KV_PUT", "", b"%d" % number, b"1", True))
+        asked.append(client.start(question))
+        asked.append(client.start(gcs_commands.KvPut("", b"%d" % number, b"1", True)))
     client.session.flush()
     world.settle()
     found = [got[0][0] for got in asked[::2]]
@@ -53,7 +56,7 @@ def test_a_backup_part_contains_at_most_one_large_value(world):
     assert CHUNK_BYTES + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
     for number in range(10):
-        client.ask("KV_PUT", "", b"%d" % number, bytes(MIB), True)
+        client.ask(gcs_commands.KvPut("", b"%d" % number, bytes(MIB), True))
     place, part = next_part(world.store, b"")
     parts = [part]
     while place:
@@ -65,18 +68,18 @@ def test_a_backup_part_contains_at_most_one_large_value(world):
 
 def test_reads_are_deferred_while_a_client_is_at_its_high_water_mark(world, monkeypatch):
     client, other = world.client(), world.client(b"other")
-    client.ask("KV_PUT", "", b"large", bytes(3 * MIB), True)
+    client.ask(gcs_commands.KvPut("", b"large", bytes(3 * MIB), True))
     reads = []
     get = type(world.store).get
     monkeypatch.setattr(
         type(world.store), "get", lambda *place: reads.append(place[1:]) or get(*place)
     )
-    asked = [client.start("KV_GET", "", b"large") for _ in range(10)]
+    asked = [client.start(gcs_commands.KvGet("", b"large")) for _ in range(10)]
     world.has_room = lambda peer: peer != b"one"
     world.passes(5.0)
     assert not [place for place in reads if place[1].endswith(b"large")]
     assert asked == [[]] * 10
-    assert other.ask("KV_PUT", "", b"small", b"1", True), "another client was blocked"
+    assert other.ask(gcs_commands.KvPut("", b"small", b"1", True)), "another client was blocked"
     assert not world.replica.has_requests, "the leader would busy-poll the request"
 
     reads.clear()
@@ -109,7 +112,7 @@ def test_a_heartbeat_is_answered_during_a_commit_and_renews_the_lease(world):
     client.session.tick(world.now)
     (beat,) = client.sent
     answer = world.replica.answer_heartbeat_during_commit(b"one", beat, world.now)
-    assert unpack(answer, to_gcs=False)[0] == RENEWED
+    assert type(wire.decode_from_gcs(answer)) is wire.Renewed
     assert world.replica.answer_heartbeat_during_commit(b"another", beat, world.now) is None, (
         "the session belongs to another client"
     )

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import astuple
 
-from zray.brokers.gcs import commands, leader, state_machine
-from zray.brokers.gcs.commands import Command, CommandSpec
+from tests.wire import forged
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import leader, state_machine, wire
+from zray.brokers.gcs.apply import HANDLERS
+from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.leader import UPLOAD_TIMEOUT_S
 from zray.brokers.gcs.records import code_hash
-from zray.brokers.gcs.wire import (
-    COMMANDS,
-    EXPECTED,
-    REPLIES,
-    SOFT,
-    UNAVAILABLE,
-    pack,
-    unpack,
-)
 from zray.brokers.gcs_client.session import QUEUE_LEN_MAX
 from zray.errors import (
     GcsError,
@@ -25,26 +20,27 @@ from zray.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
+from zray.protocol.codec import encode
 from zray.protocol.packing import packb
 
 NODE = b"node" + bytes(4)
 
 
-def frame_of(*names_and_fields, session=b"s" * 16, acknowledged=1, first=1):
-    packed = [packb(one) for one in names_and_fields]
-    return pack(COMMANDS, session, acknowledged, first, packed)
+def frame_of(*sent, session=b"s" * 16, acknowledged=1, first=1):
+    packed = [encode(one) for one in sent]
+    return encode(wire.Commands(session, acknowledged, first, packed))
 
 
 def told(world, kind):
-    opened = [unpack(frame, to_gcs=False) for _, frame in world.coming]
-    return [fields for one, fields in opened if one == kind]
+    opened = [wire.decode_from_gcs(frame) for _, frame in world.coming]
+    return [[*astuple(each)] for each in opened if type(each) is kind]
 
 
-OPEN = ("SESSION_OPEN", ("me",))
+OPEN = gcs_commands.SessionOpen("me")
 
 
 def put(key, value=b"v", overwrite=True):
-    return ("KV_PUT", ("n", key, value, overwrite))
+    return gcs_commands.KvPut("n", key, value, overwrite)
 
 
 # -- exactly once --------------------------------------------------------------------------------
@@ -57,7 +53,7 @@ def test_a_duplicated_command_runs_once_and_gets_the_same_reply(world):
     world.run()
     world.arrive(b"p", once)
     world.run()
-    answers = [fields[3] for fields in told(world, REPLIES)]
+    answers = [fields[3] for fields in told(world, wire.Replies)]
     assert answers == [[[True, None], [True, True]]] * 4
     assert world.replica.commits == 2
     assert world.replica.repeated == 6
@@ -73,7 +69,7 @@ def test_a_cached_reply_survives_a_crash_between_commit_and_reply(world):
     world.arrive(b"p", frame)
     world.run()
     # True means that the key was new; a second execution would return False.
-    assert told(world, REPLIES)[0][3] == [[True, None], [True, True]]
+    assert told(world, wire.Replies)[0][3] == [[True, None], [True, True]]
 
 
 def test_an_acknowledged_reply_is_dropped_and_its_sequence_number_is_never_reused(world):
@@ -89,7 +85,7 @@ def test_an_acknowledged_reply_is_dropped_and_its_sequence_number_is_never_reuse
     world.arrive(b"p", frame_of(OPEN, put(b"late")))
     world.run()
     assert world.store.get("kv", b"n\0late") is None
-    assert not told(world, REPLIES)
+    assert not told(world, wire.Replies)
     assert world.store.revision == revision
 
 
@@ -97,20 +93,20 @@ def test_an_out_of_order_command_waits_for_earlier_commands(world):
     world.arrive(b"p", frame_of(OPEN))
     world.arrive(b"p", frame_of(put(b"c"), first=3))
     world.run()
-    assert told(world, EXPECTED) == [[b"boot0001", b"s" * 16, 2]]
+    assert told(world, wire.Expected) == [[b"boot0001", b"s" * 16, 2]]
     assert world.store.get("kv", b"n\0c") is None
 
 
 def test_a_read_sees_earlier_writes_and_is_evaluated_again_when_repeated(world):
-    world.arrive(b"p", frame_of(OPEN, put(b"k", b"1"), ("KV_GET", ("n", b"k"))))
+    world.arrive(b"p", frame_of(OPEN, put(b"k", b"1"), gcs_commands.KvGet("n", b"k")))
     world.run()
-    assert told(world, REPLIES)[0][3][2] == [True, b"1"]
+    assert told(world, wire.Replies)[0][3][2] == [True, b"1"]
     world.arrive(b"q", frame_of(OPEN, put(b"k", b"2"), session=b"t" * 16))
     world.run()
     world.coming.clear()
-    world.arrive(b"p", frame_of(("KV_GET", ("n", b"k")), first=3, acknowledged=3))
+    world.arrive(b"p", frame_of(gcs_commands.KvGet("n", b"k"), first=3, acknowledged=3))
     world.run()
-    assert told(world, REPLIES)[0][3] == [[True, b"2"]]
+    assert told(world, wire.Replies)[0][3] == [[True, b"2"]]
 
 
 def test_a_batch_is_one_commit(world, monkeypatch):
@@ -128,15 +124,15 @@ def test_a_batch_is_one_commit(world, monkeypatch):
 
 def test_a_failed_commit_sends_no_result_and_has_no_effect(world, monkeypatch):
     client = world.client()
-    assert client.ask("KV_PUT", "n", b"a", b"1", True) is True
+    assert client.ask(gcs_commands.KvPut("n", b"a", b"1", True)) is True
 
     def full(transactions):
         raise GcsUnavailableError("the disk is full")
 
     with monkeypatch.context() as patch:
         patch.setattr(world.store, "commit", full)
-        put_late = client.start("KV_PUT", "n", b"b", b"1", True)
-        gave_up = client.start("KV_PUT", "n", b"a", b"2", True, timeout_s=1.0)
+        put_late = client.start(gcs_commands.KvPut("n", b"b", b"1", True))
+        gave_up = client.start(gcs_commands.KvPut("n", b"a", b"2", True), timeout_s=1.0)
         client.session.flush()
         sent, client.sent = client.sent, []
         for frame in sent:
@@ -154,7 +150,7 @@ def test_a_failed_commit_sends_no_result_and_has_no_effect(world, monkeypatch):
         assert "the disk is full" in str(error)
     world.passes(2.0)
     assert put_late == [(True, None)]
-    assert client.ask("KV_GET", "n", b"a") == b"1", "an abandoned write was applied later"
+    assert client.ask(gcs_commands.KvGet("n", b"a")) == b"1", "an abandoned write was applied later"
 
 
 def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
@@ -163,15 +159,10 @@ def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
     def broken(state, fields, now):
         raise ZeroDivisionError("a bug")
 
-    row = commands.COMMANDS["KV_DELETE"]
-    monkeypatch.setitem(
-        commands.COMMANDS,
-        "KV_DELETE",
-        CommandSpec(row.name, row.effect, row.fields, broken, row.description),
-    )
+    monkeypatch.setitem(HANDLERS, gcs_commands.KvDelete, broken)
     client = world.client()
-    bad = client.start("KV_DELETE", "n", b"k")
-    good = client.start("KV_PUT", "n", b"k", b"v", True)
+    bad = client.start(gcs_commands.KvDelete("n", b"k"))
+    good = client.start(gcs_commands.KvPut("n", b"k", b"v", True))
     world.settle()
     assert isinstance(bad[0][1], GcsError)
     assert "ZeroDivisionError" in str(bad[0][1])
@@ -182,7 +173,7 @@ def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
 def test_the_reply_cache_is_bounded_and_excess_commands_run_later(world, monkeypatch):
     monkeypatch.setattr(state_machine, "REPLIES_LEN_MAX", 10)
     client = world.client()
-    answers = [client.start("KV_PUT", "n", b"%d" % n, b"", True) for n in range(35)]
+    answers = [client.start(gcs_commands.KvPut("n", b"%d" % n, b"", True)) for n in range(35)]
     client.session.flush()
     world.passes(10.0)
     assert answers == [[(True, None)]] * 35
@@ -195,24 +186,24 @@ def test_a_lost_session_fails_its_pending_requests_and_reopens(world, tmp_path):
     client = world.client()
     seen = []
     client.session.watch("kv", b"", seen.append)
-    client.ask("KV_PUT", "n", b"k", b"v", True)
+    client.ask(gcs_commands.KvPut("n", b"k", b"v", True))
     world.store.close(sync=False)
     world.folder = tmp_path / "wiped"
     world.store = None
     world.open()
-    got = client.start("KV_PUT", "n", b"k", b"v", True)
+    got = client.start(gcs_commands.KvPut("n", b"k", b"v", True))
     client.session.flush()
     world.settle()
     assert isinstance(got[0][1], GcsSessionLostError)
     assert isinstance(client.lost[0], GcsSessionLostError)
-    assert client.ask("KV_EXISTS", "n", b"k") is False
+    assert client.ask(gcs_commands.KvExists("n", b"k")) is False
     assert seen[-1].reset
     assert seen[-1].changes == ()
 
 
 def test_an_idle_session_detects_its_loss_through_the_heartbeat(world, tmp_path):
     client = world.client()
-    client.ask("NOOP")
+    client.ask(gcs_commands.Noop())
     world.store.close(sync=False)
     world.folder = tmp_path / "wiped"
     world.store = None
@@ -224,7 +215,7 @@ def test_an_idle_session_detects_its_loss_through_the_heartbeat(world, tmp_path)
 def test_idle_sessions_expire_except_those_of_live_nodes(world):
     node, idle = world.client(b"node"), world.client(b"idle")
     node.join(NODE)
-    idle.ask("NOOP")
+    idle.ask(gcs_commands.Noop())
     idle.is_connected = False
     world.passes(leader.SESSION_IDLE_S + 5, step=0.9)
     assert len(world.replica.state_machine.sessions) == 1
@@ -234,9 +225,9 @@ def test_idle_sessions_expire_except_those_of_live_nodes(world):
 def test_malformed_requests_are_rejected_before_they_are_sent(world):
     client = world.client()
     for wrong in (
-        Command("KV_GET", ("n", 7)),
-        Command("DROP"),
-        Command("NODE_DIED", (NODE, 1, "")),
+        gcs_commands.KvGet("n", 7),
+        Command(),
+        gcs_commands.NodeDied(NODE, 1, ""),
     ):
         with pytest.raises(LocalProtocolError):
             client.session.request(wrong, lambda *_: None)
@@ -248,9 +239,9 @@ def test_the_request_queue_is_bounded(world):
     client = world.client()
     client.is_connected = False
     for number in range(QUEUE_LEN_MAX - 1):
-        client.start("KV_GET", "n", b"%d" % number)
+        client.start(gcs_commands.KvGet("n", b"%d" % number))
     with pytest.raises(GcsUnavailableError, match="wait for the GCS already"):
-        client.start("KV_GET", "n", b"k")
+        client.start(gcs_commands.KvGet("n", b"k"))
     client.session.check()
 
 
@@ -263,15 +254,15 @@ def test_the_request_queue_is_bounded(world):
         packb([9, 1, b"s" * 16, 1, 1, []]),
         packb([1, 99, b""]),
         packb([1, [], b""]),
-        packb([1, REPLIES, b"boot", b"s" * 16, 1, []]),
-        pack(COMMANDS, b"short", 1, 1, []),
-        pack(COMMANDS, b"s" * 16, -1, 1, []),
-        pack(COMMANDS, b"s" * 16, 1, 1, [7]),
-        pack(COMMANDS, b"s" * 16, 1, 1),
-        pack(SOFT, b"s" * 16, 1, [b"\xc1"]),
-        pack(SOFT, b"s" * 16, 1, [packb(["KV_GET", ["n", b"k"]])]),
-        pack(SOFT, b"s" * 16, 1, [packb(["WATCH", ["answers", b"", 0]])]),
-        pack(SOFT, b"s" * 16, 1, [packb([["WATCH"], []])]),
+        encode(wire.Replies(b"boot", b"s" * 16, 1, [])),
+        encode(wire.Commands(b"short", 1, 1, [])),
+        encode(wire.Commands(b"s" * 16, -1, 1, [])),
+        encode(wire.Commands(b"s" * 16, 1, 1, [7])),
+        forged(wire.Commands, b"s" * 16, 1, 1),
+        encode(wire.Soft(b"s" * 16, 1, [b"\xc1"])),
+        encode(wire.Soft(b"s" * 16, 1, [encode(gcs_commands.KvGet("n", b"k"))])),
+        encode(wire.Soft(b"s" * 16, 1, [encode(gcs_commands.Watch("answers", b"", 0))])),
+        encode(wire.Soft(b"s" * 16, 1, [packb([["WATCH"], []])])),
     ],
 )
 def test_a_malformed_message_is_refused_and_counted(world, frame):
@@ -284,17 +275,17 @@ def test_a_malformed_message_is_refused_and_counted(world, frame):
 @pytest.mark.parametrize(
     "command",
     [
-        ("NODE_DIED", (NODE, 1, "")),
-        ("PRUNE", ()),
-        ("RENEW", (1.0, 0.0, None)),
-        ("KV_GET", (1, 2)),
+        gcs_commands.NodeDied(NODE, 1, ""),
+        gcs_commands.Prune("nodes", []),
+        gcs_commands.Renew(1.0, 0.0, None),
+        gcs_commands.KvGet(1, 2),
         7,
     ],
 )
 def test_a_malformed_command_gets_an_error_and_consumes_its_sequence_number(world, command):
     world.arrive(b"p", frame_of(OPEN, command, put(b"k")))
     world.run()
-    ((_, _, first, answers),) = told(world, REPLIES)
+    ((_, _, first, answers),) = told(world, wire.Replies)
     assert first == 1
     assert answers[1][0] is False
     assert answers[1][1][0] == "malformed"
@@ -305,18 +296,18 @@ def test_abandoned_function_chunks_are_collected_even_after_a_gcs_restart(world)
     one = world.client()
     dead, whole = b"d" * 16, code_hash(b"ab")
     for index in (1, 2):
-        one.ask("FUNCTION_CHUNK", dead, index, b"x")
+        one.ask(gcs_commands.FunctionChunk(dead, index, b"x"))
     one.session.put_function(b"ab", lambda *_done: None)
     world.passes(UPLOAD_TIMEOUT_S / 2, step=5.0)
     world.open()
     world.passes(UPLOAD_TIMEOUT_S - 20, step=5.0)
     assert len(world.store.scan("functions").entries) == 3
     late = b"l" * 16
-    one.ask("FUNCTION_CHUNK", late, 1, b"y")
+    one.ask(gcs_commands.FunctionChunk(late, 1, b"y"))
     world.passes(40, step=5.0)
     left = {key for key, _entry in world.store.scan("functions").entries}
     assert left == {whole, late + b"\0\1"}
-    assert one.ask("FUNCTION_GET", whole, 0) == [2, b"ab"]
+    assert one.ask(gcs_commands.FunctionGet(whole, 0)) == [2, b"ab"]
     world.passes(UPLOAD_TIMEOUT_S, step=5.0)
     assert [key for key, _entry in world.store.scan("functions").entries] == [whole]
     assert not world.store.scan("unfinished").entries
@@ -345,23 +336,26 @@ def test_replies_of_several_batches_survive_a_crash_until_they_are_acknowledged(
     for frame in frames:
         world.arrive(b"p", frame)
     world.run()
-    assert [fields[3] for fields in told(world, REPLIES)] == [[[True, None]], *[[[True, True]]] * 4]
+    assert [fields[3] for fields in told(world, wire.Replies)] == [
+        [[True, None]],
+        *[[[True, True]]] * 4,
+    ]
 
 
 def test_the_gcs_requests_the_lost_first_message_of_a_session(world):
     world.arrive(b"p", frame_of(put(b"k"), first=2))
     world.run()
-    assert told(world, EXPECTED) == [[b"boot0001", b"s" * 16, 1]]
+    assert told(world, wire.Expected) == [[b"boot0001", b"s" * 16, 1]]
 
 
 def test_a_session_ignores_late_messages_from_an_earlier_gcs_incarnation(world):
     """Otherwise the session would resend everything, to both the current and the former leader."""
     client = world.client()
-    assert client.ask("KV_PUT", "n", b"a", b"1", True) is True
+    assert client.ask(gcs_commands.KvPut("n", b"a", b"1", True)) is True
     world.open()
-    assert client.ask("KV_PUT", "n", b"a", b"2", True) is False
+    assert client.ask(gcs_commands.KvPut("n", b"a", b"2", True)) is False
     heard_at = client.session.last_received_at
-    client.session.on_frame(pack(UNAVAILABLE, b"boot0001", b"s" * 16, "late"), world.now + 5)
+    client.session.on_frame(encode(wire.Unavailable(b"boot0001", b"s" * 16, "late")), world.now + 5)
     client.session.flush()
     assert client.session.last_received_at == heard_at
     assert client.sent == []

@@ -5,20 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.brokers.gcs.gcs_world import Follower, World
-from zray.brokers.gcs import leader, load_reports
-from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.wire import (
-    COMMANDS,
-    EVENTS,
-    LOADS,
-    RENEWED,
-    pack,
-    unpack,
-)
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import leader, load_reports, wire
 from zray.brokers.gcs_client.session import HEARTBEAT_INTERVAL_S
 from zray.errors import GcsFencedError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol.codec import encode
 from zray.protocol.limits import NODE_LEASE_S_MIN
-from zray.protocol.packing import packb
 
 NODE = b"node" + bytes(4)
 OTHER = b"othr" + bytes(4)
@@ -70,18 +62,18 @@ def test_a_dead_incarnation_is_fenced_and_the_node_can_rejoin(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
     node.is_connected = False
-    asked = node.start("KV_PUT", "n", b"k", b"old life", True)
-    read = node.start("KV_GET", "n", b"k")
+    asked = node.start(gcs_commands.KvPut("n", b"k", b"old life", True))
+    read = node.start(gcs_commands.KvGet("n", b"k"))
     world.passes(NODE_LEASE_S_MIN + 0.3)
     node.is_connected = True
     world.settle()
     assert isinstance(asked[0][1], GcsFencedError)
     assert isinstance(read[0][1], GcsFencedError)
     assert [type(error) for error in node.lost] == [GcsFencedError]
-    assert other.ask("KV_GET", "n", b"k") is None
+    assert other.ask(gcs_commands.KvGet("n", b"k")) is None
     assert node.session.incarnation == 0
     assert node.join(NODE) == 2
-    assert node.ask("KV_PUT", "n", b"k", b"new life", True) is True
+    assert node.ask(gcs_commands.KvPut("n", b"k", b"new life", True)) is True
 
 
 def test_a_second_process_of_the_same_node_fences_the_first(world):
@@ -89,8 +81,8 @@ def test_a_second_process_of_the_same_node_fences_the_first(world):
     assert first.join(NODE) == 1
     assert second.join(NODE) == 2
     with pytest.raises(GcsFencedError):
-        first.ask("NOOP")
-    assert second.ask("NOOP") is None
+        first.ask(gcs_commands.Noop())
+    assert second.ask(gcs_commands.Noop()) is None
 
 
 def test_a_broken_connection_kills_a_node_immediately_even_after_a_gcs_restart(world):
@@ -138,8 +130,8 @@ def test_a_broken_link_does_not_kill_a_node_and_its_watches_resume(world):
     world.settle()
     node.is_connected = False
     world.replica.on_link_closed(b"node")
-    other.ask("KV_PUT", "n", b"k", b"1", True)
-    asked = node.start("KV_PUT", "n", b"mine", b"1", False)
+    other.ask(gcs_commands.KvPut("n", b"k", b"1", True))
+    asked = node.start(gcs_commands.KvPut("n", b"mine", b"1", False))
     world.passes(1.0)
     node.is_connected = True
     world.passes(1.0)
@@ -188,10 +180,10 @@ def test_a_joint_stall_of_the_gcs_and_the_head_extends_leases_only_once(world):
 def test_a_peer_cannot_use_the_session_of_another_peer(world):
     node, thief = world.client(b"node"), world.client(b"thief")
     node.join(NODE)
-    thief.ask("NOOP")
-    leave = packb(("LEAVE", (NODE, 1)))
+    thief.ask(gcs_commands.Noop())
+    leave = encode(gcs_commands.Leave(NODE, 1))
     with pytest.raises(RemoteProtocolError, match="another peer"):
-        world.arrive(b"thief", pack(COMMANDS, node.session.session, 1, 3, [leave]))
+        world.arrive(b"thief", encode(wire.Commands(node.session.session, 1, 3, [leave])))
 
 
 def test_a_node_that_can_send_but_not_receive_dies_within_three_seconds(world):
@@ -224,7 +216,7 @@ def test_a_node_survives_short_one_way_partitions(world):
 def test_a_node_that_leaves_is_removed_immediately(world):
     node = world.client(b"node")
     node.join(NODE)
-    assert node.ask("LEAVE", NODE, 1) is True
+    assert node.ask(gcs_commands.Leave(NODE, 1)) is True
     assert world.replica.state_machine.alive == {}
 
 
@@ -235,7 +227,7 @@ def named(name: str) -> dict[str, object]:
 def test_the_names_of_a_node_declared_dead_early_are_freed_when_its_lease_expires(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
-    assert node.ask("ACTOR_REGISTER", named("n")) is None
+    assert node.ask(gcs_commands.ActorRegister(named("n"))) is None
     rival = {**named("n"), "actor_id": OTHER[:4] + bytes(12)}
     lease_ends = node.session.lease_expires_at
     node.is_connected = False
@@ -243,9 +235,9 @@ def test_the_names_of_a_node_declared_dead_early_are_freed_when_its_lease_expire
     world.run()
     assert world.replica.state_machine.alive == {}
     # The node and its actors may still run behind the broken connection.
-    assert other.ask("ACTOR_REGISTER", rival) == b""
-    assert other.ask("NAME_LIST", None, 10, b"") == [[], None]
-    while other.ask("ACTOR_REGISTER", rival) is not None:
+    assert other.ask(gcs_commands.ActorRegister(rival)) == b""
+    assert other.ask(gcs_commands.NameList(None, limit=10, after=b"")) == [[], None]
+    while other.ask(gcs_commands.ActorRegister(rival)) is not None:
         world.passes(0.1)
         assert world.now < lease_ends + 1.0
     assert world.now >= lease_ends
@@ -254,15 +246,15 @@ def test_the_names_of_a_node_declared_dead_early_are_freed_when_its_lease_expire
 def test_names_pending_release_are_freed_after_a_gcs_restart(world):
     node, other = world.client(b"node"), world.client(b"other")
     node.join(NODE)
-    assert node.ask("ACTOR_REGISTER", named("n")) is None
+    assert node.ask(gcs_commands.ActorRegister(named("n"))) is None
     node.is_connected = False
     world.replica.on_peer_died(b"node")
     world.run()
     world.open()
     rival = {**named("n"), "actor_id": OTHER[:4] + bytes(12)}
-    assert other.ask("ACTOR_REGISTER", rival) == b""
+    assert other.ask(gcs_commands.ActorRegister(rival)) == b""
     world.passes(NODE_LEASE_S_MIN + 0.2)
-    assert other.ask("ACTOR_REGISTER", rival) is None
+    assert other.ask(gcs_commands.ActorRegister(rival)) is None
 
 
 # -- load table ----------------------------------------------------------------------------------
@@ -378,19 +370,19 @@ def test_the_publication_interval_grows_with_the_payload():
 
 def test_a_watch_starts_with_a_snapshot_and_reports_each_change_once(world):
     writer, reader = world.client(b"w"), world.client(b"r")
-    writer.ask("KV_PUT", "n", b"a", b"1", True)
+    writer.ask(gcs_commands.KvPut("n", b"a", b"1", True))
     follower = Follower()
     reader.session.watch("kv", b"n\0", follower)
     world.settle()
-    writer.ask("KV_PUT", "n", b"b", b"2", True)
-    writer.ask("KV_PUT", "m", b"c", b"3", True)
-    writer.ask("KV_DELETE", "n", b"a")
+    writer.ask(gcs_commands.KvPut("n", b"b", b"2", True))
+    writer.ask(gcs_commands.KvPut("m", b"c", b"3", True))
+    writer.ask(gcs_commands.KvDelete("n", b"a"))
     assert follower.state == {b"n\0b": b"2"}
     assert follower.resets == 1
     assert len(follower.revisions) == len(set(follower.revisions)) == 2
     reader.session.unwatch("kv", b"n\0")
     world.settle()
-    writer.ask("KV_PUT", "n", b"d", b"4", True)
+    writer.ask(gcs_commands.KvPut("n", b"d", b"4", True))
     assert b"n\0d" not in follower.state
 
 
@@ -401,7 +393,7 @@ def test_a_watch_event_arrives_before_the_reply_to_the_write(world):
     world.settle()
     seen = []
     client.session.request(
-        Command("KV_PUT", ("n", b"k", b"v", True)), lambda *_: seen.append(dict(follower.state))
+        gcs_commands.KvPut("n", b"k", b"v", True), lambda *_: seen.append(dict(follower.state))
     )
     world.settle()
     assert seen == [{b"n\0k": b"v"}]
@@ -412,38 +404,38 @@ def test_a_watcher_detects_a_lost_event_as_a_gap_and_recovers_it(world):
     follower = Follower()
     reader.session.watch("kv", b"", follower)
     world.settle()
-    got = writer.start("KV_PUT", "n", b"a", b"1", True)
+    got = writer.start(gcs_commands.KvPut("n", b"a", b"1", True))
     writer.session.flush()
     for frame in writer.sent:
         world.arrive(b"w", frame)
     writer.sent.clear()
     world.run()
-    lost = [one for one in world.coming if unpack(one[1], to_gcs=False)[0] == EVENTS]
+    lost = [one for one in world.coming if type(wire.decode_from_gcs(one[1])) is wire.Events]
     assert len(lost) == 1
     world.coming = [one for one in world.coming if one not in lost]
     world.settle()
     assert got
     assert follower.state == {}
-    writer.ask("KV_PUT", "n", b"b", b"2", True)
+    writer.ask(gcs_commands.KvPut("n", b"b", b"2", True))
     assert follower.state == {b"n\0a": b"1", b"n\0b": b"2"}
     assert follower.resets == 1
 
 
-@pytest.mark.parametrize("kind", [EVENTS, LOADS])
+@pytest.mark.parametrize("kind", [wire.Events, wire.Loads])
 def test_a_watcher_recovers_a_lost_final_message(world, kind):
     writer, reader = world.client(b"w"), world.client(b"r")
     writer.join(NODE)
     follower, table = Follower(), Table(reader.session)
     reader.session.watch("kv", b"", follower)
     world.passes(0.5)
-    writer.start("KV_PUT", "n", b"a", b"1", True)
+    writer.start(gcs_commands.KvPut("n", b"a", b"1", True))
     writer.session.set_load(b"1")
     writer.session.flush()
     for frame in writer.sent:
         world.arrive(b"w", frame)
     writer.sent.clear()
     world.run()
-    kept = [one for one in world.coming if unpack(one[1], to_gcs=False)[0] != kind]
+    kept = [one for one in world.coming if type(wire.decode_from_gcs(one[1])) is not kind]
     assert len(kept) == len(world.coming) - 1
     world.coming = kept
     world.passes(1.0)
@@ -457,7 +449,7 @@ def test_a_heartbeat_reply_that_overtakes_an_event_causes_no_resend(world):
     follower = Follower()
     reader.session.watch("kv", b"", follower)
     world.passes(0.5)
-    writer.start("KV_PUT", "n", b"a", b"1", True)
+    writer.start(gcs_commands.KvPut("n", b"a", b"1", True))
     writer.session.flush()
     world.arrive(b"w", writer.sent.pop())
     world.run()
@@ -468,16 +460,18 @@ def test_a_heartbeat_reply_that_overtakes_an_event_causes_no_resend(world):
     world.arrive(b"r", reader.sent.pop())
     world.run()
     ((_peer, answer),) = world.coming
-    assert unpack(answer, to_gcs=False)[0] == RENEWED
+    assert type(wire.decode_from_gcs(answer)) is wire.Renewed
     reader.session.on_frame(answer, world.now)
     world.coming = late
     reader.session.on_frame(late[0][1], world.now)
     world.coming = []
     assert follower.state == {b"n\0a": b"1"}
     reader.session.flush()
-    sent = [unpack(frame, to_gcs=True)[0] for frame in reader.sent]
+    sent = [type(wire.decode_to_gcs(frame)) for frame in reader.sent]
     world.settle()
-    assert sent == [COMMANDS], "the client only checks that it is up to date, and sets no watch"
+    assert sent == [wire.Commands], (
+        "the client only checks that it is up to date, and sets no watch"
+    )
     assert not reader.sent
 
 
@@ -488,7 +482,7 @@ def test_a_slow_watcher_is_throttled_and_catches_up_from_the_history(world):
     world.settle()
     world.takes = lambda peer: peer != b"slow"
     for number in range(50):
-        writer.ask("KV_PUT", "n", b"%d" % number, b"v", True)
+        writer.ask(gcs_commands.KvPut("n", b"%d" % number, b"v", True))
     assert follower.state == {}
     world.takes = lambda peer: True
     world.settle()
@@ -505,7 +499,7 @@ def test_a_watcher_behind_the_retained_history_is_reset(tmp_path):
     world.settle()
     world.takes = lambda peer: peer != b"slow"
     for number in range(60):
-        writer.ask("KV_PUT", "n", b"%d" % number, b"v", True)
+        writer.ask(gcs_commands.KvPut("n", b"%d" % number, b"v", True))
     world.takes = lambda peer: True
     world.settle()
     assert len(follower.state) == 60
@@ -518,9 +512,9 @@ def test_a_watch_resumes_after_a_gcs_restart(world):
     follower = Follower()
     reader.session.watch("kv", b"", follower)
     world.settle()
-    writer.ask("KV_PUT", "n", b"a", b"1", True)
+    writer.ask(gcs_commands.KvPut("n", b"a", b"1", True))
     world.open()
-    writer.start("KV_PUT", "n", b"b", b"2", True)
+    writer.start(gcs_commands.KvPut("n", b"b", b"2", True))
     world.passes(1.0)
     assert follower.state == {b"n\0a": b"1", b"n\0b": b"2"}
 
@@ -531,7 +525,7 @@ def test_catch_up_sees_the_current_range_after_a_gcs_restart(world):
     watcher.session.watch("kv", b"", follower)
     world.settle()
     watcher.is_connected = False
-    writer.ask("KV_PUT", "n", b"k", b"v", True)
+    writer.ask(gcs_commands.KvPut("n", b"k", b"v", True))
     world.open()
     watcher.is_connected = True
     seen = []
@@ -547,7 +541,7 @@ def test_a_peer_resumes_its_watches_after_a_long_silence(world):
     world.settle()
     reader.is_connected = False
     world.passes(leader.PEER_SILENT_S + 2, step=0.5)
-    writer.ask("KV_PUT", "n", b"a", b"1", True)
+    writer.ask(gcs_commands.KvPut("n", b"a", b"1", True))
     reader.sent.clear()
     reader.is_connected = True
     world.passes(1.0)
@@ -557,14 +551,14 @@ def test_a_peer_resumes_its_watches_after_a_long_silence(world):
 def test_a_watch_reads_a_consistent_multi_page_range_during_concurrent_writes(world, monkeypatch):
     writer, reader = world.client(b"w"), world.client(b"r")
     for number in range(30):
-        writer.start("KV_PUT", "n", b"%02d" % number, b"old", True)
+        writer.start(gcs_commands.KvPut("n", b"%02d" % number, b"old", True))
     world.settle()
     monkeypatch.setattr("zray.brokers.gcs_client.watches.PAGE_LEN_MAX", 4)
     follower = Follower()
     reader.session.watch("kv", b"", follower)
     for number in range(30):
-        writer.start("KV_PUT", "n", b"%02d" % (29 - number), b"new", True)
-        writer.start("KV_DELETE", "n", b"%02d" % ((7 * number) % 30))
+        writer.start(gcs_commands.KvPut("n", b"%02d" % (29 - number), b"new", True))
+        writer.start(gcs_commands.KvDelete("n", b"%02d" % ((7 * number) % 30)))
         for client in (reader, writer):
             client.session.flush()
             sent, client.sent = client.sent, []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.records import NodeRecord
 from zray.errors import GcsError, LocalProtocolError
 from zray.protocol.limits import NODE_LEASE_S_MIN
@@ -56,12 +57,12 @@ def test_no_lease_expires_before_the_first_message_from_the_local_node(world):
 
 def test_only_a_head_changes_the_settings_and_a_node_keeps_those_it_joined_with(world):
     head, other = world.client(HEAD), world.client(OTHER)
-    assert head.ask("LEASE_SETTINGS", {"lease_s": 8.0}, True) is True
+    assert head.ask(gcs_commands.LeaseSettings({"lease_s": 8.0}, True)) is True
     head.join(HEAD)
-    assert other.ask("LEASE_SETTINGS", {"lease_s": 8.0, "grace_s": 10.0}, False) is False
+    assert other.ask(gcs_commands.LeaseSettings({"lease_s": 8.0, "grace_s": 10.0}, False)) is False
     with pytest.raises(GcsError, match="the cluster has lease_s=8 and grace_s=10"):
-        other.ask("LEASE_SETTINGS", {"lease_s": 3.0}, False)
-    head.ask("LEASE_SETTINGS", {"lease_s": 3.0, "grace_s": 60.0}, True)
+        other.ask(gcs_commands.LeaseSettings({"lease_s": 3.0}, False))
+    head.ask(gcs_commands.LeaseSettings({"lease_s": 3.0, "grace_s": 60.0}, True))
     other.join(OTHER)
     assert head.join(HEAD) == 2
     assert (leases_of(world, HEAD), leases_of(world, OTHER)) == ((8.0, 10.0), (3.0, 60.0))
@@ -70,13 +71,13 @@ def test_only_a_head_changes_the_settings_and_a_node_keeps_those_it_joined_with(
 @pytest.mark.parametrize("given", [{"lease_s": 1.0}, {"lease_s": float("nan")}, {"grace_s": 0}])
 def test_settings_out_of_range_are_malformed(world, given):
     with pytest.raises(LocalProtocolError):
-        world.client().ask("LEASE_SETTINGS", given, True)
+        world.client().ask(gcs_commands.LeaseSettings(given, True))
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_node_is_dead_after_the_configured_lease(world, restarts):
     node = world.client()
-    node.ask("LEASE_SETTINGS", {"lease_s": 8.0}, True)
+    node.ask(gcs_commands.LeaseSettings({"lease_s": 8.0}, True))
     node.join(OTHER)
     world.passes(1.0)
     node.is_connected = False
@@ -91,10 +92,10 @@ def test_a_node_is_dead_after_the_configured_lease(world, restarts):
 @pytest.mark.parametrize("restarts", [False, True])
 def test_names_of_a_node_declared_dead_early_stay_taken_for_its_fencing_time(world, restarts):
     head, node = world.client(HEAD), world.client(OTHER)
-    head.ask("LEASE_SETTINGS", {"lease_s": 48.0}, True)
+    head.ask(gcs_commands.LeaseSettings({"lease_s": 48.0}, True))
     node.join(OTHER)
-    node.ask("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
-    head.ask("LEASE_SETTINGS", {"lease_s": 2.0}, True)
+    node.ask(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a"}))
+    head.ask(gcs_commands.LeaseSettings({"lease_s": 2.0}, True))
     node.is_connected = False
     world.replica.on_peer_died(OTHER)
     world.run()
@@ -110,7 +111,11 @@ def test_names_of_a_node_declared_dead_early_stay_taken_for_its_fencing_time(wor
     ("host", "port", "is_dead"), [("a", 1, True), ("a", 2, False), ("b", 1, False)]
 )
 def test_a_node_is_dead_at_once_if_a_new_one_joins_from_its_port(world, host, port, is_dead):
-    world.client(OTHER).ask("JOIN", OTHER, {"links": "tcp://x:1"}, {}, {}, "a", 1, "node")
-    world.client(HEAD).ask("JOIN", HEAD, {"links": f"tcp://x:{port}"}, {}, {}, host, 1, "node")
+    world.client(OTHER).ask(
+        gcs_commands.Join(OTHER, {"links": "tcp://x:1"}, {}, {}, "a", 1, "node")
+    )
+    world.client(HEAD).ask(
+        gcs_commands.Join(HEAD, {"links": f"tcp://x:{port}"}, {}, {}, host, 1, "node")
+    )
     world.passes(0.3)
     assert world.replica.state_machine.alive.keys() == ({HEAD} if is_dead else {HEAD, OTHER})

@@ -6,21 +6,19 @@ from collections import deque
 
 import pytest
 
-from zray.brokers.gcs import proxied_clients
+from zray.brokers.gcs import proxied_clients, wire
 from zray.brokers.gcs.proxied_clients import (
-    DEAD,
-    FLOW_ACK,
     HEARTBEAT_REPLIES_MAX,
-    UNLINKED,
     WINDOW_BYTES,
     WINDOW_FRAMES,
     ClientMessage,
     Disconnected,
+    FlowAck,
     Peers,
-    pack_notification,
+    Unlinked,
 )
-from zray.brokers.gcs.wire import RENEWED, pack
 from zray.errors import RemoteProtocolError
+from zray.protocol.codec import encode, kind_of
 from zray.protocol.packing import packb
 from zray.protocol.roles import Role
 
@@ -94,7 +92,7 @@ def test_a_full_window_blocks_only_that_peer_until_it_gets_credit(
     assert not world.peers.send(NODE, b"12")
     assert world.peers.send(OTHER, b"12")
     assert world.peers.send(HEAD, b"12")
-    assert world.says(b"", pack_notification(FLOW_ACK, NODE, 3, 6)) is None
+    assert world.says(b"", encode(FlowAck(NODE, 3, 6))) is None
     for _ in range(3):
         assert world.peers.send(NODE, b"12")
     assert not world.peers.send(NODE, b"12")
@@ -104,13 +102,13 @@ def test_a_full_window_blocks_only_that_peer_until_it_gets_credit(
 def test_a_frame_larger_than_the_window_is_sent_and_the_next_frame_waits(world: World) -> None:
     assert world.peers.send(NODE, bytes(WINDOW_BYTES + 1))
     assert not world.peers.send(NODE, b"x")
-    world.says(b"", pack_notification(FLOW_ACK, NODE, 1, WINDOW_BYTES + 1))
+    world.says(b"", encode(FlowAck(NODE, 1, WINDOW_BYTES + 1)))
     assert world.peers.send(NODE, b"x")
 
 
 def test_a_heartbeat_reply_bypasses_a_full_window(world: World) -> None:
     world.says(NODE, b"node", b"frame")
-    renewed = pack(RENEWED, bytes(8), bytes(16), 1.5, 1, [])
+    renewed = encode(wire.Renewed(bytes(8), bytes(16), 1.5, 1, []))
     assert world.peers.send(NODE, bytes(WINDOW_BYTES))
     assert not world.peers.send(NODE, b"not now")
     for _ in range(HEARTBEAT_REPLIES_MAX):
@@ -129,7 +127,7 @@ def test_the_total_buffer_of_all_peers_on_one_connection_is_bounded(
     world.says(OTHER, b"node", b"x")
     assert world.peers.send(NODE, bytes(100))
     assert not world.peers.send(OTHER, b"x")
-    assert world.says(b"", pack_notification(UNLINKED, NODE)) == Disconnected(NODE, is_dead=False)
+    assert world.says(b"", encode(Unlinked(NODE, False))) == Disconnected(NODE, is_dead=False)
     assert world.peers.send(OTHER, b"x")
     world.peers.check()
 
@@ -139,9 +137,9 @@ def test_a_broken_link_resets_its_window_and_is_reported_in_order(world: World) 
     world.link.coming.extend(
         [
             (HEAD, [NODE, b"node", b"before"]),
-            (HEAD, [b"", pack_notification(UNLINKED, NODE)]),
+            (HEAD, [b"", encode(Unlinked(NODE, False))]),
             (HEAD, [NODE, b"node", b"after"]),
-            (HEAD, [b"", pack_notification(DEAD, NODE)]),
+            (HEAD, [b"", encode(Unlinked(NODE, True))]),
         ]
     )
     told = [world.peers.receive() for _ in range(5)]
@@ -158,8 +156,8 @@ def test_a_broken_link_resets_its_window_and_is_reported_in_order(world: World) 
 
 def test_excess_credit_for_frames_of_an_earlier_gcs_is_tolerated(world: World) -> None:
     assert world.peers.send(NODE, b"123")
-    world.says(b"", pack_notification(FLOW_ACK, NODE, 50, 5000))
-    world.says(b"", pack_notification(FLOW_ACK, OTHER, 50, 5000))
+    world.says(b"", encode(FlowAck(NODE, 50, 5000)))
+    world.says(b"", encode(FlowAck(OTHER, 50, 5000)))
     assert world.peers.send(NODE, b"123")
 
 
@@ -188,8 +186,8 @@ def test_any_message_from_the_relay_counts_as_a_sign_of_life(world: World) -> No
     [
         (b"x", b"y"),
         (b"", b""),
-        (b"", packb([FLOW_ACK, NODE, -1, 0])),
-        (b"", packb([FLOW_ACK, NODE, 0])),
+        (b"", packb([kind_of(FlowAck), NODE, -1, 0])),
+        (b"", packb([kind_of(FlowAck), NODE, 0])),
         (b"", packb([9, NODE, 0, 0])),
         (b"", packb({})),
         (OTHER, b"king", b"x"),
@@ -208,4 +206,4 @@ def test_a_malformed_frame_is_rejected_and_changes_nothing(
 
 def test_a_connection_cannot_report_on_peers_that_it_does_not_relay(world: World) -> None:
     with pytest.raises(RemoteProtocolError):
-        world.says(b"", pack_notification(DEAD, NODE), by=OTHER)
+        world.says(b"", encode(Unlinked(NODE, True)), by=OTHER)

@@ -13,14 +13,15 @@ from typing import Any
 import pytest
 
 from tests.brokers.gcs.gcs_process import GcsProcess
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import wire
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.proxied_clients import DEAD, pack_notification
+from zray.brokers.gcs.proxied_clients import Unlinked
 from zray.brokers.gcs.records import NodeRecord
-from zray.brokers.gcs.wire import COMMANDS, pack
 from zray.brokers.gcs_client.session import GcsSession
 from zray.errors import GcsError
 from zray.net.gcs_stream import GcsPeer
-from zray.protocol.packing import packb
+from zray.protocol.codec import encode
 from zray.protocol.roles import PEER_ROLES, Role
 
 NODE = b"n" * 4 + bytes(4)
@@ -61,10 +62,10 @@ class Head:
             assert time.monotonic() < deadline
             self.step()
 
-    def ask(self, session: GcsSession, name: str, *fields: Any) -> Any:
+    def ask(self, session: GcsSession, command: Command) -> Any:
         """Send a request and return its result, or raise its error."""
         got: list[Any] = []
-        session.request(Command(name, fields), lambda *done: got.append(done))
+        session.request(command, lambda *done: got.append(done))
         self.until(lambda: got)
         result, error = got[0]
         if error is not None:
@@ -84,37 +85,37 @@ def head() -> Iterator[Head]:
 
 def test_a_client_can_use_the_kv_store_but_cannot_join_as_a_node(head: Head) -> None:
     client, node = head.brings(b"client", Role.CLIENT), head.brings(NODE, Role.NODE)
-    assert head.ask(client, "KV_PUT", "", b"k", b"v", True) is True
-    assert head.ask(client, "NAME_LIST", None, 10, b"") == [[], None]
+    assert head.ask(client, gcs_commands.KvPut("", b"k", b"v", True)) is True
+    assert head.ask(client, gcs_commands.NameList(None, limit=10, after=b"")) == [[], None]
     with pytest.raises(GcsError, match="refused to a client"):
-        head.ask(client, "JOIN", *JOIN)
-    assert head.ask(node, "KV_GET", "", b"k") == b"v"
-    assert head.ask(node, "NODE_LIST", 10, b"") == [[], None]
+        head.ask(client, gcs_commands.Join(*JOIN))
+    assert head.ask(node, gcs_commands.KvGet("", b"k")) == b"v"
+    assert head.ask(node, gcs_commands.NodeList(limit=10, after=b"")) == [[], None]
 
 
 def test_a_client_cannot_use_the_session_of_a_node(head: Head) -> None:
     node = head.brings(NODE, Role.NODE)
-    assert head.ask(node, "JOIN", *JOIN) == 1
+    assert head.ask(node, gcs_commands.Join(*JOIN)) == 1
     client = head.brings(b"client", Role.CLIENT)
-    assert head.ask(client, "KV_EXISTS", "", b"k") is False
-    leave = pack(COMMANDS, node.session, 1, 3, [packb(("LEAVE", (NODE, 1)))])
+    assert head.ask(client, gcs_commands.KvExists("", b"k")) is False
+    leave = encode(wire.Commands(node.session, 1, 3, [encode(gcs_commands.Leave(NODE, 1))]))
     for role in PEER_ROLES:
         assert head.link.send(b"client", role.value.encode(), leave)
-    assert head.ask(client, "KV_EXISTS", "", b"k") is False
-    (packed,), _more = head.ask(node, "NODE_LIST", 10, b"")
+    assert head.ask(client, gcs_commands.KvExists("", b"k")) is False
+    (packed,), _more = head.ask(node, gcs_commands.NodeList(limit=10, after=b""))
     assert NodeRecord.unpack(packed).state == "alive"
 
 
 def test_a_node_that_the_head_reports_dead_is_marked_dead_immediately(head: Head) -> None:
     head.brings(NODE, Role.NODE)
     other = head.brings(b"othr" + bytes(4), Role.NODE)
-    assert head.ask(head.sessions[NODE], "JOIN", *JOIN) == 1
+    assert head.ask(head.sessions[NODE], gcs_commands.Join(*JOIN)) == 1
     del head.sessions[NODE]
     began = time.monotonic()
-    assert head.link.send(b"", pack_notification(DEAD, NODE))
+    assert head.link.send(b"", encode(Unlinked(NODE, True)))
 
     def is_dead() -> bool:
-        (packed,), _more = head.ask(other, "NODE_LIST", 10, b"")
+        (packed,), _more = head.ask(other, gcs_commands.NodeList(limit=10, after=b""))
         return bool(NodeRecord.unpack(packed).state == "dead")
 
     head.until(is_dead)

@@ -7,10 +7,11 @@ from itertools import count, pairwise
 import pytest
 
 from tests.brokers.gcs.voters_world import PEER, World
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import wire
 from zray.brokers.gcs.apply import config_in_changes, stored_config
 from zray.brokers.gcs.raft_node import UNREACHABLE_S
 from zray.brokers.gcs.snapshot import SnapshotSender
-from zray.brokers.gcs.wire import RENEWED, REPLIES, UNAVAILABLE
 from zray.brokers.raft.configuration import Configuration, RaftMember, next_configuration
 from zray.brokers.raft.log import ENTRY_CONF_CHANGE
 from zray.brokers.raft.messages import (
@@ -23,14 +24,14 @@ from zray.brokers.storage.wal_store import changes_of
 from zray.errors import GcsError, GcsUnavailableError
 from zray.protocol.codec import encode
 
-LARGE = ("KV_PUT", ("n", b"large", bytes(30_000), False))
+LARGE = gcs_commands.KvPut("n", b"large", bytes(30_000), False)
 """A command that needs a new log file."""
 
-JOIN = ("JOIN", (PEER, {}, {}, {}, "host", 1, "node"))
+JOIN = gcs_commands.Join(PEER, {}, {}, {}, "host", 1, "node")
 
 
 def put(key: bytes) -> tuple[str, tuple[object, ...]]:
-    return "KV_PUT", ("n", key, b"v", False)
+    return gcs_commands.KvPut("n", key, b"v", False)
 
 
 def test_a_second_voter_stays_a_learner_until_a_third_joins() -> None:
@@ -42,7 +43,7 @@ def test_a_second_voter_stays_a_learner_until_a_third_joins() -> None:
     world.add(third)
     assert len(first.voter.raft.config.voters) == 3
     # With two members left, one becomes a learner again.
-    world.leader.hear(("VOTER_REMOVE", (third.voter_id,)))
+    world.leader.hear(gcs_commands.VoterRemove(third.voter_id))
     world.passes(1.0)
     assert first.voter.raft.config.voters == {first.voter_id}
 
@@ -53,9 +54,9 @@ def test_a_voter_that_just_disconnected_counts_as_dead_in_the_removal_check() ->
     world.add(second, third)
     world.cut.add(third.address)
     first.voter.on_disconnected(third.address, world.now)
-    first.hear(("VOTER_REMOVE", (second.voter_id,)))
+    first.hear(gcs_commands.VoterRemove(second.voter_id))
     world.settle()
-    is_done, (_code, text) = first.said(REPLIES)[-1][-1][-1]  # type: ignore[index]
+    is_done, (_code, text) = first.said(wire.Replies)[-1][-1][-1]  # type: ignore[index]
     assert not is_done
     assert "no answer from voter:2" in text
     assert len(first.voter.raft.config.voters) == 3
@@ -66,7 +67,7 @@ def test_each_entry_adds_or_removes_at_most_one_voter() -> None:
     first = world.voters[0]
     world.add(*world.voters[1:])
     assert len(first.voter.raft.config.voters) == 5
-    removed = [("VOTER_REMOVE", (one.voter_id,)) for one in world.voters[1:3]]
+    removed = [gcs_commands.VoterRemove(one.voter_id) for one in world.voters[1:3]]
     first.hear(*removed)
     world.passes(1.0)
     entries = first.store.entries.entries_after(first.store.entries.compacted_index)
@@ -112,17 +113,17 @@ def test_a_partitioned_leader_renews_no_lease() -> None:
     world.add(*world.voters[1:])
     old.hear(JOIN)
     world.settle()
-    beat = ("RENEW", (world.now, 0.0, None))
+    beat = gcs_commands.Renew(world.now, 0.0, None)
     old.hear(beat, soft=True)
     world.settle()
-    assert len(old.said(RENEWED)) == 1
+    assert len(old.said(wire.Renewed)) == 1
     world.cut.add(old.address)
     old.hear(beat, soft=True)
     world.passes(0.2)
     old.hear(put(b"late"))
     world.passes(0.1)
     assert old.voter.leader is not None, "the old leader has not noticed yet"
-    assert len(old.said(RENEWED)) == 1
+    assert len(old.said(wire.Renewed)) == 1
     world.passes(3.0)
     assert world.leader is not old
     assert old.voter.leader is None
@@ -149,14 +150,14 @@ def test_a_leader_with_an_unreadable_disk_renews_no_lease_without_a_quorum(
     world.cut.add(old.address)
     with monkeypatch.context() as broken:
         broken.setattr(old.store, "reader", fails)
-        old.hear(("RENEW", (world.now, 0.0, None)), soft=True)
+        old.hear(gcs_commands.Renew(world.now, 0.0, None), soft=True)
         old.hear(put(b"late"))
         world.settle()
-    assert len(old.said(UNAVAILABLE)) == 1
-    assert old.said(RENEWED) == []
+    assert len(old.said(wire.Unavailable)) == 1
+    assert old.said(wire.Renewed) == []
     world.cut.clear()
     world.passes(0.2)
-    assert len(old.said(RENEWED)) == 1
+    assert len(old.said(wire.Renewed)) == 1
 
 
 def test_a_sole_voter_answers_heartbeats_while_its_disk_is_full() -> None:
@@ -169,9 +170,9 @@ def test_a_sole_voter_answers_heartbeats_while_its_disk_is_full() -> None:
     replica = one.voter.leader
     one.folder.disk_faults.is_full = True
     one.hear(LARGE)
-    one.hear(("RENEW", (world.now, 0.0, None)), soft=True)
+    one.hear(gcs_commands.Renew(world.now, 0.0, None), soft=True)
     world.settle()
-    assert len(one.said(UNAVAILABLE)) == len(one.said(RENEWED)) == 1
+    assert len(one.said(wire.Unavailable)) == len(one.said(wire.Renewed)) == 1
     assert one.voter.leader is replica
     one.folder.disk_faults.is_full = False
     world.numbers = count(next(world.numbers) - 1)  # Retry the command, as a session does.
@@ -293,7 +294,7 @@ def test_a_snapshot_acknowledgement_from_a_removed_member_is_harmless() -> None:
     copy = SnapshotSender(first.store, world.now)
     copy.advance()
     first.voter._snapshot_senders[second.voter_id] = copy
-    first.hear(("VOTER_REMOVE", (second.voter_id,)))
+    first.hear(gcs_commands.VoterRemove(second.voter_id))
     first.run()
     head = (second.voter_id, second.address, first.voter_id, first.voter.raft.term)
     frame = encode(RaftMessage(*head, InstallSnapshotResponse(copy.chunk_number)))
@@ -388,7 +389,7 @@ def test_a_sole_voter_continues_with_its_salvaged_tables_if_no_other_copy_exists
     (one,) = world.voters
     one.hear(put(b"one"))
     world.settle()
-    assert len(one.said(REPLIES)) == 2
+    assert len(one.said(wire.Replies)) == 2
     one.store.close()
     one.voter_id = b"anothers"
     one.open()

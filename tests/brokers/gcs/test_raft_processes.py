@@ -14,10 +14,12 @@ from typing import Any
 import pytest
 
 from tests.brokers.gcs.gcs_process import GcsProcess
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
-from zray.brokers.gcs.proxied_clients import SUBSCRIBE_LEADER, VOTER, pack_notification
+from zray.brokers.gcs.proxied_clients import VOTER, WatchLeader
 from zray.brokers.gcs_client.session import GcsSession
 from zray.net.gcs_stream import GcsPeer
+from zray.protocol.codec import encode
 from zray.protocol.packing import unpackb
 
 pytestmark = pytest.mark.cluster
@@ -41,7 +43,7 @@ class Place:
     def connect(self) -> None:
         """Connect to a started process."""
         self.link = GcsPeer(self.process.endpoint, b"the node")
-        assert self.link.send(b"", pack_notification(SUBSCRIBE_LEADER, b""))
+        assert self.link.send(b"", encode(WatchLeader()))
         self.is_there = True
 
     @property
@@ -89,16 +91,14 @@ class Places:
             if to.is_there:
                 to.link.send(b"its node", VOTER, frames[2])
 
-    def start(self, got: list[Any], name: str, *fields: Any) -> None:
+    def start(self, got: list[Any], command: Command) -> None:
         """Send a request to the leader; the list receives (result, error)."""
-        self.session.request(
-            Command(name, fields), lambda *done: got.append(done), timeout_s=WAIT_S
-        )
+        self.session.request(command, lambda *done: got.append(done), timeout_s=WAIT_S)
 
-    def ask(self, name: str, *fields: Any) -> Any:
+    def ask(self, command: Command) -> Any:
         """Send a request to the leader and wait for the reply."""
         got: list[Any] = []
-        self.start(got, name, *fields)
+        self.start(got, command)
         deadline = time.monotonic() + 2 * WAIT_S
         while not got:
             assert time.monotonic() < deadline, [one.news for one in self.all]
@@ -132,43 +132,46 @@ def places() -> Iterator[Places]:
 
 def test_a_client_is_served_again_soon_when_the_leader_is_killed(places: Places) -> None:
     for one in places.all[1:]:
-        places.ask("VOTER_ADD", one.voter_id, one.address)
+        places.ask(gcs_commands.VoterAdd(one.voter_id, one.address))
     deadline = time.monotonic() + WAIT_S
-    while [row[2] for row in places.ask("VOTERS")] != ["voter"] * 3:
+    while [row[2] for row in places.ask(gcs_commands.Voters())] != ["voter"] * 3:
         assert time.monotonic() < deadline
     waits_s: list[float] = []
     written = 0
     for _ in range(ROUNDS):
         for _ in range(30):
-            assert places.ask("KV_PUT", "n", b"%d" % written, b"v", False) is True
+            assert places.ask(gcs_commands.KvPut("n", b"%d" % written, b"v", False)) is True
             written += 1
         leader = places.leader
         assert leader is not None
         places.lose(leader)
         began = time.monotonic()
-        assert places.ask("KV_PUT", "n", b"%d" % written, b"v", False) is True
+        assert places.ask(gcs_commands.KvPut("n", b"%d" % written, b"v", False)) is True
         written += 1
         waits_s.append(time.monotonic() - began)
         leader.process.start()
         leader.connect()
     print("served again after", sorted(waits_s))
     assert max(waits_s) < LATE_S
-    keys, _more = places.ask("KV_KEYS", "n", b"", 1000, b"")
+    keys, _more = places.ask(gcs_commands.KvKeys("n", b"", limit=1000, after=b""))
     assert len(keys) == written
 
 
 def test_a_paused_leader_is_replaced_and_then_becomes_a_follower(places: Places) -> None:
     for one in places.all[1:]:
-        places.ask("VOTER_ADD", one.voter_id, one.address)
+        places.ask(gcs_commands.VoterAdd(one.voter_id, one.address))
     deadline = time.monotonic() + WAIT_S
-    while [row[2] for row in places.ask("VOTERS")] != ["voter"] * 3:
+    while [row[2] for row in places.ask(gcs_commands.Voters())] != ["voter"] * 3:
         assert time.monotonic() < deadline
     stopped = places.leader
     assert stopped is not None
     stopped.process.process.send_signal(signal.SIGSTOP)
-    assert places.ask("KV_PUT", "n", b"k", b"v", False) is True
+    assert places.ask(gcs_commands.KvPut("n", b"k", b"v", False)) is True
     assert places.leader is not stopped
     stopped.process.process.send_signal(signal.SIGCONT)
-    while next(row for row in places.ask("VOTERS") if row[0] == stopped.voter_id)[5] > 0.5:
+    while (
+        next(row for row in places.ask(gcs_commands.Voters()) if row[0] == stopped.voter_id)[5]
+        > 0.5
+    ):
         assert time.monotonic() < deadline + WAIT_S
     assert places.leader is not stopped

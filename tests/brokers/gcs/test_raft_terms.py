@@ -9,7 +9,8 @@ import pytest
 from tests.brokers.gcs.test_raft_node import JOIN, put
 from tests.brokers.gcs.voters_world import PEER, World
 from tests.brokers.raft.test_raft import ONE, leading, saved
-from zray.brokers.gcs.wire import REPLIES
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import wire
 from zray.brokers.raft.log import ENTRY_NORMAL
 from zray.brokers.raft.messages import (
     AppendEntriesResponse,
@@ -67,10 +68,10 @@ def test_no_command_is_evaluated_against_uncommitted_state(world: World) -> None
     first.hear(put(b"key"))
     world.settle()
     assert first.store.entries.last_index == last + 1
-    told = len(first.said(REPLIES))
+    told = len(first.said(wire.Replies))
     world.cut.clear()
     world.passes(0.5)
-    said: list[Any] = first.said(REPLIES)[told:]
+    said: list[Any] = first.said(wire.Replies)[told:]
     answers = [answer for fields in said for answer in fields[-1]]
     assert answers == [[True, True], [True, False]]
 
@@ -80,18 +81,18 @@ def test_a_partitioned_leader_serves_no_reads(world: World) -> None:
     first = world.voters[0]
     first.hear(put(b"key"))
     world.passes(0.3)
-    told = len(first.said(REPLIES))
+    told = len(first.said(wire.Replies))
     world.cut.add(first.address)
     while world.leader is first:
-        first.hear(("KV_GET", ("n", b"key")))
+        first.hear(gcs_commands.KvGet("n", b"key"))
         world.passes(0.05)
-    assert first.said(REPLIES)[told:] == []
+    assert first.said(wire.Replies)[told:] == []
 
 
 def test_a_leader_that_removes_itself_leads_until_the_removal_is_committed(world: World) -> None:
     first, second, third = world.voters
     world.cut.update((second.address, third.address))
-    first.hear(("VOTER_REMOVE", (first.voter_id,)))
+    first.hear(gcs_commands.VoterRemove(first.voter_id))
     world.passes(ELECTION_TIMEOUT_S)
     assert first.voter.raft.role == "leader"
     world.cut.clear()
@@ -105,7 +106,7 @@ def test_a_leader_does_not_spin_while_its_transferee_catches_up(world: World) ->
     world.cut.add(second.address)
     first.hear(put(b"key"))
     world.settle()
-    first.hear(("VOTER_LEAD", (second.voter_id,)))
+    first.hear(gcs_commands.VoterLead(second.voter_id))
     world.settle()
     assert first.voter.raft.is_transferring
     for _ in range(6):

@@ -9,6 +9,7 @@ import pytest
 
 from tests.brokers.gcs.voters_world import World as Voters
 from zray.brokers.gcs import backup, restore, snapshot
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply import stored_config
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.brokers.raft.log import LogEntry
@@ -28,7 +29,7 @@ ACTOR = b"nodedriv" + bytes(8)
 
 
 def put(client, key, value):
-    client.ask("KV_PUT", "n", key, value, True)
+    client.ask(gcs_commands.KvPut("n", key, value, True))
 
 
 def table(rows, name="kv"):
@@ -48,8 +49,8 @@ def populated(world):
     """A cluster with a node, an actor, a job and some values."""
     client = world.client(b"node")
     client.join(NODE)
-    client.ask("ACTOR_REGISTER", {"actor_id": ACTOR, "class_id": b"c", "name": "a"})
-    client.ask("JOB_START", {"job_id": b"nodedriv"})
+    client.ask(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", "name": "a"}))
+    client.ask(gcs_commands.JobStart({"job_id": b"nodedriv"}))
     for number in range(40):
         put(client, b"%02d" % number, bytes(20))
     return client
@@ -73,7 +74,7 @@ def test_a_backup_is_a_consistent_snapshot_despite_concurrent_writes(world, popu
         if number < 30:  # Write on both sides of the current page.
             put(populated, b"00", b"%d" % number)
             put(populated, b"zz%d" % number, b"new")
-            populated.ask("KV_DELETE", "n", b"%02d" % (number + 5))
+            populated.ask(gcs_commands.KvDelete("n", b"%02d" % (number + 5)))
 
     parts = parts_of(world.store, between)
     assert len(parts) > 30
@@ -113,7 +114,7 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     other = world.client(b"other")
     rival = {"actor_id": b"elseelse" + bytes(8), "class_id": b"c", "name": "a"}
     world.passes(NODE_LEASE_S_MIN + 0.5)
-    assert other.ask("ACTOR_REGISTER", rival) is None
+    assert other.ask(gcs_commands.ActorRegister(rival)) is None
     with pytest.raises(GcsError, match="has the tables of a cluster already"):
         restore.restore(tmp_path / "new" / "tables", file)
 
@@ -175,7 +176,7 @@ def test_recovery_from_one_voter_keeps_all_of_its_entries(tmp_path):
     """
     source = Voters(3)
     source.add(*source.voters[1:])
-    source.leader.hear(("KV_PUT", ("n", b"seen", b"1", True)))
+    source.leader.hear(gcs_commands.KvPut("n", b"seen", b"1", True))
     source.passes(0.5)
     follower = next(one for one in source.voters if one is not source.leader)
     known = stored_config(follower.store)
@@ -221,7 +222,7 @@ def test_a_returning_voter_of_the_old_cluster_receives_the_new_tables(tmp_path):
     first, second = world.voters
     world.add(second)
     for number in range(5):
-        first.hear(("KV_PUT", ("n", b"%d" % number, b"old", True)))
+        first.hear(gcs_commands.KvPut("n", b"%d" % number, b"old", True))
         world.settle()
     world.passes(1.0)
     # The first voter starts a new cluster with part of its data.
@@ -235,7 +236,7 @@ def test_a_returning_voter_of_the_old_cluster_receives_the_new_tables(tmp_path):
     first.voter_id = b"voter-ii"
     first.open()
     world.passes(2.0)
-    first.hear(("SESSION_OPEN", ("test",)), ("KV_PUT", ("n", b"new", b"1", True)))
+    first.hear(gcs_commands.SessionOpen("test"), gcs_commands.KvPut("n", b"new", b"1", True))
     world.settle()
     world.add(second)
     world.passes(2.0)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from zray.brokers.gcs import apply
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply import function_commands
 from zray.brokers.gcs.records import ActorRecord, NodeRecord, code_hash
 from zray.brokers.gcs.standalone import read, read_all, read_function, run
@@ -26,7 +27,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 def registration(number: int, name: str = "", **fields: Any) -> tuple[str, tuple[Any, ...]]:
     record = {"actor_id": number.to_bytes(16, "big"), "class_id": b"c" * 16, "name": name}
-    return "ACTOR_REGISTER", (record | fields,)
+    return gcs_commands.ActorRegister(record | fields)
 
 
 def test_each_command_sees_the_effects_of_earlier_commands(store: LmdbStore) -> None:
@@ -34,7 +35,7 @@ def test_each_command_sees_the_effects_of_earlier_commands(store: LmdbStore) -> 
     asked = [registration(1, "a"), registration(2, "a"), registration(3), registration(4, "b")]
     assert run(store, asked) == [None, holder, None, None]
     assert [actor[-1] for actor, _entry in store.scan("actors").entries] == [1, 3, 4]
-    assert read(store, "NAME_LOOKUP", "", "a") == holder
+    assert read(store, gcs_commands.NameLookup("", "a")) == holder
 
 
 def test_many_commands_are_one_commit(store: LmdbStore) -> None:
@@ -46,23 +47,23 @@ def test_many_commands_are_one_commit(store: LmdbStore) -> None:
 
 def test_one_rejected_command_aborts_the_whole_batch(store: LmdbStore) -> None:
     with pytest.raises(GcsError, match="register it first"):
-        run(store, [registration(1, "a"), ("ACTOR_UPDATE", (bytes(16), {"state": "alive"}))])
+        run(store, [registration(1, "a"), gcs_commands.ActorUpdate(bytes(16), {"state": "alive"})])
     assert store.revision == 0
     assert run(store, [registration(2, "a")]) == [None]
 
 
 def test_the_caller_supplies_the_time_of_a_command(store: LmdbStore) -> None:
-    run(store, [("JOIN", (b"node----", {}, {}, {}, "here", 7, "node"))], now=5.0)
-    ((packed,), _after) = read(store, "NODE_LIST", 10, b"")
+    run(store, [gcs_commands.Join(b"node----", {}, {}, {}, "here", 7, "node")], now=5.0)
+    ((packed,), _after) = read(store, gcs_commands.NodeList(limit=10, after=b""))
     assert NodeRecord.unpack(packed).started_at == 5.0
 
 
 def test_read_all_reads_every_page(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zray.brokers.gcs.standalone._PAGE_LEN", 2)
+    monkeypatch.setattr("zray.brokers.gcs.apply.REPLY_BYTES_MAX", 1)
     run(store, [registration(number, state="alive") for number in range(1, 6)])
-    found = read_all(store, "ACTOR_LIST", "alive", None)
+    found = read_all(store, gcs_commands.ActorList("alive", None))
     assert [ActorRecord.unpack(packed).actor_id[-1] for packed in found] == [1, 2, 3, 4, 5]
-    assert read_all(store, "NAME_LIST", None) == []
+    assert read_all(store, gcs_commands.NameList(None)) == []
 
 
 # ------------------------------------------------------------------------------------- functions
@@ -78,7 +79,6 @@ def test_code_of_any_length_round_trips(
     assert read_function(store, name) is None
     assert run(store, function_commands(name, code))[-1] is True
     assert read_function(store, name) == code
-    assert read(store, "FUNCTION_EXISTS", name)
 
 
 def test_code_is_stored_in_chunks_of_one_mebibyte(store: LmdbStore) -> None:

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from tests.brokers.gcs.gcs_world import World
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import wire
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
-from zray.brokers.gcs.wire import COMMANDS, REPLIES, pack, unpack
 from zray.brokers.lineage.local_tables import LocalTables
+from zray.protocol.codec import encode
 from zray.protocol.ids import object_id, process_id
-from zray.protocol.packing import packb
 
 NODE = b"node" + bytes(4)
 DRIVER, DONE = process_id(NODE, b"drv\0"), process_id(NODE, b"drv\1")
@@ -62,25 +63,25 @@ def test_a_gcs_resumes_from_old_tables_and_sessions(stored: Path) -> None:
     world = World(str(stored / "cluster"))
     assert (world.store.revision, world.replica.state_machine.alive) == (17, {NODE: 1})
     (name,) = world.replica.state_machine.sessions
-    again = packb(["KV_PUT", ["space", b"once", b"1", False]])
-    world.arrive(b"one", pack(COMMANDS, name, 10, 10, [again]))
+    again = encode(gcs_commands.KvPut("space", b"once", b"1", False))
+    world.arrive(b"one", encode(wire.Commands(name, 10, 10, [again])))
     world.run()
     ((_peer, frame),) = world.coming
-    kind, fields = unpack(frame, to_gcs=False)
-    assert (kind, fields[1:]) == (REPLIES, [name, 10, [[True, True]]]), "the write was applied once"
+    reply = wire.decode_from_gcs(frame)
+    assert reply == wire.Replies(reply.term, name, 10, [[True, True]]), "the write was applied once"
     assert world.store.revision == 17
     world.coming.clear()
 
     client = world.client(b"two")
     node = NodeRecord.unpack(world.store.get("nodes", NODE).value)
     assert (node.node_id, node.state) == (NODE, "alive")
-    job = JobRecord.unpack(client.ask("JOB_LIST", 10, b"")[0][0])
+    job = JobRecord.unpack(client.ask(gcs_commands.JobList(limit=10, after=b""))[0][0])
     assert (job.job_id, job.state, job.entrypoint) == (DRIVER, "running", "train.py")
-    actor = client.ask("NAME_LOOKUP", "demo", "counter")
-    record = ActorRecord.unpack(client.ask("ACTOR_LOOKUP", actor))
+    actor = client.ask(gcs_commands.NameLookup("demo", "counter"))
+    record = ActorRecord.unpack(client.ask(gcs_commands.ActorLookup(actor)))
     assert (actor, record.state, record.incarnation) == (object_id(DRIVER, 1), "alive", 2)
-    assert client.ask("KV_GET", "space", b"key") == b"value"
-    assert client.ask("GET", "groups", b"g")[0] == b"record"
+    assert client.ask(gcs_commands.KvGet("space", b"key")) == b"value"
+    assert client.ask(gcs_commands.Get("groups", b"g"))[0] == b"record"
     got: list[tuple[object, object]] = []
     client.session.get_function(code_hash(LARGE), lambda *done: got.append(done))
     client.session.flush()

@@ -7,12 +7,15 @@ from collections import deque
 from itertools import count
 from pathlib import Path
 
+from msgspec.structs import astuple
+
 from tests.sim.disk import DiskFaults, SimDirectory, SimTables
+from zray.brokers.gcs import commands as gcs_commands
+from zray.brokers.gcs import wire
 from zray.brokers.gcs.raft_node import RaftNode
-from zray.brokers.gcs.wire import COMMANDS, SOFT, pack, unpack
 from zray.brokers.storage.wal import WriteAheadLog
 from zray.brokers.storage.wal_store import WalStore
-from zray.protocol.packing import packb
+from zray.protocol.codec import encode
 
 SESSION = b"s" * 16
 PEER = b"node0001"
@@ -57,19 +60,20 @@ class One:
         self.voter.check()
 
     def _tell(self, _peer: bytes, frame: bytes) -> bool:
-        self.told.append(unpack(frame, to_gcs=False))
+        message = wire.decode_from_gcs(frame)
+        self.told.append((type(message), [*astuple(message)]))
         return True
 
     def hear(self, *commands: tuple[str, tuple[object, ...]], soft: bool = False) -> None:
         """Deliver session commands to this voter, which must be a leader."""
-        packed = [packb(command) for command in commands]
+        packed = [encode(command) for command in commands]
         assert self.voter.leader is not None
         if soft:
-            frame = pack(SOFT, SESSION, 1, packed)
+            frame = encode(wire.Soft(SESSION, 1, packed))
         else:
             number = next(self.world.numbers)
             self.world.numbers = count(number + len(packed))
-            frame = pack(COMMANDS, SESSION, 1, number, packed)
+            frame = encode(wire.Commands(SESSION, 1, number, packed))
         self.voter.leader.on_message(PEER, frame, self.world.now)
 
     def said(self, kind: int) -> list[list[object]]:
@@ -88,7 +92,7 @@ class World:
         """The addresses of partitioned voters."""
         self.voters = [One(self, each, begins=each == 0) for each in range(number)]
         self.settle()
-        self.voters[0].hear(("SESSION_OPEN", ("test",)))
+        self.voters[0].hear(gcs_commands.SessionOpen("test"))
         self.settle()
 
     def settle(self) -> None:
@@ -115,7 +119,7 @@ class World:
     def add(self, *others: One) -> None:
         """Make the leader add the given voters."""
         for other in others:
-            self.leader.hear(("VOTER_ADD", (other.voter_id, other.address)))
+            self.leader.hear(gcs_commands.VoterAdd(other.voter_id, other.address))
         self.passes(1.0)
 
     @property

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.brokers.gcs.gcs_world import World
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs_client.acl import AclSync
 from zray.net.curve import ClusterKeys, Role
 
@@ -152,7 +153,7 @@ def test_restoring_older_tables_does_not_undo_a_revocation(nodes: Nodes) -> None
     (key,) = nodes.keys["head"].revoke("two")
     nodes.settle()
     client = nodes.world.client(b"restore")
-    client.ask("TRANSACT", [], [["put", "keys", b"list", before]], [])
+    client.ask(gcs_commands.Transact([], [["put", "keys", b"list", before]], []))
     nodes.settle()
     assert nodes.keys["head"].is_revoked(key)
     three = nodes.issue("head", "three")
@@ -182,7 +183,7 @@ def test_a_malformed_or_foreign_acl_is_replaced(
         other.add(ClusterKeys.create(str(tmp_path / "other" / "head")))
         row = other.world.store.get("keys", b"list").value
         other.world.close()
-    nodes.world.client(b"x").ask("TRANSACT", [], [["put", "keys", b"list", row]], [])
+    nodes.world.client(b"x").ask(gcs_commands.Transact([], [["put", "keys", b"list", row]], []))
     nodes.issue("head", "three")
     nodes.settle()
     assert nodes.know("three")

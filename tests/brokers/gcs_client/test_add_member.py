@@ -11,12 +11,14 @@ import pytest
 
 from tests.brokers.gcs.gcs_world import World
 from tests.brokers.virtual_loop import outcome
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.add_member import MemberRegistration
 from zray.brokers.gcs_client.admin import VoterAdmin
 from zray.brokers.processes.futures import Future
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.launch import admin_client
+from zray.protocol.codec import name_of
 
 OWN, OTHER = b"ownvoter", b"theother"
 HERE, THERE = "tcp://10.0.0.1:1", "tcp://10.0.0.2:1"
@@ -33,8 +35,8 @@ class Leader:
         self.learners: set[bytes] = set()
 
     def ask(self, command: Command, done: Any) -> None:
-        self.said.append(command.name)
-        if command.name == "VOTERS":
+        self.said.append(name_of(type(command)))
+        if isinstance(command, gcs_commands.Voters):
             rows = [
                 [each, at, "learner" if each in self.learners else "voter", 7, each == OTHER, 0.0]
                 for each, at in self.voters.items()
@@ -43,14 +45,14 @@ class Leader:
         elif self.refusal:
             done(None, GcsError(self.refusal))
         else:
-            if command.name == "VOTER_ADD":
-                self.voters[command.fields[0]] = command.fields[1]
-            elif command.name == "VOTER_REMOVE":
-                del self.voters[command.fields[0]]
+            if isinstance(command, gcs_commands.VoterAdd):
+                self.voters[command.voter_id] = command.address
+            elif isinstance(command, gcs_commands.VoterRemove):
+                del self.voters[command.voter_id]
             done(None, None)
 
-    def call(self, name, *fields, timeout_s):
-        self.ask(Command(name, fields), (reply := Future()).complete)
+    def call(self, command, timeout_s):
+        self.ask(command, (reply := Future()).complete)
         return reply
 
 

@@ -8,13 +8,14 @@ from unittest import mock
 
 import pytest
 
-from zray.brokers.gcs.wire import COMMANDS, SOFT, pack
+from zray.brokers.gcs import wire
 from zray.brokers.gcs_client.connection import GcsConnection
 from zray.brokers.peers.membership import Membership
+from zray.protocol.codec import encode
 from zray.protocol.link_packets import Lane
 
 LINK = "tcp://head:1"
-BEAT, COMMAND = (pack(kind, b"session", 1, []) for kind in (SOFT, COMMANDS))
+BEAT, COMMAND = encode(wire.Soft(b"session", 1, [])), encode(wire.Commands(b"session", 1, 1, []))
 
 
 @pytest.mark.parametrize(

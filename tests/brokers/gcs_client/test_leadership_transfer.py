@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.leader_tracker import LeaderTracker
 from zray.brokers.gcs_client.leadership_transfer import VoterHandover
@@ -38,22 +39,22 @@ class World:
         self.whereabouts.update(self.whereabouts.term + 1, address, voters, source=address)
 
     def _ask(self, command: Command, done: Callable[..., None]) -> None:
-        self.asked.append((command.name, command.fields, done))
+        self.asked.append((command, done))
 
     def stays(self, now: float = 1.0, *, for_good: bool = False) -> bool:
         return self.departure.advance(now, is_permanent=for_good)
 
     def answer(self, result: Any = None, error: GcsError | None = None) -> tuple[str, Any]:
-        name, fields, done = self.asked.pop(0)
-        done(self.rows if name == "VOTERS" else result, error)
-        return name, fields
+        command, done = self.asked.pop(0)
+        done(self.rows if command == gcs_commands.Voters() else result, error)
+        return command
 
 
 def test_leadership_goes_to_the_most_up_to_date_responsive_voter() -> None:
     world = World(a=("voter", 5.0), b=("voter", 0.1), c=("voter", 0.1))
     assert world.stays()
     world.answer()
-    assert world.answer() == ("VOTER_LEAD", (B,))
+    assert world.answer() == gcs_commands.VoterLead(B)
     assert world.stays(), "there is no new leader yet"
     world.leads("tcp://2:1")
     assert not world.stays()
@@ -64,10 +65,10 @@ def test_a_permanently_leaving_voter_is_removed_if_a_learner_can_replace_it() ->
     world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
     assert world.stays(for_good=True)
     world.answer()
-    assert world.answer() == ("VOTER_LEAD", (A,))
+    assert world.answer() == gcs_commands.VoterLead(A)
     world.leads("tcp://1:1")
     assert world.stays(for_good=True)
-    assert world.answer(True) == ("VOTER_REMOVE", (OWN,))
+    assert world.answer(True) == gcs_commands.VoterRemove(OWN)
     assert not world.stays(for_good=True)
 
 
@@ -80,7 +81,7 @@ def test_a_rejected_removal_is_retried_until_the_deadline(
     world.answer()
     world.answer(error=GcsError("no quorum"))
     assert world.stays(1.2, for_good=True)
-    assert world.answer(error=GcsError("no quorum")) == ("VOTER_REMOVE", (OWN,))
+    assert world.answer(error=GcsError("no quorum")) == gcs_commands.VoterRemove(OWN)
     assert not world.stays(2.0, for_good=True)
     assert capsys.readouterr().out.count("no quorum") == 1
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import astuple
+
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs_client.session import Done
 from zray.brokers.gcs_client.successor import SuccessorRegistration
@@ -24,8 +27,8 @@ class World:
         )
 
     def _ask(self, command: Command, done: Done) -> None:
-        assert command.name == "SUCCESSOR"
-        self.asked.append((command.fields, done))
+        assert isinstance(command, gcs_commands.Successor)
+        self.asked.append((astuple(command), done))
 
     def answer(self, *, error: GcsUnavailableError | None = None) -> Any:
         fields, done = self.asked.pop(0)

@@ -18,7 +18,7 @@ from tests.brokers.virtual_loop import VirtualLoop, outcome
 from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.remote_actors import RemoteActors
 from zray.brokers.actor_manager.termination import ActorTerminations
-from zray.brokers.gcs.commands import Command
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs_client.function_table import RemoteFunctions
 from zray.brokers.gcs_client.tables import GcsTables
@@ -419,7 +419,7 @@ def test_requests_wait_for_the_join_and_one_that_has_failed_is_never_sent(world)
     client, told = world.client(A), []
     client.session.hold_until_joined()
     for key, timeout_s in (b"early", 1.0), (b"late", 30.0):
-        command = Command("TRANSACT", ([], [["put", "cluster", key, b""]], []))
+        command = gcs_commands.Transact([], [["put", "cluster", key, b""]], [])
         client.session.request(command, lambda _, error: told.append(error), timeout_s=timeout_s)
     world.passes(2.0)
     client.session.check()

@@ -153,7 +153,7 @@ def test_namespaces_are_isolated(kv):
 
 
 def test_keys_are_listed_by_prefix_in_order(kv, monkeypatch):
-    monkeypatch.setattr("zray.brokers.gcs.standalone._PAGE_LEN", 1)
+    monkeypatch.setattr("zray.brokers.gcs.apply.REPLY_BYTES_MAX", 1)
     for key in (b"b", b"a2", b"a1", b"\0", b""):
         kv("put", "", key, b"", True)
     assert kv("keys", "", b"") == [b"", b"\0", b"a1", b"a2", b"b"]
@@ -168,7 +168,7 @@ def test_an_empty_key_and_value_are_valid(kv):
 def test_a_malformed_field_is_rejected_by_name_as_in_the_gcs(kv):
     with pytest.raises(RemoteProtocolError, match="'value'"):
         kv("put", "", b"key", "text", True)
-    with pytest.raises(RemoteProtocolError, match="takes the fields"):
+    with pytest.raises(RemoteProtocolError, match="malformed fields"):
         kv("get", "")
     assert kv("keys", "", b"") == []
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.standalone import run
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change, Delete, Entry, Put
@@ -38,7 +39,7 @@ def transaction(rng: random.Random) -> tuple[str, tuple[list[object], ...]]:
     success: list[object] = [
         rng.choice((["put", "kv", first, rng.randbytes(4)], ["delete", "kv", first]))
     ]
-    return "TRANSACT", (compare * rng.randrange(2), success, [["get", "kv", key()]])
+    return gcs_commands.Transact(compare * rng.randrange(2), success, [["get", "kv", key()]])
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -87,7 +88,7 @@ def test_a_buffered_change_gets_its_own_revision(tmp_path: Path) -> None:
         assert entry is not None
         unchanged = [["kv", b"a", "revision", entry.modify_revision]]
         for value, holds in ((b"2", True), (b"3", False)):
-            asked = ("TRANSACT", (unchanged, [["put", "kv", b"a", value]], []))
+            asked = gcs_commands.Transact(unchanged, [["put", "kv", b"a", value]], [])
             assert run(store, [asked]) == [[holds, []]]
 
 
