@@ -113,6 +113,8 @@ class IoThread(threading.Thread):
     def _poll(self, poller: select.poll, reads: bool, drain_in_s: float | None) -> None:
         connection, transport = self._connection, self._connection.transport
         timeout = self._timers.sleep_ms(drain_in_s)
+        if self._timers.sleeps_forever and connection.session.expects_results:
+            timeout = 0  # A submission came after _drain_in_s(), and before that flag was set.
         if reads:
             poller.register(transport.descriptor, select.POLLIN)
             if transport.has_message() or connection.was_interrupted:

@@ -177,6 +177,11 @@ class Sender:
             if calls or connections or connection.rpc_stream.unsent or self._requests.prefetches:
                 self._send_calls(calls, connections)
             elif not (count or self.forwarded or references.garbage or references.unwanted):
+                # A call may be waiting for its actor's location, which only a reader can learn.
+                is_asleep = timers.sleeps_forever and self._hooks.reader_loop is None
+                if is_asleep and session.expects_results:
+                    timers.sleeps_forever = False
+                    connection.wakeup.set()
                 return
             if count and self._hooks.before_send is not None:
                 self._hooks.before_send()

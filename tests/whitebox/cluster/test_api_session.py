@@ -98,3 +98,20 @@ def test_shutdown_runs_deferred_calls_in_the_session_that_they_were_made_in(monk
     zray.shutdown()
     assert [ref.client for ref in begun] == [runtime] * 2
     assert not started
+
+
+@zray.remote
+class Toucher:
+    def touch(self, path):
+        path.touch()
+
+
+def test_a_call_to_a_new_named_actor_wakes_the_idle_io_thread(own_node, tmp_path):
+    timers = zray.client.global_state.runtime().timers
+    for name in ("exports the class", "has nothing to flush"):
+        wait_until(lambda: timers.sleeps_forever and timers.report_at is None)
+        actor = Toucher.options(name=name).remote()
+        ref = actor.touch.remote(tmp_path / name)
+        wait_until((tmp_path / name).exists, 10)
+        zray.get(ref)
+        del actor, ref
