@@ -15,7 +15,7 @@ SLOW = (
     *("*/test_crash_points.py", "*/test_interrupted*.py"),
     # These train a policy, or start a browser or many interpreters.
     *("demo/*", "smoke/*", "deploy/*", "compat/test_runtime_env.py", "brokers/gcs/test_server.py"),
-    *("house/test_packaging.py", "behaviour/*"),
+    *("house/test_packaging.py", "behaviour/*", "sim/test_revival.py"),
     # The mutants match source text, so any refactoring would fail the fast suite.
     "house/test_mutants.py",
     *(

@@ -469,7 +469,7 @@ class Revival:
                 node.local_tables.store_function(code_id, code)
                 node.shared_tables.put_function(code_id, code)
         self.track(record)
-        node.objects.actor_taken_over(record.actor)
+        node.objects.actor_revived(record.actor)
         request = {**record.details["resources"], **record.details["placement"]}
         fits = all(node.resources.total.get(name, 0) >= units for name, units in request.items())
         node.actor_manager.create(

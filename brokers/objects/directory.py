@@ -689,6 +689,12 @@ class ObjectDirectory:
         self.actors.add(actor)
         self.entry(actor).mark_as_actor()
 
+    def actor_revived(self, actor: ObjectId) -> None:
+        """Record a revived actor. It has no entry until a process gets its handle."""
+        self.actors.add(actor)
+        if actor in self.entries:
+            self.entries[actor].mark_as_actor()
+
     def actor_ended(self, actor: ObjectId) -> None:
         """Record that an actor is dead, so that a lookup by name no longer revives its entry."""
         self.actors.discard(actor)

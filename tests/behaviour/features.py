@@ -131,12 +131,15 @@ def deadlines(case, _actor):
 
 
 @feature("`batch_size`", has_batches=True, refused_by=("keyed",))
-def batches(_case, actor):
+def batches(case, actor):
     refs = [actor.add_all.remote(number) for number in range(6)]
     assert get(refs[:4]) == [(0, 4), (1, 4), (2, 4), (3, 4)]
     assert get(actor.echo_all.remote("after its wait")) == "after its wait"
     assert get(refs[4:]) == [(4, 2), (5, 2)]
-    before, waiting = actor.add.remote("before"), actor.add_all.remote(6)
+    # A journal lets quick calls share a checkpoint, but a reply must not wait for a batch to fill.
+    get([actor.add_all.remote(number) for number in range(400)])
+    with case.saturated():
+        before, waiting = actor.add.remote("before"), actor.add_all.remote(6)
     assert get(before) == "before"
     cancel(waiting)
 

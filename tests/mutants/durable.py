@@ -65,6 +65,13 @@ DURABLE = (
         _EXACT + "test_the_start_hook_runs_in_each_incarnation_and_is_not_saved",
     ),
     Fault(
+        "revival: the new actor gets an empty journal",
+        "zray/host/journal_store.py",
+        "os.link(source + suffix, target + suffix)",
+        "open(target + suffix, 'x').close()",
+        "tests/sim/test_revival.py -k comes_back",
+    ),
+    Fault(
         "durable: an upgrade is not checkpointed",
         "actors/methods/upgrade.py",
         "        recovery.mark_unreplayable()\n",

@@ -10,6 +10,20 @@ _BATCHES = "tests/cluster/test_batched_methods.py -k "
 
 TOOLKIT = (
     Fault(
+        "mailbox: a reply waits for the checkpoint of a batch that is not full",
+        "actors/replay/checkpointer.py",
+        "and policy.batch_size:",
+        "and False:",
+        "tests/behaviour --every-combination -k local-batches-serial-state",
+    ),
+    Fault(
+        "retries: a served generator is not retried",
+        "actors/embedded/service.py",
+        "if use_retry(instance.method(call.method), call, running, error):",
+        "if False:",
+        "tests/behaviour -k retries-served",
+    ),
+    Fault(
         "deadlines: a worker starts an expired call",
         "actors/methods/mailbox.py",
         "            return Reason.EXPIRED\n",

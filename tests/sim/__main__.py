@@ -18,6 +18,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tests.sim.nodes_simulation import simulate_nodes
+from tests.sim.revival import RevivalSimulation
 from tests.sim.simulation import SimulationFailedError, simulate
 from tests.sim.voters import simulate_voters
 
@@ -33,12 +34,15 @@ class Run(NamedTuple):
     coverage: Counter[str] = Counter()
 
 
-def run(nodes: int | None, voters: int | None, seed: int) -> Run:
+def run(nodes: int | None, voters: int | None, revival: int | None, seed: int) -> Run:
     try:
         if voters is not None:
             world = simulate_voters(seed, voters)
             return Run(seed, world.events, coverage=world.coverage)
-        simulation = simulate(seed) if nodes is None else simulate_nodes(seed, nodes)
+        if revival is not None:
+            simulation = simulate_nodes(seed, revival, RevivalSimulation)
+        else:
+            simulation = simulate(seed) if nodes is None else simulate_nodes(seed, nodes)
         return Run(seed, simulation.world.events, coverage=simulation.world.coverage)
     except SimulationFailedError as error:
         return Run(seed, trace=str(error))
@@ -66,22 +70,13 @@ def main() -> int:
         metavar="A-B",
         help="an inclusive range of seeds, instead of a count",
     )
-    parser.add_argument(
-        "--nodes",
-        type=int,
-        nargs="?",
-        const=0,
-        metavar="N",
-        help="simulate N nodes and the GCS (without N, each seed chooses)",
-    )
-    parser.add_argument(
-        "--voters",
-        type=int,
-        nargs="?",
-        const=0,
-        metavar="N",
-        help="simulate N Raft voters (without N, each seed chooses)",
-    )
+    for option, what in (
+        ("--nodes", "N nodes and the GCS"),
+        ("--revival", "outages of N nodes with a detached actor"),
+        ("--voters", "N Raft voters"),
+    ):
+        text = f"simulate {what} (without N, each seed chooses)"
+        parser.add_argument(option, type=int, nargs="?", const=0, metavar="N", help=text)
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count(), help="the number of parallel processes"
     )
@@ -95,7 +90,7 @@ def main() -> int:
     started, events, failed = time.monotonic(), 0, []
     coverage: Counter[str] = Counter()
     with multiprocessing.Pool(min(arguments.jobs, len(seeds))) as pool:
-        each = partial(run, arguments.nodes, arguments.voters)
+        each = partial(run, arguments.nodes, arguments.voters, arguments.revival)
         for one in pool.imap_unordered(each, seeds, chunksize=8):
             events += one.events
             coverage += one.coverage

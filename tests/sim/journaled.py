@@ -9,6 +9,7 @@ its position, so a call never blocks. The worker can be killed at each step of t
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import random
 import shutil
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import patch
 
 from tests.offline import AllParts
+from tests.sim.memory import SimSpillThread
 from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
@@ -28,10 +30,12 @@ from zray.actors.methods import dispatcher
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.replay import call_log, checkpointer, components, journaled_executor, recovery
 from zray.actors.replay.idempotent_calls import IdempotentCalls
+from zray.brokers.failover import disk_jobs
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
 from zray.client.job_state import JobState
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.host import journal_store
 from zray.protocol import outcome
 from zray.protocol.rows import ActorStart
 from zray.serialization import blob
@@ -81,6 +85,8 @@ def system(world: World) -> Iterator[None]:
             (checkpointer, "_STALE_BYTES", CUT_BYTES // 8),
             (journal, "_COMPACT_BYTES", CUT_BYTES),
             (journal, "_STEP_BYTES", STEP_BYTES),
+            (disk_jobs, "SpillThread", lambda: SimSpillThread(world)),
+            (journal_store, "_EXIT_WAIT_S", 0.0),
             (os, "urandom", chance.randbytes),
         ):
             changed.enter_context(patch.object(owner, name, value))
@@ -119,6 +125,11 @@ class SimJournal(journal.Journal):
         self._writer = self.worker
         super().__init__(path, create=create)
         self._writer.world.journals.append(self)
+        self._writer.journals.append(self)
+
+    def unlock(self) -> None:
+        """Release the file's lock, as the death of its process does."""
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
 
     def _open_cells(self) -> None:
         super()._open_cells()
@@ -282,6 +293,8 @@ class SimExecutionContext(ExecutionContext):
         worker.raise_if_killed()
         instance = self.actors.instances.get(start.actor)
         if instance is not None and instance.error is None:
+            if name := start.details["name"]:
+                worker.world.reply_oracle.holds_name(start.actor, name)
             worker.world.reply_oracle.begins(start.actor, instance.value.rows)
         worker.reaches("start: after")
 

@@ -126,6 +126,7 @@ class SimMember(SimNode):
             capacity_bytes=capacity_bytes,
             process=process,
             name=name,
+            folder=address.removeprefix("tcp://"),  # A restart at an address keeps the directory.
             settings={"labels": labels, "cluster": {"head": True, "leases": {"lease_s": 2.0}}},
         )
         self.cluster: SimCluster

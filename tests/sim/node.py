@@ -22,6 +22,7 @@ from zray.brokers.node import Node
 from zray.brokers.processes.loop import Loop
 from zray.brokers.telemetry.metrics import Metrics
 from zray.brokers.telemetry.task_stats import Failures, FunctionStats
+from zray.host.journal_store import JournalStore
 from zray.host.resources import NodeResources
 from zray.net.tokens import SECRET_BYTES
 from zray.protocol.at_most_once import AtMostOnceRecord
@@ -430,6 +431,7 @@ class SimNode(Node):
         process: the node id.
         name: the name in the trace. In a cluster, it also prefixes the workers' names.
         settings: the Node's settings: "labels", and "cluster" for a cluster member.
+        folder: the name of its directory, which may have the journals of an earlier node.
     """
 
     check_every = 1
@@ -445,6 +447,7 @@ class SimNode(Node):
         process: bytes = NODE,
         name: str = "node",
         settings: dict[str, Any] | None = None,
+        folder: str = "node",
     ) -> None:
         self.world = world
         self.name = name
@@ -467,9 +470,11 @@ class SimNode(Node):
         world.names[process] = name
         world.nodes[process] = self
         outside = self._open_io(process, total, capacity_bytes, start_worker)
-        directory = os.path.join(world.directory, name)
+        directory = os.path.join(world.directory, folder)
         if os.path.isdir(world.directory):
-            os.mkdir(directory)
+            os.makedirs(directory, exist_ok=True)
+            outside.journal_store = store = JournalStore(directory)
+            store.holder = store.holder._replace(boot_id=bytes(16), location=folder)
         super().__init__(directory, settings or {}, outside)
         self.store.allocator = SimAllocator(self.memory, capacity_bytes)
         self.scheduler.state.now = self.loop.now

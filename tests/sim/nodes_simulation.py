@@ -44,6 +44,9 @@ CLEAN_S = 14.0
 class NodesSimulation:
     """One run with several nodes, the GCS, drivers and workers."""
 
+    option = "--nodes"
+    """The option of scripts/sim that runs this scenario."""
+
     def __init__(self, case: Case) -> None:
         self.case = case
         self.world = world = NodesWorld(case.seed)
@@ -272,34 +275,39 @@ class _TraceWriter:
         return
 
 
-def simulate_nodes(seed: int, nodes: int = 0) -> NodesSimulation:
+def simulate_nodes(
+    seed: int, nodes: int = 0, kind: type[NodesSimulation] = NodesSimulation
+) -> NodesSimulation:
     """Run one seed. On failure, shrink it and raise SimulationFailedError with the trace.
 
     Args:
         seed: determines the whole run.
         nodes: the initial number of nodes; 0 lets the seed choose.
+        kind: the scenario.
     """
     case = Case(seed, nodes)
-    simulation, error = run_case(case)
+    simulation, error = run_case(case, kind)
     if error is None:
         return simulation
-    small = shrink(case, lambda each: run_case(each)[1], len(simulation.faults.planned))
-    simulation, error = run_case(small)
+    small = shrink(case, lambda each: run_case(each, kind)[1], len(simulation.faults.planned))
+    simulation, error = run_case(small, kind)
     report = f"seed {seed}: {type(error).__name__}: {error}"
     left_out = f"without the faults {list(small.without)}, at most {small.steps_max} steps"
-    again = f"reproduce with: scripts/sim --nodes {nodes} --seeds {seed}"
+    again = f"reproduce with: scripts/sim {kind.option} {nodes} --seeds {seed}"
     raise SimulationFailedError(
         f"{transcript(simulation.world.lines(), report)}\n\n{report}\n({left_out})\n{again}"
     ) from error
 
 
-def run_case(case: Case) -> tuple[NodesSimulation, Exception | None]:
+def run_case(
+    case: Case, kind: type[NodesSimulation] = NodesSimulation
+) -> tuple[NodesSimulation, Exception | None]:
     """Run one case, and return the simulation and its error, if any."""
     enabled = gc.isenabled()
     gc.disable()  # The collector's timing would make the run nondeterministic.
     failure: Exception | None = None
     try:
-        simulation = NodesSimulation(case)
+        simulation = kind(case)
         world = simulation.world
         trace = _TraceWriter(world)
         try:

@@ -23,10 +23,15 @@ class ReplyOracle:
         self.world = world
         self.replies: dict[bytes, dict[Row, int]] = {}
         """By actor, the position that callers have received for each row."""
+        self._by_name: dict[str, dict[Row, int]] = {}
         self.recoveries = 0
         """The number of incarnations that started with recovered rows."""
         self.over: set[bytes] = set()
         """The actors whose driver is dead. A late incarnation of one is killed at once."""
+
+    def holds_name(self, actor: bytes, name: str) -> None:
+        """Expect a revived actor to have the rows of the earlier actors with its name."""
+        self.replies[actor] = self._by_name.setdefault(name, {})
 
     def replied(self, actor: bytes, row: Row, position: int) -> None:
         """Record a reply, and assert that it agrees with the earlier ones."""

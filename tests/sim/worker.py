@@ -18,7 +18,7 @@ from typing import Any, cast
 import msgpack
 from msgspec.structs import astuple
 
-from tests.sim.journaled import IDLE_S, SimExecutionContext
+from tests.sim.journaled import IDLE_S, SimExecutionContext, SimJournal
 from tests.sim.process import STORED_BYTES, ProcessExitError, Program, SimError, SimRef, Wait
 from tests.sim.runtime import SimHandle, SimRuntime
 from tests.sim.scripts import Scripts
@@ -89,6 +89,7 @@ class SimWorker(SimRuntime):
         self.context = SimExecutionContext(self)
         self.incarnations = self.context.actors.incarnations
         self.dispatcher = self.context.actors.dispatcher
+        self.journals: list[SimJournal] = []
         self.uses_journals = False
         """Whether it has run or called a journaled actor. Only then does it have crash points."""
         self.task_notes = mmap.mmap(-1, AREA_BYTES)
@@ -535,6 +536,9 @@ class SimWorker(SimRuntime):
 
     def _start(self, start: ActorStart) -> Program:
         incarnation = (start.actor, start.incarnation)
+        if start.details.get("is_revived"):
+            self.world.placement_oracle.actor_created(start.actor, start.details)
+            self.world.coverage["start of a revived actor"] += 1
         if start.details.get("recovery"):
             yield from self._load_code(start.class_id)
             self.world.placement_oracle.actor_started(self, *incarnation)
@@ -630,4 +634,6 @@ class SimWorker(SimRuntime):
     def crash(self, reason: str) -> None:
         if not self.dead:
             self.world.placement_oracle.worker_died(self)
+            for journal in self.journals:
+                journal.unlock()
         super().crash(reason)

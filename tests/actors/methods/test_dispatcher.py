@@ -6,12 +6,13 @@ import threading
 
 import pytest
 
-from tests.actors.fakes import CALLER, NODE, FakeRuntime, workplace_of
+from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, workplace_of
 from tests.waiting import wait_until
 from zray.actors.actor_call import ActorCall
 from zray.actors.methods import dispatcher, thread_pool
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
+from zray.protocol import outcome
 from zray.protocol.rows import ActorStart, MethodCall
 
 ACTOR = b"a" * 16
@@ -51,13 +52,16 @@ class Log:
     def leave(self):
         self.context.request_exit("the test asks")
 
+    def cancel_itself(self):
+        self.actors.dispatcher.cancel(CALLER, 1, recursive=False)
+
     def block(self):
         assert self.gate.wait(30)
 
-    def send(self, *methods):
-        first = self.instance.mailbox.last_numbers.get(CALLER, 0) + 1
+    def send(self, *methods, client=CALLER):
+        first = self.instance.mailbox.last_numbers.get(client, 0) + 1
         calls = [
-            ActorCall(CALLER, MethodCall(ACTOR, number, method, 1, pickle.dumps((), 5)), 0)
+            ActorCall(client, MethodCall(ACTOR, number, method, 1, pickle.dumps((), 5)), 0)
             for number, method in enumerate(methods, first)
         ]
         self.actors.dispatcher.dispatch(self.actors.dispatcher.deliver(calls))
@@ -95,6 +99,13 @@ def test_a_time_slice_ends_when_results_are_due_or_the_worker_exits(serial, meth
     serial.send("note", method, "note")
     assert serial.started == [1]
     assert serial.context.queue.items[0] is serial.instance
+
+
+def test_a_cancellation_spares_another_callers_call_with_the_same_number(serial):
+    serial.send("cancel_itself")
+    serial.send("note", client=OTHER)
+    results = [result[0] for _client, _number, result, _special in serial.context.outbound.unsent]
+    assert results == [outcome.ERROR, outcome.PICKLE]
 
 
 def test_a_call_is_recorded_as_started_only_when_it_gets_a_slot(threaded):
