@@ -1,8 +1,8 @@
 """The part of a node that deals with other nodes.
 
 Cluster assembles the components that exist only in a cluster, owns the peer links, performs the
-handshake (LINK_HELLO), and notifies every component when a node joins or is lost. The message
-handlers are in brokers/handlers/peer_messages.py.
+handshake (LINK_HELLO), and notifies every component when a node joins or is lost. Each component
+registers its own message handlers and timers.
 
 A link survives broken connections (zray/net/peer_links.py). If it ends all the same, that is not a
 death; only the GCS declares a node dead. But messages may have been lost with the link,
@@ -16,15 +16,16 @@ import os
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.net.peer_dealers import LinkState
 from zray.net.peer_links import LINK_TIMEOUT_S_MIN
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
+from zray.protocol.codec import encode
 from zray.protocol.ids import node_of
-from zray.protocol.limits import LINEAGE_COPIES
+from zray.protocol.peer_messages import NodeDetails
 from zray.protocol.roles import Role
 
 from .actor_manager.journal_copies import JournalCopies
@@ -40,19 +41,20 @@ from .gcs_client.function_table import RemoteFunctions
 from .gcs_service import GcsService
 from .handlers import process_death
 from .handlers.commands import kill_worker, perform_objects
-from .handlers.peer_messages import handle, member_handlers, open_handlers
+from .handlers.process_rpc import code_arrived
+from .handlers.spillback import SpillbackHandlers
 from .lineage.replicas import LineageReplicas
 from .objects.remote_objects import RemoteObjects
 from .peers.acl_sync import KeyListSharing
 from .peers.deferred_messages import DeferredMessages
+from .peers.dispatch import handle
 from .peers.members import LostNode, Member, Members
 from .peers.membership import Dial, DropMember, EndIncarnation, Membership, StopDialling, TakeOver
 from .peers.rejections import Rejections
 from .peers.relay import Relays
 from .peers.successors import Successors
-from .processes.loop import Loop
+from .processes.loop import SWEEP_S
 from .restart import end_incarnation
-from .scheduling.spillback_handlers import SpillbackHandlers
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
@@ -63,6 +65,7 @@ if TYPE_CHECKING:
     from .gcs_client.proxy import GcsProxy
     from .io_ports import ClusterIO
     from .node import Node
+    from .processes.registry import Process
 
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
@@ -107,7 +110,6 @@ class Cluster:
         self.keys = keys
         self.role = node.role
         self.membership = Membership(node.node_id)
-        node.scheduler.spillback.is_partitioned = self.membership.is_partitioned
         self.gcs_proxy: GcsProxy | None = None
         """Set if this node runs a GCS process: on the head and on other voters."""
         self._ended_jobs: deque[str] = deque(maxlen=_ENDED_JOBS_MAX)
@@ -116,156 +118,56 @@ class Cluster:
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
         """The most recently lost nodes, for diagnostics."""
         self._io = io
-        self._last_streams: dict[bytes, float] = {}
         self._unjoined_at = node.loop.now
         """The last tick at which the GCS had not admitted this node."""
         self.context = io.context
         self.inbox, self.links, self.deliveries = io.inbox, io.links, io.deliveries
-        self.members = Members(self.links, node.loop)
-        self.gcs_service = GcsService(self)
-        self.successors = Successors(self.membership, self.members, self.gcs_service.head)
-        self._watch_all(node.loop)
-        self._set_up_relays()
-        self.key_list_sharing = KeyListSharing(
-            self.members, self.inbox, keys, role=self.role, key_role=key_role
-        )
-        self.remote_objects = RemoteObjects(
-            node.node_id,
-            self.members,
-            self.membership,
-            loop=node.loop,
-            directory=node.objects,
-            store=node.store,
-            perform=partial(perform_objects, node),
-            bulk=io.bulk,
-            address=io.bulk_address,
-            role=self.role,
-        )
-        self.members.barrier = self.remote_objects
-        self.actor_failover = ActorFailover(self, self.members, self.membership)
-        self._set_up_work(leases)
-        self._set_up_object_failover()
-        self.draining = Draining(
-            node.node_id,
-            self.members,
-            self.remote_objects,
-            loop=node.loop,
-            scheduler=node.scheduler,
-            actor_manager=node.actor_manager,
-            processes=node.processes,
-            would_survive=self.actor_failover.would_survive,
-            other_copies=self.journal_copies.other_copies,
-        )
-        self.gcs: GcsConnection = self.gcs_service.open_session()
-        self.open_handlers = open_handlers(self)
-        self.member_handlers = member_handlers(self)
         self.refused = 0
-        node.sender.remote = self
+        """The number of rejected messages from other nodes."""
         self.has_more = True
         """Whether the inbox may have a message, or other work waits for serve()."""
 
-    def _set_up_object_failover(self) -> None:
-        node, transfer = self.node, self.remote_objects.ownership_transfer
-        self.lineage_failover = LineageFailover(self)
-        transfer.on_reports_collected = self.lineage_failover.on_reports_complete
-        transfer.leaves_first = lambda other: self.draining.leaves_first(other)
-        transfer.head = self.gcs_service.head
-        transfer.successor = self.actor_failover.successor
-        node.objects.replication.successor = self.actor_failover.replica_node
-
-    def _set_up_relays(self) -> None:
-        """Create the components that authorize and relay messages."""
-        node = self.node
-        self.relays = Relays(
-            node.node_id,
-            self.members,
-            self.deliveries,
-            processes=node.processes,
-            loop=node.loop,
-            refuse=node.refuse,
-            end=self._end_unread,
-        )
+        # Peers.
+        self.members = Members(self)
+        self.key_list_sharing = KeyListSharing(self, key_role)
+        self.rejections = Rejections(self)
+        self.relays = Relays(self, self._end_unread)
         self.deferred_messages = DeferredMessages(self._catch_up)
-        self.rejections = Rejections(
-            self.members,
-            self.inbox,
-            node.loop,
-            role=self.role,
-            lost=self.node_lost,
-            send_to_process=self.relays.send,
-        )
+        self.gcs_service = GcsService(self)
+        self.successors = Successors(self.membership, self.members, self.gcs_service.head)
 
-    def _set_up_work(self, leases: LeaseTable) -> None:
-        """Create the components for running work across nodes."""
-        node, is_node = self.node, self.role is Role.NODE
-        self.lease_enforcement = LeaseEnforcement(
-            node.node_id,
-            self.members,
-            self.membership,
-            loop=node.loop,
-            actor_manager=node.actor_manager,
-            workers=node.workers,
-            peers=node.peers,
-            table=leases,
-            free_name=lambda actor: node.shared_tables.free_name(actor),
+        # Tasks and objects.
+        self.spillback_handlers = SpillbackHandlers(self)
+        self.remote_workers: dict[bytes, Process] = self.spillback_handlers.remote_workers
+        self.remote_functions = RemoteFunctions(self, partial(code_arrived, node))
+        self.remote_objects = RemoteObjects(
+            self, io.bulk, io.bulk_address, partial(perform_objects, node)
         )
-        self.spillback_handlers = SpillbackHandlers(
-            node.node_id,
-            self.members,
-            self.membership,
-            loop=node.loop,
-            scheduler=node.scheduler,
-            processes=node.processes,
-            report=self.relays.report,
-            on_actor_worker=self.lease_enforcement.worker_granted,
-            on_death=partial(process_death.announce_death, node),
-        )
-        self.remote_workers = self.spillback_handlers.remote_workers
-        self.lineage: LineageReplicas = LineageReplicas(
-            node.node_id,
-            self.members,
-            self.membership,
-            node.local_tables,
-            relays=self.relays,
-            loop=node.loop,
-            path=os.path.join(node.directory, "copies"),
-            # The lineage of a remote driver's node is useless once that node is gone.
-            copies=node.settings.get("lineage_copies", LINEAGE_COPIES) if is_node else 0,
-        )
-        self.remote_functions = RemoteFunctions(self)
+        self.lineage = LineageReplicas(self)
+        self.lineage_failover = LineageFailover(self)
+
+        # Actors and their journals.
+        self.lease_enforcement = LeaseEnforcement(self, leases)
         self.remote_actors = RemoteActors(self)
-        self.actor_subscriptions = ActorSubscriptions(
-            self.members,
-            node.sender,
-            node.processes,
-            owner_node=self.successors.owner_node_of,
-            watch_here=node.actor_manager.watch,
-        )
-        self._set_up_journals()
-
-    def _set_up_journals(self) -> None:
-        """Create the components that replicate journals and delete those of dead actors."""
-        node = self.node
+        self.actor_subscriptions = ActorSubscriptions(self)
+        self.actor_failover = ActorFailover(self)
         self.journals = JournalReplication(self)
-        self.journal_copies: JournalCopies = JournalCopies(
-            node.node_id,
-            node.actor_manager,
-            self.actor_failover.spec_replication,
-            self.journals,
-            linked=self.members,
-            is_dead=self.membership.is_dead,
-        )
-        node.actor_manager.is_node_available = self.journals.is_available
+        self.journal_copies = JournalCopies(self)
         self._journal_collector = JournalCollector(self)
 
-    # -- polling ---------------------------------------------------------------------------------
+        self.draining = Draining(self)
+        self.gcs: GcsConnection = self.gcs_service.open_session()
 
-    def _watch_all(self, loop: Loop) -> None:
+        self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)
+        self.members.on(peer_messages.JobEnded, self._on_job_ended)
         arrivals, control = self.inbox.descriptors
-        loop.watch(arrivals, self._readable, may_only_relay=True)
+        node.loop.watch(arrivals, self._readable, may_only_relay=True)
         for descriptor in (control, self.links.descriptor):
-            loop.watch(descriptor, self._readable)
-        loop.watch(self.deliveries.descriptor, self.deliveries.serve, may_only_relay=True)
+            node.loop.watch(descriptor, self._readable)
+        node.loop.watch(self.deliveries.descriptor, self.deliveries.serve, may_only_relay=True)
+        node.loop.call_every(SWEEP_S, self.tick)
+
+    # -- polling ---------------------------------------------------------------------------------
 
     def _readable(self) -> None:
         self.has_more = True
@@ -355,26 +257,11 @@ class Cluster:
         self.lineage.serve()
 
     def tick(self) -> None:
-        """Do the periodic work. Called twice a second."""
+        """Maintain the links."""
         if not self.gcs.is_joined:
             self._unjoined_at = self.node.loop.now
         self.links.timeout_s = max(LINK_TIMEOUT_S_MIN, self.membership.lease_s)
-        self.key_list_sharing.tick()
         self._tend_dialling()
-        for stream in [each for each, at in self._last_streams.items() if at < self.node.loop.now]:
-            del self._last_streams[stream]
-            self.inbox.end(stream)
-        if self.gcs_proxy is not None:
-            self.gcs_proxy.raft_transport.tick()
-        self.gcs_service.tick()
-        self.deliveries.retry()
-        self.remote_functions.tick()
-        self.remote_objects.tick()
-        self.lineage.tick()
-        self.actor_failover.tick()
-        self.journal_copies.tick()
-        self.rejections.tick()
-        self.draining.tick()
         # Remote drivers come and go as nodes, so drop the counts of dead ones, which never
         # reconnect.
         for lost in [each for each in self.losses if self.membership.is_dead(each)]:
@@ -493,36 +380,34 @@ class Cluster:
     def send_hello(self, peer: bytes, answers: str = "") -> None:
         """Send LINK_HELLO on a link."""
         node = self.node
-        details = {
-            "node": node.node_id,
-            "address": self.inbox.address,
-            "to": peer.decode(),
-            "answers": answers,
-            "gcs": self.gcs.leader_tracker.fields if self.gcs.is_located else None,
-            "role": self.role,
-            "incarnation": self.membership.incarnation,
-            "losses": [list(each) for each in self.losses.items()],
-            "bulk": self.remote_objects.bulk_info,
-            "total": node.resources.total,
-            "load": node.scheduler.spillback.load_report(node.loop.now).fields(),
-            "directory": node.directory,
-            "journals": node.revival.holder,
-            "hostname": os.uname().nodename,
-            "labels": node.settings.get("labels", {}),
-        }
-        self.links.send(peer, frames.pack(peer_messages.LINK_HELLO, details))
+        details = NodeDetails(
+            node=node.node_id,
+            address=self.inbox.address,
+            to=peer.decode(),
+            answers=answers,
+            gcs=self.gcs.leader_tracker.fields if self.gcs.is_located else None,
+            role=self.role,
+            incarnation=self.membership.incarnation,
+            losses=list(self.losses.items()),
+            bulk=self.remote_objects.bulk_port,
+            total=node.resources.total,
+            load=node.scheduler.spillback.load_report(node.loop.now).report(),
+            directory=node.directory,
+            journals=node.revival.holder,
+            hostname=os.uname().nodename,
+            labels=node.settings.get("labels", {}),
+        )
+        self.links.send(peer, encode(peer_messages.LinkHello(details=details)))
 
-    def on_hello(self, sender: Sender, details: dict[str, Any]) -> None:
+    def on_hello(self, sender: Sender, hello: peer_messages.LinkHello) -> None:
         """Handle LINK_HELLO: admit the peer as a member, and reply unless this node dialled it."""
-        if "refused" in details:
-            self.rejections.on_rejection(details)
-            return
-        peer, address = details["node"], details["address"]
+        details = hello.details
+        peer, address = details.node, details.address
         if peer == self.node.node_id:
-            self.stop_dialling(details["to"])
-            self.rejections.silent.discard(details["to"])
+            self.stop_dialling(details.to)
+            self.rejections.silent.discard(details.to)
             return
-        incarnation = details["incarnation"]
+        incarnation = details.incarnation
         if peer != sender.peer:
             raise errors.RemoteProtocolError("LINK_HELLO of another node")
         role = self.rejections.check_role(sender, details)
@@ -533,13 +418,13 @@ class Cluster:
                 f"LINK_HELLO of incarnation {incarnation} of a node that is dead"
             )
         # This node may have dialled the peer by another address than it advertises.
-        dialled = details["answers"].encode()
+        dialled = details.answers.encode()
         link = dialled if dialled in self.members.joining else address.encode()
         if peer not in self.members and not self._make_room(sender, link, role):
             self.inbox.end(sender.stream)  # The peer will try again.
             return
-        if details["gcs"] is not None and role is Role.NODE:
-            self.gcs_service.on_hello(address, details["gcs"])
+        if details.gcs is not None and role is Role.NODE:
+            self.gcs_service.on_hello(address, details.gcs)
         self.gcs.on_peer_connected(peer, address)
         known = self.members.get(peer)
         if known is not None and self._losses_in(details) <= self._losses_in(known.details):
@@ -552,7 +437,7 @@ class Cluster:
             self.stop_dialling(link.decode())  # The link was expecting a full node's key.
         if self.members.joining.pop(link, None) is None:
             self.links.connect(link, address, [sender.key] if sender.key else [])
-            self.send_hello(link, details["to"])
+            self.send_hello(link, details.to)
         self.rejections.silent.discard(link.decode())
         self.membership.linked_to(peer, incarnation, address)
         self.members[peer] = member = Member(
@@ -582,22 +467,27 @@ class Cluster:
             self.gcs_proxy.on_member_added(peer)
             # An election may have ended since this node wrote its LINK_HELLO.
             self.members.send(
-                peer, peer_messages.GCS_LEADER, *self.gcs_service.leader_tracker.fields
+                peer, peer_messages.GcsLeader(*self.gcs_service.leader_tracker.fields)
             )
-        self.remote_objects.node_joined(peer, details["bulk"], member.key, role)
+        self.remote_objects.node_joined(peer, details.bulk, member.key, role)
         if role is Role.NODE:
             self.actor_subscriptions.node_joined(peer)
-            self.spillback_handlers.node_joined(peer, details["load"])
+            self.spillback_handlers.node_joined(peer, details.load)
             self.lineage.node_joined(peer)
             self.journals.node_joined(peer)
             self.actor_failover.node_joined(peer)
             for job in self._ended_jobs:  # A third node may have leased its workers for the job.
-                self.members.send(peer, peer_messages.JOB_ENDED, job)
+                self.members.send(peer, peer_messages.JobEnded(job))
         print(f"{role} {peer.hex()} at {address} is there", flush=True)
 
-    def _losses_in(self, details: dict[str, Any]) -> int:
+    def _losses_in(self, details: NodeDetails) -> int:
         """Return how often the sender of a LINK_HELLO has lost this node."""
-        return int(dict(details["losses"]).get(self.node.node_id, 0))
+        return dict(details.losses).get(self.node.node_id, 0)
+
+    def has_left(self, peer: bytes) -> bool:
+        """Return whether a peer was a member. The end of a link may overtake its last messages."""
+        was_member = peer in self.losses or self.membership.is_dead(peer)
+        return was_member and peer not in self.members
 
     def _disconnected(self, link: bytes, reason: str) -> None:
         for member in list(self.members.values()):
@@ -625,7 +515,7 @@ class Cluster:
         node = self.node
         for stream in member.streams:
             if self.membership.is_dead(peer):
-                self._last_streams[stream] = node.loop.now + _LAST_MESSAGES_S
+                node.loop.call_at(node.loop.now + _LAST_MESSAGES_S, partial(self.inbox.end, stream))
             else:
                 self.inbox.end(stream)
         self.losses[peer] += 1
@@ -667,7 +557,7 @@ class Cluster:
             return self.members.send_header(destination_node, header, payloads)
         if peer in self.remote_workers:
             return self.members.send(
-                destination_node, peer_messages.TO_WORKER, peer, payloads=(header, *payloads)
+                destination_node, peer_messages.ToWorker(peer), payloads=(header, *payloads)
             )
         return self.relays.send(peer, (header, *payloads))
 
@@ -675,7 +565,10 @@ class Cluster:
         """Announce the end of a local job to the other nodes, whose workers may have served it."""
         self._ended_jobs.append(job)
         for member in self.members.nodes:
-            self.members.send(member.node, peer_messages.JOB_ENDED, job)
+            self.members.send(member.node, peer_messages.JobEnded(job))
+
+    def _on_job_ended(self, _peer: bytes, message: peer_messages.JobEnded) -> None:
+        process_death.end_job(self.node, message.job)
 
     def process_died(self, process_id: bytes) -> None:
         """Clean up after a dead local process."""

@@ -16,17 +16,18 @@ that have not moved by then never will, and it does not wait at all if no other 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
+from zray.net.peer_router import Sender
 from zray.protocol import peer_messages
-from zray.protocol.ids import ActorId, NodeId, node_of
+from zray.protocol.ids import NodeId, node_of
 
-from .actor_manager.manager import ActorManager
-from .objects.remote_objects import RemoteObjects
-from .peers.members import Members
-from .processes.loop import Loop
-from .processes.registry import Processes
-from .scheduling.scheduler import Scheduler
+from .processes.loop import SWEEP_S
+
+if TYPE_CHECKING:
+    from .cluster import Cluster
+
 
 ANNOUNCE_S = 0.5
 """The interval at which the remaining blockers are announced to the other nodes."""
@@ -36,35 +37,14 @@ _STOPPED_MAX = 256
 
 
 class Draining:
-    """The draining of this node, and its knowledge of other draining nodes.
+    """The draining of this node, and its knowledge of other draining nodes."""
 
-    Args:
-        would_survive: returns whether this node's successor would take an actor over.
-        other_copies: JournalCopies.other_copies().
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        objects: RemoteObjects,
-        *,
-        loop: Loop,
-        scheduler: Scheduler,
-        actor_manager: ActorManager,
-        processes: Processes,
-        would_survive: Callable[[ActorId], bool] = lambda _actor: False,
-        other_copies: Callable[[], dict[ActorId, NodeId]] = dict,
-    ) -> None:
-        self._node = node
-        self._members = members
-        self._objects = objects
-        self._loop = loop
-        self._scheduler = scheduler
-        self._actor_manager = actor_manager
-        self._processes = processes
-        self._would_survive = would_survive
-        self._other_copies = other_copies
+    def __init__(self, cluster: Cluster) -> None:
+        node = cluster.node
+        self._cluster, self._members = cluster, cluster.members
+        self._node, self._loop, self._processes = node.node_id, node.loop, node.processes
+        self._scheduler, self._actor_manager = node.scheduler, node.actor_manager
+        self._objects = cluster.remote_objects
         self._begun_at = 0.0
         self._deadline: float | None = None
         self._force = False
@@ -77,6 +57,10 @@ class Draining:
         """The other draining nodes, each with its blockers."""
         self.stopped: deque[NodeId] = deque(maxlen=_STOPPED_MAX)
         """The last nodes that have stopped on request, with or without a drain."""
+        cluster.members.on(peer_messages.Drain, self.on_drain)
+        cluster.members.on(peer_messages.Leaving, self.on_leaving)
+        cluster.members.on_any_peer(peer_messages.Stopping, self.on_stopping)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     @property
     def waits_for(self) -> list[str] | None:
@@ -97,8 +81,11 @@ class Draining:
         """Have the next tick begin a forced drain. A signal handler may call this."""
         self._sigterm_timeout_s = timeout_s
 
+    def on_drain(self, _peer: NodeId, message: peer_messages.Drain) -> None:
+        self.begin(message.timeout_s, force=message.force)
+
     def begin(self, timeout_s: float, *, force: bool) -> None:
-        """Handle DRAIN: start draining, or replace the timeout of a drain in progress.
+        """Start draining, or replace the timeout of a drain in progress.
 
         Args:
             force: stop after the timeout even if something is lost, rather than cancel the drain.
@@ -132,7 +119,7 @@ class Draining:
         blockers = self.blockers()
         # The node with the other copy of a journal may have begun to drain at the same moment.
         is_early = loop.now < min(self._begun_at + ANNOUNCE_S, self._deadline)
-        if not blockers and not (is_early and self._other_copies()):
+        if not blockers and not (is_early and self._cluster.journal_copies.other_copies()):
             loop.stop("drained", is_requested=True)
         elif loop.now >= self._deadline or (self._is_final and self._is_futile()):
             if self._force:
@@ -166,7 +153,7 @@ class Draining:
             actor
             for actor_id, actor in self._actor_manager.actors.items()
             if (actor.details["detached"] or actor.survives_node)
-            and not self._would_survive(actor_id)
+            and not self._cluster.actor_failover.would_survive(actor_id)
         ]
         yield "drivers connected to it", len(self._processes.drivers)
         served = [each for each in self._actor_manager.actors.values() if each.is_served]
@@ -184,18 +171,21 @@ class Draining:
         is_known = self._loop.now >= self._begun_at + 2 * ANNOUNCE_S
         later = [other for other in self.others if is_known and other > self._node]
         yield "objects of a leaving node without a new owner", self._objects.changing_owner(later)
-        sole = sum(not other or self.leaves_first(other) for other in self._other_copies().values())
+        sole = sum(
+            not other or self.leaves_first(other)
+            for other in self._cluster.journal_copies.other_copies().values()
+        )
         yield "actors whose journal has no up-to-date copy on a node that stays", sole
 
     def _announce(self, blockers: list[str] | None) -> None:
         self._announced, self._announced_at = blockers, self._loop.now
         for member in list(self._members):
-            self._members.send(member, peer_messages.LEAVING, blockers)
+            self._members.send(member, peer_messages.Leaving(blockers))
 
     def announce_stop(self) -> None:
         """Tell the other nodes that the coming end of this node is no failure."""
         for member in list(self._members):
-            self._members.send(member, peer_messages.STOPPING)
+            self._members.send(member, peer_messages.Stopping())
 
     # -- other nodes -----------------------------------------------------------------------------
 
@@ -203,19 +193,23 @@ class Draining:
         """Return whether another node drains too, and will not wait for this one."""
         return node in self.others and node < self._node
 
-    def on_leaving(self, node: NodeId, blockers: list[str] | None) -> None:
+    def on_leaving(self, node: NodeId, message: peer_messages.Leaving) -> None:
         """Handle LEAVING: record another node's blockers. None means that its drain was
         cancelled."""
-        if blockers is None:
+        if message.waits_for is None:
             self.others.pop(node, None)
             self._objects.drain_cancelled(node)
         else:
-            self.others[node] = blockers
+            self.others[node] = message.waits_for
             # A node revokes a worker only once, possibly before its actors' replicas are complete.
             manager = self._actor_manager
             for worker, actors in list(manager.by_worker.items()):
                 if node_of(worker) == node and any(manager.actors[a].survives_node for a in actors):
                     manager.migrate(worker)
+
+    def on_stopping(self, sender: Sender, _message: peer_messages.Stopping) -> None:
+        """Record a requested stop. The GCS's notice of the departure may have overtaken it."""
+        self.stopped.append(sender.peer)
 
     def node_lost(self, node: NodeId) -> None:
         self.others.pop(node, None)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray import errors
@@ -29,12 +28,12 @@ from .gcs_client.leader_tracker import LeaderTracker
 from .gcs_client.leadership_transfer import VoterHandover
 from .gcs_client.proxy import GcsProxy
 from .gcs_client.session import REQUEST_TIMEOUT_S, Done, GcsSession
-from .gcs_client.tables import GcsTables
+from .processes.loop import SWEEP_S
 
 if TYPE_CHECKING:
     from zray.net.gcs_stream import GcsPeer
     from zray.net.peer_dealers import PeerDealers
-    from zray.net.peer_router import Sender
+    from zray.net.peer_router import Payload, Sender
     from zray.net.tcp_probe import Prober
 
     from .cluster import Cluster
@@ -79,6 +78,12 @@ class GcsService:
         """Handles operators' requests about the voters."""
         self.local_replica: ReplicaControl | None = None
         """None if this node cannot run a GCS process."""
+        cluster.members.on(peer_messages.GcsReplica, self.on_replica_request)
+        # The GCS decides membership, so its traffic must be possible before that.
+        cluster.members.on_any_peer(peer_messages.GcsLeader, self.on_leader)
+        cluster.members.on_any_peer(peer_messages.GcsRequest, self._on_request)
+        cluster.members.on_any_peer(peer_messages.GcsRaft, self._on_raft)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     def process_started(
         self,
@@ -98,20 +103,7 @@ class GcsService:
             bootstraps: assume that the process is the leader until it reports otherwise.
         """
         cluster = self._cluster
-        cluster.gcs_proxy = GcsProxy(
-            cluster.members,
-            cluster.node.loop,
-            process=process,
-            peer=peer,
-            prober=prober,
-            leader_tracker=self.leader_tracker,
-            links=links,
-            expected_at=cluster.key_list_sharing.expected_at,
-            is_authority=cluster.key_list_sharing.is_authority,
-            on_leader_info=self._on_local_leader,
-            on_frame=self._received,
-            on_progress=self._on_partial_frame,
-        )
+        cluster.gcs_proxy = GcsProxy(cluster, process, peer, prober, links)
         self.registration = MemberRegistration(
             self._request,
             voter=lambda: process.voter,
@@ -126,22 +118,46 @@ class GcsService:
                 each.address == address for each in cluster.members.values()
             ),
         )
-        cluster.gcs.process_started(cluster.gcs_proxy.send)
         if bootstraps:
-            self._on_local_leader(0, self.leader_tracker.own, [self.leader_tracker.own])
+            self.on_local_leader(0, self.leader_tracker.own, [self.leader_tracker.own])
+
+    def _on_request(
+        self, sender: Sender, message: peer_messages.GcsRequest, piece: Payload
+    ) -> None:
+        proxy = self._cluster.gcs_proxy
+        if proxy is None:
+            raise errors.RemoteProtocolError("GCS_REQUEST to a node without a GCS process")
+        try:
+            proxy.handle_call(sender, message.offset, message.nbytes, bytes(piece))
+        except errors.RemoteProtocolError:
+            if not self._cluster.has_left(sender.peer):
+                raise
+
+    def _on_raft(self, sender: Sender, message: peer_messages.GcsRaft, piece: Payload) -> None:
+        proxy = self._cluster.gcs_proxy
+        if proxy is None:
+            raise errors.RemoteProtocolError("GCS_RAFT to a node without a GCS process")
+        proxy.raft_transport.on_fragment(
+            sender, message.address, message.offset, message.nbytes, bytes(piece)
+        )
 
     # -- leader discovery ------------------------------------------------------------------------
 
-    def on_hello(self, address: str, location: list[Any]) -> None:
+    def on_hello(self, address: str, location: tuple[int, str, list[str]]) -> None:
         """Apply the GCS location that a node has sent in its LINK_HELLO."""
         self._update_leader(*location, source=address)
 
-    def on_leader(self, sender: Sender, term: int, leader: str, voters: list[str]) -> None:
+    def on_leader(self, sender: Sender, message: peer_messages.GcsLeader) -> None:
         """Handle GCS_LEADER: another node reports the current leader."""
         member = self._cluster.members.get(sender.peer)
-        self._update_leader(term, leader, voters, source="" if member is None else member.address)
+        self._update_leader(
+            message.term,
+            message.leader,
+            message.voters,
+            source="" if member is None else member.address,
+        )
 
-    def _on_local_leader(self, term: int, leader: str, voters: list[str]) -> None:
+    def on_local_leader(self, term: int, leader: str, voters: list[str]) -> None:
         """Apply the leader that the local GCS process reports."""
         self._update_leader(term, leader, voters, source=self.leader_tracker.own)
 
@@ -161,7 +177,7 @@ class GcsService:
         if source == self.leader_tracker.own:
             for member in list(cluster.members.values()):
                 cluster.members.send(
-                    member.node, peer_messages.GCS_LEADER, *self.leader_tracker.fields
+                    member.node, peer_messages.GcsLeader(*self.leader_tracker.fields)
                 )
 
     def _on_located(self) -> None:
@@ -177,23 +193,7 @@ class GcsService:
     def open_session(self) -> GcsConnection:
         """Create the node's session. The cluster's other components must exist."""
         cluster, node = self._cluster, self._cluster.node
-        gcs = GcsConnection(
-            node.node_id,
-            cluster.members,
-            cluster.membership,
-            loop=node.loop,
-            acl=cluster.key_list_sharing,
-            leader_tracker=self.leader_tracker,
-            new_id=partial(node.random_bytes, 16),
-            new_tables=partial(GcsTables, cluster),
-            request_join=self._request_join,
-            on_joined=self._joined,
-            lineage_replica=lambda: cluster.lineage.replication.first_backup,
-            on_successor=cluster.actor_failover.on_successor_changed,
-            perform=cluster.perform_membership,
-            dial=cluster.ensure_dialling,
-            stop_dialling=cluster.stop_dialling,
-        )
+        gcs = GcsConnection(cluster)
         if cluster.keys is not None and node.role is Role.NODE:
             self.key_list = AclSync(
                 gcs.session,
@@ -201,8 +201,6 @@ class GcsService:
                 is_leader=lambda: self.leader_tracker.is_leader_local,
                 voters=lambda: cluster.key_list_sharing.members_at(self.leader_tracker.voters),
             )
-        cluster.lineage.on_first_backup_changed = gcs.successor_registration.tick
-        cluster.lineage.is_successor_registered = cluster.actor_failover.is_successor_registered
         gcs.session.watch_loads(cluster.spillback_handlers.on_loads_published)
         return gcs
 
@@ -213,12 +211,13 @@ class GcsService:
 
     def request_replica(self, node: NodeId, is_wanted: bool) -> None:
         if node == self._cluster.node.node_id:
-            self.on_replica_request(node, is_wanted)
+            self.on_replica_request(node, peer_messages.GcsReplica(is_wanted))
         else:
-            self._cluster.members.send(node, peer_messages.GCS_REPLICA, is_wanted)
+            self._cluster.members.send(node, peer_messages.GcsReplica(is_wanted))
 
-    def on_replica_request(self, by: NodeId, is_wanted: bool) -> None:
+    def on_replica_request(self, by: NodeId, message: peer_messages.GcsReplica) -> None:
         """Handle GCS_REPLICA: start or stop keeping a replica of the GCS on this node."""
+        is_wanted = message.is_wanted
         if self.local_replica is None:
             return
         change = "now keeps" if is_wanted else "no longer keeps"
@@ -303,7 +302,7 @@ class GcsService:
 
     # -- the session -----------------------------------------------------------------------------
 
-    def _request_join(self, session: GcsSession, done: Done) -> None:
+    def request_join(self, session: GcsSession, done: Done) -> None:
         """Join, once the GCS has accepted the lease settings that this node was started with."""
         node = self._cluster.node
         settings = node.settings["cluster"]
@@ -348,20 +347,11 @@ class GcsService:
             role=node.role,
         )
 
-    def _joined(self, incarnation: int) -> None:
+    def joined(self, incarnation: int) -> None:
         """Record the incarnation with which this node has joined."""
         self._cluster.node.scheduler.spillback.incarnation = incarnation
         if self.registration is not None:
             self.registration.tick(self._cluster.node.loop.now)  # `zray-node start` waits for it.
-
-    def _received(self, frame: bytes) -> None:
-        """Pass a frame from the local GCS process to this node's own session."""
-        self._cluster.gcs.on_frame(frame)
-
-    def _on_partial_frame(self, now: float) -> None:
-        """Tell the session that the local GCS process is alive and in the middle of a large
-        frame."""
-        self._cluster.gcs.session.on_progress(now)
 
     def head(self) -> bytes:
         """Return the node that runs the only voter, or b"" if there are several or none is

@@ -49,7 +49,8 @@ class NodeIO(Struct):
     """The sockets to the transports of this node's processes."""
     listener: Listener
     """The unix socket that processes connect to."""
-    workers: WorkerPool
+    open_workers: Callable[..., WorkerPool]
+    """Takes the three callbacks of WorkerPool."""
     segment: Segment
     spill: SpillStore
     spill_thread: SpillThread

@@ -13,7 +13,7 @@ means that the process has died. One iteration of the loop has this order:
 3. If any RPCs were deferred, read the streams once more and then handle those RPCs.
 4. Handle the messages of other nodes (Cluster.serve()).
 5. Handle the inbox messages from step 1.
-6. Run the timers that are due, and twice a second the sweep.
+6. Tick the state machines, and fire the loop's timers, which resume the coroutines that sleep.
 7. Run spillback and flush the GCS session (Cluster.after_iteration()).
 8. Carry out the commands of the state machines until none are left, and commit the local tables.
 
@@ -62,20 +62,19 @@ from zray.protocol.roles import Role
 
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
+from .failover import object_recovery
 from .failover.disk_jobs import DiskJobs
 from .failover.journaled_names import JournaledNames
 from .failover.lost_jobs import LostJobs
-from .failover.object_recovery import lost_object_outcome, maintain_lineage
 from .failover.revival import Revival
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers import preloading
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
-from .handlers.process_death import end_owned_work, process_died
+from .handlers.process_death import process_died
 from .handlers.process_messages import MESSAGE_HANDLERS
 from .handlers.process_rpc import (
     RPC_HANDLERS,
-    code_arrived,
 )
 from .memory_monitor import MemoryMonitor
 from .objects.directory import ObjectDirectory
@@ -143,79 +142,37 @@ class Node:
         self.will_restart = False
         """Whether this process restarts the node after the loop has ended."""
         self.loop, self.output_log = io.loop, io.output_log
-        self._set_up_tables(io)
-        self._set_up_processes(io)
-        self._malformed = 0
-        self.deferred_calls = DeferredRpcs(lambda process, packed: self.handle_rpc(process, packed))
-        self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
-        """The REMOVE_REF calls to apply after the streams have been read once more."""
-        self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
-        self.queries = PeerQueries(self)
-        self.shared_tables: SharedTables = StandaloneTables(self)
-        """join() replaces these tables with those of the GCS."""
-        self.fate_sharing = FateSharing(
-            self.node_id, self.scheduler, self.actor_manager, partial(end_owned_work, self)
-        )
-        self.placement_groups = PlacementGroupManager(
-            self.node_id,
-            self.resources,
-            loop=self.loop,
-            sender=self.sender,
-            processes=self.processes,
-            scheduler=self.scheduler,
-            actor_manager=self.actor_manager,
-            log_forwarder=self.log_forwarder,
-            job_of=self.job_of,
-            owner_of=self.fate_sharing.owner_of,
-            watch_owner=self.fate_sharing.watch,
-            random_bytes=self.random_bytes,
-        )
-        self._set_up_revival(io)
-        self.autoscaler = AutoscalerStatus()
-        self.deadlock_detector = DeadlockMonitor(self)
+        self.role = Role((settings.get("cluster") or {}).get("role", Role.NODE))
+        self.local_tables: LocalTables = io.local_tables
         self.cluster: Cluster | None = None
         """Set by join(); None on a standalone node."""
         self.on_ready: Callable[[], None] | None = None
         """Called once, when the first worker is ready or after a timeout of one second."""
         self._ready_by = self.loop.now + _READY_S
         self._join_by = self.loop.now + _JOIN_S
-        self.loop.call_every(SWEEP_S, self._sweep)
         self._next_tick = 0.0
         self._deferred_forks: list[Fork] = []
         """The forks that have failed. The next sweep retries them."""
         self._fork_warned_at = float("-inf")
-        preloading.install(self, self.settings.get("preload"))
-        self.scheduler.start_pool()
-        perform_all(self)
+        self._malformed = 0
+        self.deferred_calls = DeferredRpcs(lambda process, packed: self.handle_rpc(process, packed))
+        self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
+        """The REMOVE_REF calls to apply after the streams have been read once more."""
+        self.loop.call_every(SWEEP_S, self._sweep)  # The timers of all components follow this one.
 
-    def _set_up_tables(self, io: NodeIO) -> None:
-        settings, resources = self.settings, io.resources
-        self.resources = ResourcePools(resources.total, resources.gpu_ids)
-        self.role = Role((settings.get("cluster") or {}).get("role", Role.NODE))
-        cpus = max(1, resources.total.get("CPU", 0) // 10000)
-        self.scheduler = Scheduler(
-            self.resources,
-            pool_size=min(cpus, 64) if self.role is Role.NODE else 0,
-            node=self.node_id,
-            labels=settings.get("labels"),
-            runs_work=self.role is Role.NODE,
+        # Objects.
+        self.objects: ObjectDirectory = ObjectDirectory(
+            b"" if settings.get("cluster") is None else self.node_id,
+            replica_node=lambda: (
+                self.cluster.actor_failover.replica_node() if self.cluster else None
+            ),
+            lost_error=object_recovery.lost_object_outcome,
         )
-        self.objects = ObjectDirectory(b"" if settings.get("cluster") is None else self.node_id)
-        self.scheduler.feasibility.admission.awaits_object = self.objects.is_waiting
-        self.restart_pins = RestartPins(self.objects)
-        self.actor_manager = ActorManager(
-            shared_workers_max=cpus,
-            is_referenced=lambda actor: actor in self.objects.entries,
-            clock=lambda: self.loop.now,
-        )
-        self.actor_manager.untried_node = self.scheduler.feasibility.untried_node
-        self.actor_terminations = ActorTerminations(self.actor_manager)
         self.objects.owner_died_outcome = error_outcome(
             errors.OwnerDiedError(
                 "the process that was to make this object died before it had a value"
             )
         )
-        self.objects.reconstruction.lost_error = lost_object_outcome
         self.objects.lost_outcome = error_outcome(
             errors.ObjectLostError(
                 "the node does not have this object: its last reference was given up"
@@ -230,20 +187,40 @@ class Node:
             unpin=self._unpin,
             wake=self.loop.wakeup.set,
         )
-        self.scheduler.feasibility.admission.awaits_memory = self.store.is_waiting_for_space
-        self.local_tables: LocalTables = io.local_tables
+        self.restart_pins = RestartPins(self.objects)
 
-    def _set_up_processes(self, io: NodeIO) -> None:
+        # Tasks and actors.
+        self.resources = ResourcePools(io.resources.total, io.resources.gpu_ids)
+        cpus = max(1, io.resources.total.get("CPU", 0) // 10000)
+        self.scheduler: Scheduler = Scheduler(
+            self.resources,
+            pool_size=min(cpus, 64) if self.role is Role.NODE else 0,
+            node=self.node_id,
+            labels=labels,
+            runs_work=self.role is Role.NODE,
+            awaits_object=self.objects.is_waiting,
+            awaits_memory=self.store.is_waiting_for_space,
+            is_partitioned=lambda node: (
+                self.cluster is not None and self.cluster.membership.is_partitioned(node)
+            ),
+        )
+        self.actor_manager: ActorManager = ActorManager(
+            shared_workers_max=cpus,
+            is_referenced=lambda actor: actor in self.objects.entries,
+            clock=lambda: self.loop.now,
+            untried_node=self.scheduler.feasibility.untried_node,
+            is_node_available=lambda node: (
+                self.cluster is None or self.cluster.journals.is_available(node)
+            ),
+        )
+        self.actor_terminations = ActorTerminations(self.actor_manager)
+        self.fate_sharing = FateSharing(self)
+        self.placement_groups = PlacementGroupManager(self)
+
+        # Local processes.
         self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
         self.processes = Processes()
-        self.sender = ProcessSender(
-            self.node_id,
-            self.loop,
-            self.peers,
-            self.processes,
-            read_control_channel=self._read_control_channel,
-            read_rpc_stream=self._read_rpc_stream,
-        )
+        self.sender = ProcessSender(self)
         self.log_forwarder = LogForwarder(
             self.node_id,
             self.sender,
@@ -252,8 +229,11 @@ class Node:
             log=self.output_log,
         )
         self.driver_exits = DriverExits(self.loop)
-        self.workers = io.workers
-        self.workers.on_lines = self.log_forwarder.add
+        self.workers = io.open_workers(
+            on_lines=self.log_forwarder.add,
+            on_forked=partial(preloading.worker_forked, self),
+            on_preloaded=partial(preloading.imports_ended, self),
+        )
         self.memory_monitor = MemoryMonitor(
             self.scheduler,
             self.workers,
@@ -271,21 +251,34 @@ class Node:
         )
         self.loop.register(self.inbox.descriptor, READABLE)
 
-    def _set_up_revival(self, io: NodeIO) -> None:
+        # Names, and what outlives a restart.
+        self.shared_tables: SharedTables = StandaloneTables(self)
+        """join() replaces these tables with those of the GCS."""
         self.replica_syncs = DiskJobs(self.loop)
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self)
         self.lost_jobs = LostJobs(self, io.restart_jobs)
+
+        # The state API.
+        self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
+        self.queries = PeerQueries(self)
+        self.autoscaler = AutoscalerStatus()
+        self.deadlock_detector = DeadlockMonitor(self)
+
+        preloading.start_for_node(self, self.settings.get("preload"))
+        self.scheduler.start_pool()
+        perform_all(self)
 
     def join(self, cluster: Cluster) -> None:
         """Complete a cluster node, before its event loop runs."""
         self.cluster = cluster
         self.shared_tables = cluster.gcs.tables
         self.scheduler.spillback.in_cluster = True
-        self.fate_sharing.subscriptions = cluster.actor_subscriptions
-        self.placement_groups.join(cluster.members, cluster.membership, cluster.gcs.session)
-        self.revival.join(cluster.gcs.session)
-        self.placement_groups.is_adding_node = self.autoscaler.is_adding_node
+        self.placement_groups.join(cluster)
+        self.revival.join(cluster)
+        self.queries.join(cluster)
+        self.log_forwarder.join(cluster)
+        object_recovery.join(cluster)
 
     # -- polling ---------------------------------------------------------------------------------
 
@@ -440,20 +433,15 @@ class Node:
         self.scheduler.sweep(now, WORKER_IDLE_S)
         self.memory_monitor.sample(now)
         self.local_tables.flush(self.clock())
-        maintain_lineage(self)
+        object_recovery.maintain_lineage(self)
         self._sweep_starting(now)
         if self._deferred_forks:
             forks, self._deferred_forks = self._deferred_forks, []
             self.scheduler.commands.extend(forks)
         self.handshakes.tick(now)
-        self.fate_sharing.tick()
         self._sweep_jobs()
         self.actor_terminations.tick(now)
-        self.revival.tick()
-        self.deadlock_detector.tick()
         self.log_forwarder.flush_repeats()
-        if self.cluster is not None:
-            self.cluster.tick()
         if self.workers.zygote_died and self.loop.stopping is None:
             self.loop.stop("the zygote died")
         if os.getppid() != self.settings.get("parent", os.getppid()):
@@ -563,6 +551,8 @@ class Node:
             self.scheduler.worker_ready(process_id)
 
     def _read_control_channel(self, process: Process) -> None:
+        if process.control_channel.outbound_bytes and process.control_channel.flush():
+            self.loop.modify(process.control_channel.fileno(), READABLE)
         try:
             _received, alive = process.control_channel.drain()
         except errors.RemoteProtocolError as error:
@@ -575,6 +565,8 @@ class Node:
         calls = process.rpc_stream
         if calls is None:
             return
+        if calls.outbound_bytes and calls.flush():
+            self.loop.modify(calls.fileno(), READABLE)
         try:
             received, alive = calls.drain()
         except errors.RemoteProtocolError as error:
@@ -618,9 +610,6 @@ class Node:
             self._fork_warned_at = self.loop.now
             print(f"a worker can't be started now: {error}", flush=True)
         self._deferred_forks.append(command)
-
-    def code_arrived(self, function: bytes, code: bytes) -> None:
-        code_arrived(self, function, code)
 
     def process_died(self, process_id: bytes, reason: str) -> None:
         """Handle the death of a driver or worker. All cleanup starts here."""

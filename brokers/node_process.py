@@ -153,7 +153,9 @@ def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
         context=context,
         inbox=node_sockets.NodeRouter(context, node_sockets.ipc_endpoint(directory, "node")),
         peers=node_sockets.ProcessDealers(context, tokens.routing_id(secret, process)),
-        workers=WorkerPool(zygote, node=process, watch=loop.watch, unwatch=loop.unwatch),
+        open_workers=partial(
+            WorkerPool, zygote, node=process, watch=loop.watch, unwatch=loop.unwatch
+        ),
         listener=unix_stream.Listener(
             os.path.join(directory, "node.sock"), descriptor_reserve=ACCEPT_RESERVE
         ),

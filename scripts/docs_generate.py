@@ -54,6 +54,12 @@ def meaning_of(record: Any) -> str:
     return " ".join(record.__doc__.split())
 
 
+def route_of(kind: Any) -> str:
+    if hasattr(kind, "senders"):
+        return f"{', '.join(sorted(kind.senders))} → node"
+    return f"{kind.sender} → {kind.receiver}"
+
+
 def message_table(kinds: Iterable[Any]) -> list[str]:
     """Return the table of these message classes."""
     from zray.protocol.codec import kind_of, name_of
@@ -64,7 +70,7 @@ def message_table(kinds: Iterable[Any]) -> list[str]:
             (
                 kind_of(each),
                 f"**{name_of(each)}**",
-                f"{each.sender} → {each.receiver}",
+                route_of(each),
                 fields_of(each),
                 each.payload or "none",
                 meaning_of(each),
@@ -124,33 +130,13 @@ def protocol_page() -> str:
         ("record", "fields", "meaning"),
         sorted((each.__name__, fields_of(each), meaning_of(each)) for each in records),
     )
-    body += ["## Channel: link", "", about(peer_messages)[1].partition("\nlink ")[2].strip(), ""]
-    body += table(
-        ("kind", "message", "fields", "payload", "meaning"),
-        [
-            (row.kind, f"**{row.name}**", ", ".join(row.fields), row.payload or "none", row.text)
-            for row in peer_messages.PEER_MESSAGES
-        ],
-    )
-    body += also_on_links(peer_messages)
+    body += ["## Channel: link", "", about(peer_messages)[1], ""]
+    body += message_table(codec.kinds_of(peer_messages.PeerMessage))
     sentence, details = about(transfer_messages)
     body += ["## Bulk ports", "", sentence, "", "```", details, "```"]
     return page(
         "Protocol", "zray/protocol", "The messages within a node and between nodes.", "", *body
     )
-
-
-def also_on_links(tables: Any) -> list[str]:
-    """Describe the process messages that a node relays unchanged to other nodes."""
-
-    def names(kinds: Iterable[int]) -> str:
-        return ", ".join(f"**{tables.PEER_ROWS[kind].name}**" for kind in kinds)
-
-    return [
-        f"On behalf of its processes a node also sends {names(tables.AS_CLIENT)};"
-        f" to another node's processes, through that node, {names(tables.AS_OWNER_NODE)}.",
-        "",
-    ]
 
 
 # ---------------------------------------------------------------------------------------- limits

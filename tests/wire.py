@@ -1,9 +1,11 @@
-"""Decodes the headers of local messages, as their receivers do."""
+"""Decodes the headers of messages, as their receivers do."""
 
 import msgpack
 
+from zray.brokers.peers.validation import DECODER
 from zray.protocol import messages
 from zray.protocol.codec import Decoder, encode, kind_of, kinds_of
+from zray.protocol.peer_messages import LinkHello
 
 decode = Decoder(kinds_of(messages.LocalMessage)).decode
 
@@ -22,3 +24,14 @@ def plain(header):
 def forged(message_type, *fields):
     """Return a header with arbitrary fields, which the message's constructor might refuse."""
     return msgpack.packb([kind_of(message_type), *fields])
+
+
+def forged_peer(message_type, *fields):
+    """Do as forged() does. The only field of a LinkHello is its details."""
+    return forged(message_type, *((112, 0) if message_type is LinkHello else ()), *fields)
+
+
+def plain_peer(header):
+    """Do as plain() does, for a peer message."""
+    _kind, *fields = msgpack.unpackb(header, strict_map_key=False)
+    return [type(DECODER.decode(header)), *fields]

@@ -8,49 +8,28 @@ bytes. `zray-node drain`, `stop` and `status` read the number of copies from her
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
-from typing import Protocol
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from zray.protocol.ids import ActorId, NodeId
 
-from .manager import ALIVE, Actor, ActorManager
-from .spec_replication import SpecReplication
+from ..processes.loop import SWEEP_S
+from .manager import ALIVE, Actor
 
-
-class _Replication(Protocol):
-    """The part of JournalReplication that this module uses."""
-
-    def request(self, actor: ActorId, source: NodeId) -> None: ...
-    def stop(self, actor: ActorId) -> None: ...
-    def replica_nodes(self) -> dict[ActorId, NodeId | None]: ...
+if TYPE_CHECKING:
+    from ..cluster import Cluster
 
 
 class JournalCopies:
-    """One node's view of where the up-to-date copies of journals are.
+    """One node's view of where the up-to-date copies of journals are."""
 
-    Args:
-        linked: the reachable nodes.
-        is_dead: returns whether the GCS has declared a node dead.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        manager: ActorManager,
-        specs: SpecReplication,
-        replication: _Replication,
-        *,
-        linked: Container[NodeId],
-        is_dead: Callable[[NodeId], bool],
-    ) -> None:
-        self._node = node
-        self._manager = manager
-        self._specs = specs
-        self._replication = replication
-        self._linked = linked
-        self._is_dead = is_dead
+    def __init__(self, cluster: Cluster) -> None:
+        self._node, self._manager = cluster.node.node_id, cluster.node.actor_manager
+        self._specs, self._replication = cluster.actor_failover.spec_replication, cluster.journals
+        self._linked, self._membership = cluster.members, cluster.membership
         self._owned: dict[ActorId, Actor] = {}
         """This node's actors with survives="node"."""
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     def actor_changed(self, actor_id: ActorId) -> None:
         """Start or stop replication after an actor of this node has started, moved or died."""
@@ -74,7 +53,9 @@ class JournalCopies:
     def _is_source(self, actor: Actor) -> bool:
         """Return whether this node has the primary copy, which it replicates to its successor."""
         journal_node = actor.journal_node
-        return journal_node == self._node or (actor.has_replica and self._is_dead(journal_node))
+        return journal_node == self._node or (
+            actor.has_replica and self._membership.is_dead(journal_node)
+        )
 
     def _request(self, actor: Actor) -> None:
         source = self._node if self._is_source(actor) else actor.journal_node

@@ -47,7 +47,7 @@ class JournalCollector:
 
     async def _collect(self, actor: ActorId) -> None:
         if await self._is_dead(actor):
-            self._cluster.journals.on_actor_died(self._node.node_id, actor)
+            self._cluster.journals.on_actor_died(actor)
 
     async def _is_dead(self, actor: ActorId) -> bool:
         cluster, membership = self._cluster, self._cluster.membership

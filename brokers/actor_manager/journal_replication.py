@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from zray.host.fsync import sync_directory
+from zray.net.peer_router import Payload
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 from zray.protocol.packing import unpackb
@@ -83,6 +84,13 @@ class JournalReplication:
         self._unwritten: dict[ActorId, tuple[int, str]] = {}
         """The actors that are to restart here but whose journal could not be written: the bytes
         that it needs, and the error."""
+        cluster.members.on(peer_messages.ReplicateJournal, self.on_replicate_journal)
+        cluster.members.on(peer_messages.JournalPart, self.on_part)
+        cluster.members.on(peer_messages.JournalPartAck, self.on_ack)
+        cluster.members.on(peer_messages.JournalRefused, self.on_refused)
+        cluster.members.on(peer_messages.JournalRestore, self.on_transferred_part)
+        cluster.members.on(peer_messages.JournalRestored, self.on_journal_restored)
+        cluster.members.on(peer_messages.JournalDelete, self.on_journal_delete)
 
     # -- on the executing node -------------------------------------------------------------------
 
@@ -91,10 +99,13 @@ class JournalReplication:
         if source == self._node_id:
             self.start(actor)
         else:
-            self._members.send(source, peer_messages.REPLICATE_JOURNAL, actor)
+            self._members.send(source, peer_messages.ReplicateJournal(actor))
+
+    def on_replicate_journal(self, _peer: NodeId, message: peer_messages.ReplicateJournal) -> None:
+        self.start(message.actor)
 
     def start(self, actor: ActorId) -> None:
-        """Handle REPLICATE_JOURNAL: keep a replica of a journal, although no reply waits for it."""
+        """Keep a replica of a journal, although no reply waits for it."""
         if actor not in self._replicas and not is_partial(journal_path(self._directory, actor)):
             self._replicas[actor] = replica = _Replica()
             self._send_next_part(actor, replica)
@@ -148,7 +159,7 @@ class JournalReplication:
             del self._replicas[actor]  # The actor has ended.
             return
         replica.is_dirty, replica.is_last_part = not part.page, bool(part.page)
-        replica.in_flight = self._send(replica_node, peer_messages.JOURNAL_PART, actor, part)
+        replica.in_flight = self._send(replica_node, peer_messages.JournalPart, actor, part)
         # If the node is unreachable, retry later.
         replica.is_dirty = replica.is_dirty or not replica.in_flight
 
@@ -197,18 +208,20 @@ class JournalReplication:
                 return f"its replies wait until {replica_name} has a copy of its journal{why}"
         return ""
 
-    def _send(self, node: NodeId, kind: int, actor: ActorId, part: JournalPart, /) -> bool:
-        fields = (part.file, part.is_first, part.begin, part.done, part.started)
-        return self._members.send(node, kind, actor, *fields, payloads=(part.data, part.page))
+    def _send(
+        self, node: NodeId, kind: type[peer_messages.JournalData], actor: ActorId, part: JournalPart
+    ) -> bool:
+        message = kind(actor, part.file, part.is_first, part.begin, part.done, part.started)
+        return self._members.send(node, message, (part.data, part.page))
 
-    def on_ack(self, replica_node: NodeId, actor: ActorId, *at: int) -> None:
+    def on_ack(self, replica_node: NodeId, ack: peer_messages.JournalPartAck) -> None:
         """Handle JOURNAL_PART_ACK: release the replies that the replica covers, and send the next
         part."""
-        file, end, done, begun = at
+        actor = ack.actor
         replica = self._replicas.get(actor)
         if replica is None or replica.node != replica_node:
             return
-        replica.file, replica.end, replica.in_flight, replica.error = file, end, False, ""
+        replica.file, replica.end, replica.in_flight, replica.error = ack.file, ack.end, False, ""
         if replica.is_last_part and not replica.is_complete:
             replica.is_complete = True
             self._cluster.actor_failover.on_journal_replicated(actor, self._node_id)
@@ -216,14 +229,15 @@ class JournalReplication:
                 with contextlib.suppress(OSError, DamagedJournalError):
                     self._node.objects.replication.replicate(self.objects_of(actor))
         if replica.is_last_part:
-            self._commit(actor, replica, [self._node_id, replica_node], done, begun)
+            self._commit(actor, replica, [self._node_id, replica_node], ack.done, ack.started)
         self._send_next_part(actor, replica)
 
-    def on_refused(self, peer: NodeId, actor: ActorId, reason: str) -> None:
+    def on_refused(self, peer: NodeId, message: peer_messages.JournalRefused) -> None:
         """Handle JOURNAL_REFUSED.
 
         tick() resends a refused part of a replica. A journal for a restart is resent here, at once.
         """
+        actor, reason = message.actor, message.reason
         replica = self._replicas.get(actor)
         if replica is not None and replica.node == peer:
             replica.in_flight, replica.is_dirty, replica.error = False, True, reason
@@ -239,7 +253,7 @@ class JournalReplication:
 
     def _refuse(self, node: NodeId | None, actor: ActorId, reason: str) -> None:
         if node:
-            self._members.send(node, peer_messages.JOURNAL_REFUSED, actor, reason)
+            self._members.send(node, peer_messages.JournalRefused(actor, reason))
 
     def node_joined(self, replica_node: NodeId) -> None:
         """Restart replication to a node that has reconnected, because a part may have been lost."""
@@ -263,8 +277,12 @@ class JournalReplication:
         matches = filter(None, map(_JOURNAL_NAME.fullmatch, names))
         return sorted({bytes.fromhex(match[1]) for match in matches})
 
-    def on_actor_died(self, _owner_node: NodeId, actor: ActorId) -> None:
-        """Handle JOURNAL_DELETE: delete the journal of a dead actor."""
+    def on_journal_delete(self, _peer: NodeId, message: peer_messages.JournalDelete) -> None:
+        self.on_actor_died(message.actor)
+        self._node.restart_pins.release(message.actor)
+
+    def on_actor_died(self, actor: ActorId) -> None:
+        """Delete the journal of a dead actor."""
         self._replicas.pop(actor, None)
         self._unacknowledged.pop(actor, None)
         self._node.revival.remove_journal(actor)
@@ -279,8 +297,11 @@ class JournalReplication:
         named = [unpackb(data) for _kind, data in read_journal(path, kind=PINNED_OBJECTS)]
         return list(dict.fromkeys(object_id for each in named for object_id in each))
 
-    def on_part(self, executing_node: NodeId, actor: ActorId, part: JournalPart) -> None:
+    def on_part(
+        self, executing_node: NodeId, message: peer_messages.JournalPart, *payloads: Payload
+    ) -> None:
         """Handle JOURNAL_PART: append to the replica and acknowledge."""
+        actor, part = message.actor, _part_of(message, *payloads)
         if not self._is_source(executing_node, actor):
             # Either the actor has restarted on another node and this part is stale, or this node
             # does not know of a failover of its owner node yet.
@@ -341,7 +362,7 @@ class JournalReplication:
             if self._source_of(actor, part):
                 del self._unacknowledged[actor]
                 progress = (part.file, part.begin + len(part.data), part.done, part.started)
-                self._members.send(source, peer_messages.JOURNAL_PART_ACK, actor, *progress)
+                self._members.send(source, peer_messages.JournalPartAck(actor, *progress))
 
         source, _part = self._unacknowledged[actor]
         if part.page:
@@ -368,14 +389,17 @@ class JournalReplication:
             drop_partial(path)  # The node that was to complete the copy is dead.
         while executing_node != self._node_id and os.path.exists(path):
             part = read_part(path, file, end, _PART_BYTES)
-            self._send(executing_node, peer_messages.JOURNAL_RESTORE, actor, part)
+            self._send(executing_node, peer_messages.JournalRestore, actor, part)
             file, end = part.file, part.begin + len(part.data)
             if part.page:
                 return
 
-    def on_transferred_part(self, owner_node: NodeId, actor: ActorId, part: JournalPart) -> None:
+    def on_transferred_part(
+        self, owner_node: NodeId, message: peer_messages.JournalRestore, *payloads: Payload
+    ) -> None:
         """Handle JOURNAL_RESTORE: store a part of the journal of an actor that is to restart
         here."""
+        actor, part = message.actor, _part_of(message, *payloads)
         if part.is_first:
             self._unwritten.pop(actor, None)
             self._unacknowledged.pop(actor, None)
@@ -388,7 +412,15 @@ class JournalReplication:
             self._unwritten[actor] = part.begin + len(part.data), str(error)
         else:
             if part.page:
-                self._members.send(owner_node, peer_messages.JOURNAL_RESTORED, actor)
+                self._members.send(owner_node, peer_messages.JournalRestored(actor))
+
+    def on_journal_restored(self, peer: NodeId, message: peer_messages.JournalRestored) -> None:
+        self._node.actor_manager.journal_transferred(peer, message.actor)
+
+
+def _part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:
+    place = (message.file, message.is_first, message.start)
+    return JournalPart(*place, bytes(data), bytes(page), message.done, message.started)
 
 
 def _restore_part(path: str, part: JournalPart) -> None:

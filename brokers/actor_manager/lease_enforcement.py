@@ -7,23 +7,20 @@ workers whose lease has expired.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
-from msgspec.structs import astuple
-
-from zray.net.node_sockets import ProcessDealers
 from zray.protocol import peer_messages
-from zray.protocol.codec import kind_of
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.store.lease_table import SLOTS, LeaseTable
 
-from ..peers.members import Members
-from ..peers.membership import Membership
-from ..processes.loop import Loop
-from ..processes.worker_pool import WorkerPool
 from .fencing import ActorFences, FreeName
 from .leases import ActorLeases
-from .manager import ActorManager, Start
+from .manager import Start
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _TICK_S = 0.1
 _UNGUARDED = 0
@@ -37,34 +34,15 @@ class LeaseEnforcement:
     """The actor leases of one node, both as an executing node and as an owner node.
 
     Args:
-        membership: supplies this node's own lease from the GCS.
-        peers: the sockets to this node's processes.
         table: the shared table of expiry times that the zygote enforces.
-        free_name: called with a dead actor whose name may be reused.
     """
 
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        membership: Membership,
-        *,
-        loop: Loop,
-        actor_manager: ActorManager,
-        workers: WorkerPool,
-        peers: ProcessDealers,
-        table: LeaseTable,
-        free_name: Callable[[ActorId], None],
-    ) -> None:
-        self._node = node
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._actor_manager = actor_manager
-        self._workers = workers
-        self._peers = peers
-        self._free_name = free_name
-        self.leases = ActorLeases(node)
+    def __init__(self, cluster: Cluster, table: LeaseTable) -> None:
+        node = cluster.node
+        self._cluster, self._node, self._loop = cluster, node.node_id, node.loop
+        self._members, self._membership = cluster.members, cluster.membership
+        self._actor_manager, self._workers = node.actor_manager, node.workers
+        self.leases = ActorLeases(node.node_id)
         self.fences = ActorFences()
         self.table = table
         self.table.set_expiry(_UNGUARDED, float("inf"))
@@ -76,6 +54,9 @@ class LeaseEnforcement:
         self._settled_at: dict[ProcessId, float] = {}
         """For each remote worker taken over in a failover, the time by which any other incarnation
         of its actor has stopped."""
+        cluster.members.on(peer_messages.RenewActorLease, self.on_renew)
+        cluster.members.on(peer_messages.ActorLeaseRenewed, self.on_renewed)
+        cluster.members.on(peer_messages.WorkersExited, self.on_workers_ended)
 
     # -- periodic work ---------------------------------------------------------------------------
 
@@ -109,15 +90,14 @@ class LeaseEnforcement:
 
     def _perform(self) -> None:
         fences, members = self.fences, self._members
-        for message in self.leases.outbox.take():
-            if message.peer in members:
-                members.send(
-                    message.peer, kind_of(type(message.message)), *astuple(message.message)
-                )
+        for send in self.leases.outbox.take():
+            assert isinstance(send.message, peer_messages.PeerMessage)
+            if send.peer in members:
+                members.send(send.peer, send.message)
         commands, fences.commands = fences.commands, []
         for command in commands:
             if isinstance(command, FreeName):
-                self._free_name(command.actor)
+                self._cluster.gcs.tables.free_name(command.actor)
             else:
                 self._actor_manager.worker_stopped(command.worker)
 
@@ -207,7 +187,7 @@ class LeaseEnforcement:
             each for each in self._buffered if self.leases.owner_nodes[each] == owner_node
         ]:
             for header, payloads in self._buffered.pop(worker):
-                self._peers.send(worker, header, payloads)
+                self._cluster.node.peers.send(worker, header, payloads)
 
     # -- as the owner node -----------------------------------------------------------------------
 
@@ -269,26 +249,26 @@ class LeaseEnforcement:
 
     # -- messages from other nodes ---------------------------------------------------------------
 
-    def on_renew(self, executing_node: NodeId, stamp: float) -> None:
-        """Handle RENEW_ACTOR_LEASE."""
-        self.leases.on_renew(executing_node, stamp, self._loop.now)
+    def on_renew(self, executing_node: NodeId, message: peer_messages.RenewActorLease) -> None:
+        self.leases.on_renew(executing_node, message.stamp, self._loop.now)
         self._perform()
 
-    def on_renewed(self, owner_node: NodeId, stamp: float, lease_s: float) -> None:
-        """Handle ACTOR_LEASE_RENEWED."""
-        self.leases.on_renewed(owner_node, stamp, lease_s, self._loop.now)
+    def on_renewed(self, owner_node: NodeId, message: peer_messages.ActorLeaseRenewed) -> None:
+        self.leases.on_renewed(owner_node, message.stamp, message.lease_s, self._loop.now)
         slot = self._slots.get(owner_node)
         if slot is not None:
             self.table.set_expiry(slot, self.leases.expires_at(owner_node))
         if self._buffered and self.may_run(owner_node):
             self._deliver_buffered(owner_node)
 
-    def on_workers_ended(self, executing_node: NodeId) -> None:
+    def on_workers_ended(
+        self, executing_node: NodeId, _message: peer_messages.WorkersExited
+    ) -> None:
         """Handle WORKERS_EXITED: no worker runs on that node any more, so its lease is void."""
         self.leases.promised_until.pop(executing_node, None)
 
     def close(self, *, all_ended: bool) -> None:
         """Shut down. If all workers are dead, tell the other nodes, so that they need not wait."""
         for member in self._members if all_ended else ():
-            self._members.send(member, peer_messages.WORKERS_EXITED)
+            self._members.send(member, peer_messages.WorkersExited())
         self.table.close()

@@ -362,16 +362,16 @@ class ActorManager:
         shared_workers_max: int,
         is_referenced: Callable[[ActorId], bool] = lambda _actor: False,
         clock: Callable[[], float] = lambda: 0.0,
+        untried_node: Callable[[NodeConstraints, dict[str, int]], NodeId | None] = lambda *_: None,
+        is_node_available: Callable[[NodeId], bool] = lambda _node: True,
     ) -> None:
         self.clock = clock
         self._backoffs: list[tuple[float, ActorId]] = []
         """A heap of the actors that wait for their `restart_at`. Some may have died."""
         self._is_referenced = is_referenced
-        self.untried_node: Callable[[NodeConstraints, dict[str, int]], NodeId | None] = (
-            lambda _where, _amounts: None
-        )
+        self.untried_node = untried_node
         """Feasibility.untried_node() of the node's scheduler."""
-        self.is_node_available: Callable[[NodeId], bool] = lambda _node: True
+        self.is_node_available = is_node_available
         """Returns whether an actor can restart on a node that has its journal."""
         self.actors: dict[ActorId, Actor] = {}
         self.by_worker: dict[ProcessId, set[ActorId]] = {}

@@ -13,6 +13,8 @@ from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
 
+from .termination import KILLED
+
 if TYPE_CHECKING:
     from ..cluster import Cluster
 
@@ -27,6 +29,9 @@ class RemoteActors:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._node = cluster, cluster.node
+        cluster.members.on_request(peer_messages.ActorRequest, self._on_request)
+        cluster.members.spawn_on(peer_messages.WatchActor, self._on_watch)
+        cluster.members.spawn_on(peer_messages.KillActor, self._on_kill)
 
     async def owner_node(self, actor: ActorId) -> NodeId:
         """Wait until an actor's owner node is reachable. Return b"" if the actor has none.
@@ -53,16 +58,34 @@ class RemoteActors:
             await cluster.gcs.tables.wait_registered(actor)
             return await node.actor_terminations.settled(actor, node.loop.now)
         try:
-            count, error = await cluster.members.request(
-                owner_node, peer_messages.ACTOR_REQUEST, actor
-            )
+            request = peer_messages.ActorRequest(actor=actor)
+            reply = await cluster.members.request(owner_node, request, peer_messages.ActorReply)
         except errors.ClusterError:
             if cluster.successors.owner_node_of(actor) == b"":
                 return 0
             raise _unreachable_error(actor, owner_node) from None
-        if error:
-            raise errors.ActorUnavailableError(error, actor_id=actor.hex())
-        return int(count)
+        if reply.error:
+            raise errors.ActorUnavailableError(reply.error, actor_id=actor.hex())
+        return reply.incarnations
+
+    # -- as the owner node -----------------------------------------------------------------------
+
+    async def _on_request(
+        self, _peer: NodeId, message: peer_messages.ActorRequest
+    ) -> peer_messages.ActorReply:
+        try:
+            incarnations = await self.incarnations(self._node.node_id, message.actor)
+        except errors.ActorUnavailableError as error:
+            return peer_messages.ActorReply(error=str(error))
+        return peer_messages.ActorReply(incarnations=incarnations)
+
+    async def _on_watch(self, peer: NodeId, message: peer_messages.WatchActor) -> None:
+        await self._cluster.gcs.tables.wait_registered(message.actor)
+        self._node.actor_manager.watch(peer, message.actor)
+
+    async def _on_kill(self, _peer: NodeId, message: peer_messages.KillActor) -> None:
+        await self._cluster.gcs.tables.wait_registered(message.actor)
+        self._node.actor_manager.kill(message.actor, KILLED, no_restart=message.no_restart)
 
 
 def _unreachable_error(actor: ActorId, owner_node: NodeId) -> Exception:

@@ -13,7 +13,6 @@ from typing import Any, Never
 
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId
-from zray.protocol.specs import ActorSpec
 
 from ..processes.jobs import JOB_VARIABLE
 from ..processes.outbox import Outbox
@@ -67,6 +66,7 @@ class SpecReplication:
         elif self.successor:
             self.replicated.add(actor.actor)
             worker = _worker_of(actor)
+            assert actor.arguments is not None
             self.outbox.send(
                 self.successor,
                 peer_messages.ReplicateActor(
@@ -77,7 +77,7 @@ class SpecReplication:
                     actor.arguments,
                     actor.incarnation,
                     actor.restarts_left,
-                    None if worker is None else [worker, self._pid_of(worker)],
+                    None if worker is None else (worker, self._pid_of(worker)),
                     actor.moves_from or actor.journal_node,
                     self._job_of(actor.details["env"][JOB_VARIABLE]),
                 ),
@@ -100,27 +100,20 @@ class SpecReplication:
         """Record that this node has a complete replica of the owner node's copy of a journal."""
         self._journals.setdefault(owner_node, set()).add(actor_id)
 
-    def store_replica(
-        self,
-        owner_node: NodeId,
-        actor_id: ActorId,
-        owner: ProcessId,
-        class_id: bytes,
-        details: ActorSpec,
-        arguments: bytes,
-        *state: Any,
-    ) -> Actor | None:
+    def store_replica(self, owner_node: NodeId, spec: peer_messages.ReplicateActor) -> Actor | None:
         """Handle REPLICATE_ACTOR: store a replica, and return the one that it replaces."""
-        actor = Actor(actor_id, owner, class_id, details, arguments)
-        actor.incarnation, actor.restarts_left, place, actor.journal_node, job = state
-        if place is not None:
-            worker, pid = place
+        actor_id = spec.actor
+        actor = Actor(actor_id, spec.owner, spec.class_id, spec.options, spec.arguments)
+        actor.incarnation, actor.restarts_left = spec.incarnation, spec.restarts_left
+        actor.journal_node = spec.journal_at
+        if spec.worker is not None:
+            worker, pid = spec.worker
             actor.worker, actor.state = worker, ALIVE
             self.pids[worker] = pid
         actor.watchers.clear()
         replicas = self.replicas.setdefault(owner_node, {})
         before = replicas.get(actor_id)
-        replicas[actor_id] = actor, job
+        replicas[actor_id] = actor, spec.job
         if before is not None and actor.journal_node not in (before[0].journal_node, owner_node):
             # The actor has moved, and replicates to its owner node from now on.
             self._journals.get(owner_node, set()).discard(actor_id)

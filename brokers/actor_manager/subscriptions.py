@@ -10,46 +10,28 @@ back.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from zray.protocol import messages
-from zray.protocol.codec import kind_of
+from zray.protocol import messages, peer_messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
-from zray.protocol.rows import ActorStatus
 
-from ..peers.members import Members
-from ..processes.registry import Processes
-from ..processes.sender import ProcessSender
 from .death_notices import death_row, send_states
 from .manager import Death
 
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 class ActorSubscriptions:
-    """The local processes that watch actors of other nodes.
+    """The local processes that watch actors of other nodes."""
 
-    Args:
-        owner_node_of: returns an actor's owner node: b"" if it has none, and None if that is not
-            known yet.
-        watch_here: called with a process and an actor that this node has taken over.
-    """
-
-    def __init__(
-        self,
-        members: Members,
-        sender: ProcessSender,
-        processes: Processes,
-        *,
-        owner_node: Callable[[ActorId], NodeId | None],
-        watch_here: Callable[[ProcessId, ActorId], None],
-    ) -> None:
-        self._members = members
-        self._sender = sender
-        self._processes = processes
-        self._owner_node_of = owner_node
-        self._watch_here = watch_here
+    def __init__(self, cluster: Cluster) -> None:
+        self._node, self._sender = cluster.node, cluster.node.sender
+        self._members, self._successors = cluster.members, cluster.successors
         self._subscribed_at: dict[ActorId, NodeId] = {}
         """The owner node at which each watched actor is subscribed."""
         self.awaiting_failover: set[ActorId] = set()
@@ -60,6 +42,8 @@ class ActorSubscriptions:
         """
         self._executing_nodes: dict[ActorId, NodeId] = {}
         """The executing node of each watched actor, as its owner node last reported it."""
+        cluster.members.on(peer_messages.ActorState, self.on_actor_state)
+        cluster.members.on(peer_messages.ProcessDied, self.on_process_died)
 
     def watch(self, process: ProcessId, actor: ActorId) -> None:
         """Subscribe a process to the state of a remote actor."""
@@ -69,7 +53,7 @@ class ActorSubscriptions:
     def _subscribe(self, actor: ActorId, cause: str) -> None:
         """Subscribe at the actor's owner node. If it has none, report the actor dead with
         `cause`."""
-        owner_node = self._owner_node_of(actor)
+        owner_node = self._successors.owner_node_of(actor)
         if owner_node is None:
             self.awaiting_failover.add(actor)
             self._subscribed_at.pop(actor, None)
@@ -79,10 +63,10 @@ class ActorSubscriptions:
             self._report_dead(actor, sorted(self._forget(actor)), cause)
         elif owner_node in self._members:
             self._subscribed_at[actor] = owner_node
-            self._members.send(owner_node, kind_of(messages.WatchActor), actor)
+            self._members.send(owner_node, peer_messages.WatchActor(actor))
         else:
             for process in sorted(self._forget(actor)):
-                self._watch_here(process, actor)
+                self._node.actor_manager.watch(process, actor)
 
     def _forget(self, actor: ActorId) -> set[ProcessId]:
         self._executing_nodes.pop(actor, None)
@@ -95,13 +79,13 @@ class ActorSubscriptions:
         for actor in sorted(self.awaiting_failover):
             self._subscribe(actor, "its owner node is dead, and no node has taken it over")
 
-    def on_actor_state(self, rows: list[ActorStatus]) -> None:
+    def on_actor_state(self, _owner_node: NodeId, message: peer_messages.ActorState) -> None:
         """Handle ACTOR_STATE from an owner node: forward each row to the actor's watchers."""
-        for row in rows:
+        for row in message.states:
             actor, worker, started = row.actor, row.process, row.started
             endpoint = None
             if worker is not None:
-                local_worker = self._processes.by_id.get(worker)
+                local_worker = self._node.processes.by_id.get(worker)
                 if local_worker is not None:
                     endpoint = local_worker.details["endpoint"]
                 elif node_of(worker) in self._members:
@@ -124,6 +108,9 @@ class ActorSubscriptions:
         ]:
             self._subscribe(actor, "its owner node is gone")
         self.tick()
+
+    def on_process_died(self, peer: NodeId, message: peer_messages.ProcessDied) -> None:
+        self.worker_died(peer, message.process, message.reason)
 
     def worker_died(self, sender: NodeId, worker: ProcessId, reason: str) -> None:
         """Handle PROCESS_DIED from the worker's own node, or from the node that had leased it.

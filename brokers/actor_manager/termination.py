@@ -15,6 +15,7 @@ from zray.protocol.ids import ActorId
 from ..processes.futures import Future
 from .manager import ActorManager
 
+KILLED = "zray.kill() ended it"
 TERMINATION_TIMEOUT_S = 30.0
 """The waiters get an error if a termination takes longer than this."""
 CONFIRM_TIMEOUT_S = 1.0

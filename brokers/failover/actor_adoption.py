@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from zray.protocol import peer_messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.messages import ActorExit
 from zray.protocol.roles import Role
 
 from ..actor_manager.manager import Actor
-from ..peers.members import Member, Members
-from ..peers.membership import Membership
+from ..peers.members import Member
 from ..scheduling.orphans import Orphans
 
 if TYPE_CHECKING:
@@ -30,11 +30,9 @@ _ALREADY_DEAD = "it had ended when its actor's owner node was lost"
 class WorkerFailover:
     """The executing node's and the successor's side of taking over living actors."""
 
-    def __init__(self, cluster: Cluster, members: Members, membership: Membership) -> None:
-        self._cluster = cluster
-        self._node = cluster.node
-        self._members = members
-        self._membership = membership
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
+        self._membership = membership = cluster.membership
         self.orphans = Orphans(
             lambda owner_node: (
                 owner_node in membership.dead_incarnations and owner_node not in membership.living
@@ -44,6 +42,7 @@ class WorkerFailover:
         self._unhandled_messages: list[tuple[ProcessId, ActorExit]] = []
         """The messages that local workers sent to the dead owner node, which this node has yet to
         handle."""
+        cluster.members.on(peer_messages.FailoverWorkers, self.handle_failover_workers)
 
     def _has_successor(self, owner_node: NodeId) -> bool:
         return self._membership.has_live_owner(owner_node, self._cluster.gcs_service.head())
@@ -77,22 +76,22 @@ class WorkerFailover:
         for worker in workers:
             self._node.scheduler.remote_grants.abandon(worker, reason)
 
-    def handle_failover_workers(
-        self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]
-    ) -> None:
+    def handle_failover_workers(self, peer: NodeId, message: peer_messages.FailoverWorkers) -> None:
         """Handle FAILOVER_WORKERS: the successor takes over exactly these orphans."""
         grants = self._node.scheduler.remote_grants
-        for worker in workers:
+        for worker in message.workers:
             if not self.orphans.take_over(worker) or worker not in grants.leases:
                 died = (worker, _ALREADY_DEAD, None, False)
-                self._members.send(peer, peer_messages.WORKER_DIED, *died)
+                self._members.send(peer, peer_messages.WorkerDied(*died))
                 continue
             grant = grants.leases[worker]
             grant.requester = peer
             self._cluster.lease_enforcement.change_owner_node(worker, peer)
-            for packed in grant.exit_messages:  # The dead owner node may not have read them.
-                self._members.send(peer, peer_messages.FROM_WORKER, worker, packed)
-        self._kill(self.orphans.pop_remaining(owner_node), "its actor ends with its owner node")
+            for each in grant.exit_messages:  # The dead owner node may not have read them.
+                self._members.send(peer, peer_messages.FromWorker(worker, encode(each)))
+        self._kill(
+            self.orphans.pop_remaining(message.dead_node), "its actor ends with its owner node"
+        )
 
     # -- on the successor ------------------------------------------------------------------------
 
@@ -119,7 +118,7 @@ class WorkerFailover:
             elif not self._reclaim_local_worker(actor):
                 actor.worker = None
         for node, workers in chosen.items():
-            self._members.send(node, peer_messages.FAILOVER_WORKERS, owner_node, workers)
+            self._members.send(node, peer_messages.FailoverWorkers(owner_node, workers))
         self._kill(self.orphans.pop_remaining(owner_node), "its actor ends with its owner node")
 
     def _reclaim_local_worker(self, actor: Actor) -> bool:

@@ -9,22 +9,19 @@ actors that it does not know.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from msgspec.structs import astuple
-
-from zray.protocol.codec import kind_of
+from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.roles import Role
 
 from ..actor_manager.spec_replication import SpecReplication
 from ..processes.jobs import JOB_VARIABLE, is_actor_id
+from ..processes.loop import SWEEP_S
 from .actor_adoption import WorkerFailover
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
-    from ..peers.members import Members
-    from ..peers.membership import Membership
 
 _MARGIN_S = 1.0
 """Unknown actors' names are freed this long after the last lease that could cover them has expired.
@@ -34,12 +31,10 @@ _MARGIN_S = 1.0
 class ActorFailover:
     """The owner node's and the successor's side of actor failover."""
 
-    def __init__(self, cluster: Cluster, members: Members, membership: Membership) -> None:
-        self._cluster = cluster
-        self._node = cluster.node
-        self._members = members
-        self._membership = membership
-        self.worker_failover: WorkerFailover = WorkerFailover(cluster, members, membership)
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node = cluster, cluster.node
+        self._members, self._membership = cluster.members, cluster.membership
+        self.worker_failover: WorkerFailover = WorkerFailover(cluster)
         self.spec_replication = SpecReplication(
             lambda job: self._node.processes.jobs.get(job), self._pid_of
         )
@@ -48,6 +43,9 @@ class ActorFailover:
         the GCS."""
         self._taken_over: set[ActorId] = set()
         """The actors that this node has taken over."""
+        cluster.members.on(peer_messages.ReplicateActor, self.handle_actor_spec)
+        cluster.members.on(peer_messages.ForgetActor, self.handle_actor_ended)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     # -- as the owner node -----------------------------------------------------------------------
 
@@ -126,10 +124,8 @@ class ActorFailover:
         return successor if successor in others else min(others)
 
     def _send(self) -> None:
-        for message in self.spec_replication.outbox.take():
-            self._members.send(
-                message.peer, kind_of(type(message.message)), *astuple(message.message)
-            )
+        for send in self.spec_replication.outbox.take():
+            self._node.sender.send(send.peer, send.message)
 
     # -- failovers on other nodes ----------------------------------------------------------------
 
@@ -141,25 +137,19 @@ class ActorFailover:
 
     # -- as the successor ------------------------------------------------------------------------
 
-    def handle_actor_spec(self, owner_node: NodeId, actor: ActorId, *fields: Any) -> None:
+    def handle_actor_spec(self, owner_node: NodeId, spec: peer_messages.ReplicateActor) -> None:
         """Handle REPLICATE_ACTOR: store the spec of another node's actor."""
-        previous = self.spec_replication.store_replica(owner_node, actor, *fields)
+        previous = self.spec_replication.store_replica(owner_node, spec)
         had_replica = previous is not None and previous.journal_node == owner_node
-        if had_replica and fields[-2] not in (owner_node, self._node.node_id):
+        if had_replica and spec.journal_at not in (owner_node, self._node.node_id):
             # The current journal is now on the executing node.
-            self._node.revival.remove_journal(actor)
+            self._node.revival.remove_journal(spec.actor)
 
-    def handle_actor_ended(self, owner_node: NodeId, actor: ActorId) -> None:
+    def handle_actor_ended(self, owner_node: NodeId, message: peer_messages.ForgetActor) -> None:
         """Handle FORGET_ACTOR: delete the spec and the journal replica of an ended actor."""
-        spec = self.spec_replication.remove_replica(owner_node, actor)
+        spec = self.spec_replication.remove_replica(owner_node, message.actor)
         if spec is not None and spec.journal_node == owner_node:
-            self._node.revival.remove_journal(actor)
-
-    def handle_failover_workers(
-        self, peer: NodeId, owner_node: NodeId, workers: list[ProcessId]
-    ) -> None:
-        """Handle FAILOVER_WORKERS; see actor_adoption.py."""
-        self.worker_failover.handle_failover_workers(peer, owner_node, workers)
+            self._node.revival.remove_journal(message.actor)
 
     def take_over(self, owner_node: NodeId) -> None:
         """Take over the actors of a dead owner node."""
@@ -234,7 +224,7 @@ class ActorFailover:
         )
 
     def tick(self) -> None:
-        """Run the periodic cleanup after failovers. Call this a few times a second."""
+        """Run the periodic cleanup after failovers."""
         self.refresh_owners()
         self.worker_failover.tick()
         membership = self._membership

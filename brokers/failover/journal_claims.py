@@ -30,6 +30,7 @@ from .journal_catalog import Snapshot
 from .revival_policy import may_lack_journal
 
 if TYPE_CHECKING:
+    from ..cluster import Cluster
     from ..node import Node
 
 _MISSING = "the file is missing"
@@ -54,6 +55,9 @@ class JournalClaims:
         self.repairs = DiskJobs(node.loop)
         self.busy: set[bytes] = set()
         """The keys with a claim in progress on this node."""
+
+    def join(self, cluster: Cluster) -> None:
+        cluster.members.on_request(peer_messages.LinkJournal, self._on_link_request)
 
     async def claim(self, claim: Claim) -> JournalRecord | None:
         """Run steps 1 to 3. Return the new record, or None if another actor was faster."""
@@ -98,12 +102,14 @@ class JournalClaims:
         cluster, record = self._node.cluster, manifest.record
         if cluster is None or source == self._node.node_id:
             return await self._link_locally(manifest)
-        fields = (record.actor, manifest.catalog_id, record.pack())
+        request = peer_messages.LinkJournal(
+            actor=record.actor, catalog=manifest.catalog_id, record=record.pack()
+        )
         try:
-            (problem,) = await cluster.members.request(source, peer_messages.LINK_JOURNAL, *fields)
+            reply = await cluster.members.request(source, request, peer_messages.JournalLinked)
         except errors.ClusterError:
             return f"node {source.hex()} is unreachable"
-        return str(problem)
+        return reply.error
 
     async def _link_locally(self, manifest: Manifest) -> str:
         store, record = self._store, manifest.record
@@ -118,17 +124,16 @@ class JournalClaims:
             return str(error) or repr(error)
         return ""
 
-    async def on_link_request(
-        self, peer: NodeId, request: int, actor: ActorId, catalog_id: str, packed: bytes
-    ) -> None:
-        """Handle LINK_JOURNAL: do step 2 for another node."""
+    async def _on_link_request(
+        self, _peer: NodeId, message: peer_messages.LinkJournal
+    ) -> peer_messages.JournalLinked:
+        """Do step 2 for another node."""
         try:
-            record = JournalRecord.unpack(packed)._replace(actor=actor)
+            record = JournalRecord.unpack(message.record)._replace(actor=message.actor)
         except (ValueError, TypeError) as error:
             raise errors.RemoteProtocolError(f"LINK_JOURNAL with a bad record: {error}") from None
-        problem = await self._link_locally(Manifest(catalog_id, record))
-        assert self._node.cluster is not None
-        self._node.cluster.members.send(peer, peer_messages.JOURNAL_LINKED, request, problem)
+        problem = await self._link_locally(Manifest(message.catalog, record))
+        return peer_messages.JournalLinked(error=problem)
 
     def save_code(self, record: JournalRecord) -> str:
         """Store a durable actor's code where no GCS does. Return the error's text, or ""."""

@@ -8,12 +8,13 @@ resubmits the task.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgpack
 
 from zray import errors
-from zray.protocol import outcome
+from zray.protocol import outcome, peer_messages
 from zray.protocol.arguments import dependencies
 from zray.protocol.ids import (
     ObjectId,
@@ -28,12 +29,13 @@ from zray.protocol.ids import (
 from zray.protocol.rows import Batch
 
 from ..objects.reconstruction import BEYOND_CAP, OWNER_DIED, RUNS_ONCE, LineageBatch
-from ..objects.types import Resubmit
+from ..objects.types import RemoveRemoteRef, Resubmit
 from ..processes.jobs import job_of
 from ..processes.outcomes import error_outcome
 from ..scheduling.types import Range, WorkerState
 
 if TYPE_CHECKING:
+    from ..cluster import Cluster
     from ..node import Node
 
 _REAPPEND_BYTES = 16 << 20
@@ -46,6 +48,19 @@ def lost_object_outcome(reason: str) -> bytes:
     return error_outcome(
         kind(f"every node that had this object is gone, and it can't be made again: {reason}")
     )
+
+
+def join(cluster: Cluster) -> None:
+    cluster.members.on(peer_messages.StoredAt, partial(_on_stored_at, cluster.node))
+
+
+def _on_stored_at(node: Node, peer: bytes, message: peer_messages.StoredAt) -> None:
+    if message.holder == node.node_id and is_redundant_result(node, message.object, peer):
+        node.objects.commands.append(RemoveRemoteRef(peer, message.object))
+        return
+    node.objects.on_stored_at(peer, message.object, message.nbytes, message.holder)
+    if message.nbytes >= 0:
+        on_remote_object_created(node, peer, message.object)
 
 
 def on_local_object_created(node: Node, process: ProcessId, object_id: ObjectId) -> None:

@@ -29,8 +29,7 @@ from zray.store.journal import DamagedJournalError, first_record, remove_journal
 from zray.store.journal_reader import CREATION
 
 from ..actor_manager.manager import Actor, Start
-from ..gcs_client.session import GcsSession
-from ..processes.loop import Condition
+from ..processes.loop import SWEEP_S, Condition
 from . import revival_policy as policy
 from .in_sync_sets import InSyncSets
 from .journal_catalog import Catalog, GcsCatalog, LocalCatalog, Snapshot
@@ -38,6 +37,7 @@ from .journal_claims import Claim, JournalClaims
 from .revival_texts import delete_advice, why_away, why_foreign
 
 if TYPE_CHECKING:
+    from ..cluster import Cluster
     from ..node import Node
 
 _RETRY_S = 0.5
@@ -77,11 +77,13 @@ class Revival:
         self._reading: set[bytes] = set()
         self._catalog_id = ""
         self._logged: set[str] = set()
+        node.loop.call_every(SWEEP_S, self.tick)
 
-    def join(self, session: GcsSession) -> None:
+    def join(self, cluster: Cluster) -> None:
         """Open the cluster's catalog, before the node serves any request."""
-        node = self._node
-        if self.store is not None:
+        node, session = self._node, cluster.gcs.session
+        if self.claims is not None:
+            self.claims.join(cluster)
             self.catalog = GcsCatalog(
                 session, lambda: node.random_bytes(16).hex(), self._on_records_changed
             )
@@ -97,9 +99,7 @@ class Revival:
         node, cluster = self._node, self._node.cluster
         own = {} if self.store is None else {node.node_id: self.store.holder}
         members = () if cluster is None else cluster.members.nodes
-        return own | {
-            each.node: Holder(*row) for each in members if (row := each.details.get("journals"))
-        }
+        return own | {each.node: each.details.journals for each in members if each.details.journals}
 
     # -- as the owner node -----------------------------------------------------------------------
 
@@ -280,10 +280,6 @@ class Revival:
             if self.store is not None and record is not None and self._node.cluster is not None:
                 self._check_record(self.store, record)
         self.changed.notify_all()
-
-    def on_link_request(self, peer: NodeId, *fields: Any) -> None:
-        if self.claims is not None:
-            self._node.loop.spawn(self.claims.on_link_request(peer, *fields))
 
     def tick(self) -> None:
         """Retry failed writes, and check every record and copy. Called twice a second."""

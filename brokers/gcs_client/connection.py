@@ -10,10 +10,10 @@ Updates of the GCS's node table go to brokers/peers/membership.py, which decides
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.net.peer_router import Payload, Sender
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
@@ -23,17 +23,17 @@ from ..gcs import commands as gcs_commands
 from ..gcs.fencing_time import fencing_s
 from ..gcs.records import NodeRecord
 from ..gcs.wire import is_soft
-from ..peers.acl_sync import KeyListSharing
-from ..peers.members import Members
-from ..peers.membership import Membership, NodeRow
-from ..processes.loop import Loop
+from ..peers.membership import NodeRow
 from ..storage.store import Change
 from .frames import FRAGMENT_BYTES, Reassembler, split_frame
-from .leader_tracker import LeaderTracker
-from .session import Done, GcsSession
+from .session import GcsSession
 from .successor import SuccessorRegistration
 from .tables import GcsTables
 from .watches import RangeUpdate
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _TICK_S = 0.1
 _FRAGMENT_POLL_S = 0.005
@@ -44,60 +44,18 @@ other voters in turn. The backoff of TCP and libzmq could otherwise outlast the 
 
 
 class GcsConnection:
-    """The session with the GCS, its route, and the consumers of its updates.
+    """The session with the GCS, its route, and the consumers of its updates."""
 
-    Args:
-        node: this node's id.
-        members: the linked nodes.
-        membership: decides which nodes should be linked.
-        acl: records the key that each node was seen with.
-        new_id: returns 16 random bytes.
-        new_tables: creates the cluster's tables for a session.
-        request_join: calls GcsSession.join() for this node.
-        on_joined: called with this node's new incarnation.
-        lineage_replica: returns the node that replicates this node's lineage, or b"".
-        on_successor: called with the successor that the GCS has recorded for this node.
-        perform: executes the membership's pending commands.
-        dial: connects to an address.
-        stop_dialling: cancels that.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        membership: Membership,
-        *,
-        loop: Loop,
-        acl: KeyListSharing,
-        leader_tracker: LeaderTracker,
-        new_id: Callable[[], bytes],
-        new_tables: Callable[[GcsSession], GcsTables],
-        request_join: Callable[[GcsSession, Done], None],
-        on_joined: Callable[[int], None],
-        lineage_replica: Callable[[], NodeId],
-        on_successor: Callable[[NodeId], None],
-        perform: Callable[[], None],
-        dial: Callable[[str], None],
-        stop_dialling: Callable[[str], None],
-    ) -> None:
-        self.leader_tracker = leader_tracker
+    def __init__(self, cluster: Cluster) -> None:
+        node, loop = cluster.node.node_id, cluster.node.loop
+        self._cluster, self._node, self._loop = cluster, node, loop
+        self._members, self._membership = cluster.members, cluster.membership
+        self.leader_tracker = cluster.gcs_service.leader_tracker
         self.head: NodeId = b""
         """The node of the current or last known leader, or b"" if this node has not met it."""
         self.is_located = False
         """Whether any node or the local GCS process has reported where the GCS is."""
         self.is_joined = False
-        self._node = node
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._acl = acl
-        self._request_join = request_join
-        self._on_joined = on_joined
-        self._perform = perform
-        self._dial = dial
-        self._stop_dialling = stop_dialling
-        self._send_local: Callable[[bytes], bool] | None = None
         self._incoming = Reassembler()
         self._fragments: deque[tuple[int, bytes]] = deque()
         """The unsent fragments of a frame that is too large for one message."""
@@ -109,17 +67,21 @@ class GcsConnection:
         """The address that this node was waiting for at the last attempt."""
         self.session = GcsSession(
             send=self._send_frame,
-            new_id=new_id,
+            new_id=lambda: cluster.node.random_bytes(16),
             now=loop.now,
             client=f"node {node.hex()}",
             on_lost=self._on_session_lost,
         )
         self.successor_registration = SuccessorRegistration(
-            node, self.session.request, lineage_replica=lineage_replica, on_changed=on_successor
+            node,
+            self.session.request,
+            lineage_replica=lambda: cluster.lineage.replication.first_backup,
+            on_changed=cluster.actor_failover.on_successor_changed,
         )
-        self.tables = new_tables(self.session)
+        self.tables = GcsTables(cluster, self.session)
         self.session.watch("nodes", b"", self._on_nodes_changed)
         self.session.hold_until_joined()
+        cluster.members.on_any_peer(peer_messages.GcsReply, self.on_fragment)
 
     def on_located(self) -> None:
         """Join the cluster, after the first report of where its GCS is."""
@@ -133,8 +95,8 @@ class GcsConnection:
     def _send_frame(self, frame: bytes) -> bool:
         """Send a frame to the leader. Return False if there is no link, or the link is full."""
         members, leader = self._members, self.leader_tracker.leader
-        if self._send_local is not None and leader in ("", self.leader_tracker.own):
-            return self._send_local(frame)
+        if self._cluster.gcs_proxy is not None and leader in ("", self.leader_tracker.own):
+            return self._cluster.gcs_proxy.send(frame)
         member = members.get(self.head)
         # The head need not have answered yet: the handshake precedes this frame on the stream.
         link = leader.encode() if member is None else member.link
@@ -148,33 +110,34 @@ class GcsConnection:
             self._large_bytes, self._large_link = len(frame), link
             self._send_fragments()
             return True
-        kind, nbytes = peer_messages.GCS_REQUEST, len(frame)
-        return members.send_on_link(link, lane, kind, 0, nbytes, payloads=(frame,))
-
-    def process_started(self, send: Callable[[bytes], bool]) -> None:
-        """Use the GCS process that this node has just started. `send` is GcsProxy.send()."""
-        self._send_local = send
+        return members.send_on_link(
+            link, lane, peer_messages.GcsRequest(0, len(frame)), payloads=(frame,)
+        )
 
     def _send_fragments(self) -> None:
         """Send fragments while the link has room, so other messages can go between them."""
         members, link = self._members, self._large_link
         while self._fragments and not members.is_congested(link, Lane.GCS):
             offset, fragment = self._fragments.popleft()
-            message = (peer_messages.GCS_REQUEST, offset, self._large_bytes)
-            if not members.send_on_link(link, Lane.GCS, *message, payloads=(fragment,)):
+            message = peer_messages.GcsRequest(offset, self._large_bytes)
+            if not members.send_on_link(link, Lane.GCS, message, payloads=(fragment,)):
                 self._fragments.clear()  # The session will retransmit the frame.
 
-    def on_fragment(self, head: NodeId, offset: int, nbytes: int, fragment: bytes) -> None:
+    def on_fragment(
+        self, sender: Sender, message: peer_messages.GcsReply, fragment: Payload
+    ) -> None:
         """Handle GCS_REPLY: one fragment of a frame from the GCS.
 
         Raises:
             RemoteProtocolError: the fragment is malformed.
         """
-        if self.head not in (b"", head):
+        if not self.is_located:
+            raise errors.RemoteProtocolError("GCS_REPLY to a node that knows of no GCS")
+        if self.head not in (b"", sender.peer):
             return  # The leader has changed, and the requests were sent to the new one.
-        if len(fragment) < nbytes:
+        if len(fragment) < message.nbytes:
             self.session.on_progress(self._loop.now)
-        frame = self._incoming.add(offset, nbytes, fragment)
+        frame = self._incoming.add(message.offset, message.nbytes, bytes(fragment))
         if frame is not None:
             self.on_frame(frame)
 
@@ -184,7 +147,7 @@ class GcsConnection:
             self.session.on_frame(frame, self._loop.now)
         except errors.RemoteProtocolError as error:
             print(f"the GCS has sent a malformed message: {error}", flush=True)
-        self._perform()
+        self._cluster.perform_membership()
 
     def on_leader_changed(self) -> None:
         """Retransmit the unanswered requests after the leader has changed or become unknown."""
@@ -225,14 +188,14 @@ class GcsConnection:
                 self._awaited_address = address
             elif address:
                 self._awaited_address = address
-                self._stop_dialling(address)
-                self._dial(address)
+                self._cluster.stop_dialling(address)
+                self._cluster.ensure_dialling(address)
                 self.session.on_rerouted()  # The retransmissions follow the handshake.
 
     # -- joining ---------------------------------------------------------------------------------
 
     def _join(self) -> None:
-        self._request_join(self.session, self._on_join_reply)
+        self._cluster.gcs_service.request_join(self.session, self._on_join_reply)
 
     def _on_join_reply(self, incarnation: Any, error: Exception | None) -> None:
         if error is None:
@@ -240,7 +203,7 @@ class GcsConnection:
             self._membership.joined(incarnation)
             # The lease had no expiry so far, and the first actor may start now.
             self._update_lease()
-            self._on_joined(incarnation)
+            self._cluster.gcs_service.joined(incarnation)
             self.successor_registration.on_joined(incarnation)
             self.tables.on_joined(self._loop.now)
         elif not isinstance(error, (errors.GcsFencedError, errors.GcsSessionLostError)):
@@ -276,7 +239,7 @@ class GcsConnection:
             return None
         record = NodeRecord.unpack(change.value)
         address = record.addresses.get("links", "")
-        self._acl.record_key(address, record.addresses.get("key", "").encode())
+        self._cluster.key_list_sharing.record_key(address, record.addresses.get("key", "").encode())
         alive = record.state == "alive"
         successor = b"" if alive else record.successor
         role = Role(record.role)
@@ -312,7 +275,7 @@ class GcsConnection:
             self.successor_registration.tick()
             self.session.tick(now)
             self._update_lease()
-        self._perform()
+        self._cluster.perform_membership()
 
     def _update_lease(self) -> None:
         is_sole_voter = self.leader_tracker.voters == [self.leader_tracker.own]

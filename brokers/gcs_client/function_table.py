@@ -8,13 +8,15 @@ itself is stored in brokers/lineage/local_tables.py.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, node_of
 
 from ..gcs.records import code_hash
+from ..processes.loop import SWEEP_S
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -31,15 +33,20 @@ _TRIES_MAX = 5
 class RemoteFunctions:
     """Exchanges function code with other nodes."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, on_code: Callable[[bytes, bytes], None]) -> None:
         self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
         self._loop, self._processes = cluster.node.loop, cluster.node.processes
+        self._on_code = on_code
+        """Stores a function's code, and replies to the workers that wait for it."""
         self._incoming_requests: dict[bytes, dict[tuple[NodeId, str], float]] = {}
         """The requests of other nodes: by function, the time of each (node, job) request."""
         self._outgoing_requests: dict[tuple[bytes, str], float] = {}
         """This node's requests: the time at which the owner node was asked, by (function, job)."""
         self._tries: Counter[tuple[bytes, str]] = Counter()
         """The number of attempts in which neither the owner node nor the GCS had the code."""
+        cluster.members.on(peer_messages.CodeRequest, self.handle_code_request)
+        cluster.members.on(peer_messages.Code, self.handle_code)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     def is_remote_job(self, job: str) -> bool:
         """Return whether another node owns a job."""
@@ -61,7 +68,7 @@ class RemoteFunctions:
         """Send code that a local worker has defined to the job's owner node, which serves it."""
         if self.is_remote_job(job):
             owner_node = node_of(bytes.fromhex(job))
-            self._members.send(owner_node, peer_messages.CODE, function, code, None)
+            self._members.send(owner_node, peer_messages.Code(function, code, None))
 
     def on_code_available(self, function: bytes, code: bytes) -> None:
         """Send newly available code to the nodes that have requested it."""
@@ -71,10 +78,10 @@ class RemoteFunctions:
                 del self._outgoing_requests[key]
                 self._tries.pop(key, None)
         for peer, job in sorted(self._incoming_requests.pop(function, ())):
-            self._members.send(peer, peer_messages.CODE, function, code, jobs.get(job))
+            self._members.send(peer, peer_messages.Code(function, code, jobs.get(job)))
 
     def tick(self) -> None:
-        """Expire requests, and fall back to the GCS. Call this a few times a second."""
+        """Expire requests, and fall back to the GCS."""
         for (function, job), since in list(self._outgoing_requests.items()):
             if self._loop.now - since > _OWNER_TIMEOUT_S:
                 self._loop.spawn(self._request_from_gcs(function, job))
@@ -87,27 +94,29 @@ class RemoteFunctions:
 
     # -- messages from other nodes ---------------------------------------------------------------
 
-    def handle_code_request(self, peer: NodeId, function: bytes, job: str) -> None:
+    def handle_code_request(self, peer: NodeId, message: peer_messages.CodeRequest) -> None:
         """Handle CODE_REQUEST: a worker on another node needs this function."""
+        function = message.function
         code = self._node.local_tables.code_of(function)
         # Keep the request: code that a remote task has defined may still be in transit.
-        self._incoming_requests.setdefault(function, {})[peer, job] = self._loop.now
+        self._incoming_requests.setdefault(function, {})[peer, message.job] = self._loop.now
         if code is not None:
             self.on_code_available(function, code)
 
-    def handle_code(self, function: bytes, code: bytes, job: dict[str, Any] | None) -> None:
+    def handle_code(self, _peer: NodeId, message: peer_messages.Code) -> None:
         """Handle CODE: a function's code and, if known, the details of the job that needs it.
 
         Raises:
             RemoteProtocolError: the code does not match its hash.
         """
-        if code_hash(code) != function:
+        function, job = message.function, message.job
+        if code_hash(message.code) != function:
             raise errors.RemoteProtocolError("CODE that does not match its hash")
         if job is not None:
             self._processes.jobs[job["job"]] = job
             self._outgoing_requests.pop((function, job["job"]), None)
             self._tries.pop((function, job["job"]), None)
-        self._node.code_arrived(function, code)
+        self._on_code(function, message.code)
 
     # -- outgoing requests -----------------------------------------------------------------------
 
@@ -115,7 +124,7 @@ class RemoteFunctions:
         owner_node = node_of(bytes.fromhex(job))
         if owner_node not in self._members:
             return False
-        self._members.send(owner_node, peer_messages.CODE_REQUEST, function, job)
+        self._members.send(owner_node, peer_messages.CodeRequest(function, job))
         return True
 
     async def _request_from_gcs(self, function: bytes, job: str) -> None:
@@ -134,7 +143,7 @@ class RemoteFunctions:
             return
         self._tries.pop((function, job), None)
         self._processes.jobs[job] = details
-        self._node.code_arrived(function, code)
+        self._on_code(function, code)
 
     def _retry_or_fail(self, function: bytes, job: str, error: Exception | None) -> None:
         """Retry if neither the owner node nor the GCS has the code, or fail the waiting workers."""

@@ -8,7 +8,6 @@ is no leader, because any other node may merely be partitioned.
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import Any
 
 
 class LeaderTracker:
@@ -34,9 +33,9 @@ class LeaderTracker:
         return self.leader == self.own
 
     @property
-    def fields(self) -> list[Any]:
+    def fields(self) -> tuple[int, str, list[str]]:
         """The report to send to other nodes."""
-        return [self.term, self.leader, self.voters]
+        return self.term, self.leader, self.voters
 
     def update(self, term: int, leader: str, voters: Sequence[str], *, source: str = "") -> bool:
         """Merge a report, and return whether anything changed.

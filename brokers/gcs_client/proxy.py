@@ -15,7 +15,6 @@ dead. It may still reach the GCS, which tells it that it is fenced.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -38,10 +37,8 @@ from ..gcs.proxied_clients import (
     WatchLeader,
 )
 from ..gcs.wire import is_renewal, is_soft
-from ..peers.members import Members
-from ..processes.loop import Loop
+from ..processes.loop import SWEEP_S
 from .frames import Reassembler, split_frame
-from .leader_tracker import LeaderTracker
 from .raft_transport import RaftTransport
 
 if TYPE_CHECKING:
@@ -50,6 +47,7 @@ if TYPE_CHECKING:
     from zray.net.peer_router import Sender
     from zray.net.tcp_probe import Prober
 
+    from ..cluster import Cluster
     from .process import GcsProcess
 
 _BATCH_FRAMES = 1000
@@ -96,51 +94,33 @@ class GcsProxy:
     """This node's GCS process and the proxy in front of it.
 
     Args:
-        members: the linked nodes.
         process: the supervisor of the GCS process.
         peer: the connection to the GCS process.
         prober: checks whether a node whose link has closed is dead.
         links: the links for Raft messages (raft_transport.py).
-        expected_at: returns the keys that the node at an address may present.
-        is_authority: returns whether the holder of a key may change the authorized keys.
-        on_leader_info: called with the term, the leader and the voters that the process reports.
-        on_frame: called with each frame for this node's own session.
-        on_progress: called with the time while a large frame for that session is arriving.
     """
 
     def __init__(
         self,
-        members: Members,
-        loop: Loop,
-        *,
+        cluster: Cluster,
         process: GcsProcess,
         peer: GcsPeer,
         prober: Prober,
-        leader_tracker: LeaderTracker,
         links: PeerDealers,
-        expected_at: Callable[[str], Sequence[bytes]],
-        is_authority: Callable[[bytes], bool],
-        on_leader_info: Callable[[int, str, list[str]], None],
-        on_frame: Callable[[bytes], None],
-        on_progress: Callable[[float], None],
     ) -> None:
-        self._members = members
-        self._loop = loop
-        self._on_frame = on_frame
-        self._on_progress = on_progress
+        self._cluster, self._members = cluster, cluster.members
+        self._loop = loop = cluster.node.loop
+        self._leader_tracker = leader_tracker = cluster.gcs_service.leader_tracker
         self.process = process
         self._peer = peer
         self._prober = prober
-        self._leader_tracker = leader_tracker
         self.raft_transport = RaftTransport(
             leader_tracker.own,
             links,
             loop,
-            expected_at=expected_at,
+            expected_at=cluster.key_list_sharing.expected_at,
             deliver=self._deliver_raft_message,
         )
-        self._is_authority = is_authority
-        self._on_leader_info = on_leader_info
         self._is_leader = False
         """Whether the process has reported that it leads. Its replies then show that it is alive.
         """
@@ -160,6 +140,7 @@ class GcsProxy:
         self._from_process: deque[list[bytes]] = deque()
         """The frames from the process that wait for serve()."""
         loop.watch(self._peer.descriptor, self._on_readable, may_only_relay=True)
+        loop.call_every(SWEEP_S, self.raft_transport.tick)
 
     def _on_readable(self) -> None:
         """Read from the process. Forward Raft messages at once, because commits wait for them."""
@@ -208,12 +189,14 @@ class GcsProxy:
             self._incoming.pop(peer, None)
             leader_info = self._leader_tracker.fields
             self._members.send_on_link(
-                self._link_of(peer) or b"", Lane.GCS, peer_messages.GCS_LEADER, *leader_info
+                self._link_of(peer) or b"", Lane.GCS, peer_messages.GcsLeader(*leader_info)
             )
             return
         frame = self._incoming.setdefault(peer, Reassembler()).add(offset, nbytes, fragment)
         if frame is not None:
-            is_authority = client.role is Role.NODE and self._is_authority(sender.key)
+            is_authority = client.role is Role.NODE and self._cluster.key_list_sharing.is_authority(
+                sender.key
+            )
             self.send(peer, AUTHORITY if is_authority else client.role.value.encode(), frame)
 
     def _notify(self, message: Notification) -> None:
@@ -318,7 +301,7 @@ class GcsProxy:
         if has_sent:
             self._unanswered_bytes = 0
             if self._peer.is_mid_message:
-                self._on_progress(now)
+                self._cluster.gcs.session.on_progress(now)
 
     def _subscribe_to_leader(self) -> None:
         now = self._loop.now
@@ -328,7 +311,7 @@ class GcsProxy:
 
     def _dispatch(self, frames: list[bytes]) -> None:
         if len(frames) == 1:
-            self._on_frame(frames[0])
+            self._cluster.gcs.on_frame(frames[0])
         elif frames[0]:
             self._forward_reply(*frames)
         else:
@@ -336,7 +319,7 @@ class GcsProxy:
 
     def _handle_leader_info(self, term: int, leader: str, voters: list[str]) -> None:
         was_leader, self._is_leader = self._is_leader, leader == self._leader_tracker.own
-        self._on_leader_info(term, leader, voters)
+        self._cluster.gcs_service.on_local_leader(term, leader, voters)
         if not self._is_leader or was_leader:
             return
         for peer in self._recent_deaths():
@@ -380,8 +363,8 @@ class GcsProxy:
         self, peer: NodeId, link: bytes, lane: Lane, piece: tuple[int, int, bytes]
     ) -> None:
         offset, nbytes, fragment = piece
-        message = (peer_messages.GCS_REPLY, offset, nbytes)
-        if not self._members.send_on_link(link, lane, *message, payloads=(fragment,)):
+        message = peer_messages.GcsReply(offset, nbytes)
+        if not self._members.send_on_link(link, lane, message, payloads=(fragment,)):
             self._members.mark_overflowed(peer)
         unacked = self._unacked.setdefault(peer, _Unacked())
         unacked.nbytes += len(fragment)

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from zray.errors import SecurityError
 from zray.net.peer_dealers import LinkState
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
+from zray.protocol.codec import encode
 from zray.protocol.ids import PROCESS_ID_BYTES, NodeId
 
 from ..gcs.proxied_clients import VOTER
@@ -98,7 +99,7 @@ class RaftTransport:
         self._send_fragments(address)
 
     def _send(self, address: str, offset: int, nbytes: int, fragment: bytes) -> bool:
-        header = frames.pack(peer_messages.GCS_RAFT, self._own, offset, nbytes, payloads=1)
+        header = encode(peer_messages.GcsRaft(self._own, offset, nbytes))
         return self._links.send(address.encode(), header, (fragment,))
 
     def _send_fragments(self, address: str) -> None:

@@ -28,7 +28,7 @@ from ..scheduling import types as scheduling
 
 if TYPE_CHECKING:
     from ..node import Node
-    from ..scheduling.spillback_handlers import SpillbackHandlers
+    from .spillback import SpillbackHandlers
 
 _EVENTS_MAX = 1000
 """The limit on events for tasks that fail together. A whole queue may fail when a node is lost."""
@@ -188,7 +188,7 @@ def _fork(node: Node, command: scheduling.Fork) -> None:
 def kill_worker(node: Node, worker: bytes) -> None:
     """Kill a local worker, or ask a remote worker's node to kill it."""
     if node.cluster is not None and node_of(worker) != node.node_id:
-        node.cluster.members.send(node_of(worker), peer_messages.KILL_WORKER, worker)
+        node.cluster.members.send(node_of(worker), peer_messages.KillWorker(worker))
     else:
         node.workers.kill(worker)
 
@@ -411,7 +411,7 @@ def _forget_journal(node: Node, actor: bytes) -> None:
         return
     node.revival.remove_journal(actor)  # The journal itself, or the owner node's replica.
     if death.journal_node != node.node_id and node.cluster is not None:
-        node.cluster.members.send(death.journal_node, peer_messages.JOURNAL_DELETE, actor)
+        node.cluster.members.send(death.journal_node, peer_messages.JournalDelete(actor))
 
 
 def _request_worker(node: Node, command: scheduling.WorkerRequest) -> None:
@@ -552,12 +552,7 @@ def cancel(node: Node, process: Process, rpc: messages.Cancel) -> None:
     elif node.cluster is not None and node_of(worker) != node.node_id:
         node.cluster.members.send(
             node_of(worker),
-            peer_messages.CANCEL_AT_WORKER,
-            worker,
-            client,
-            first,
-            item,
-            rpc.recursive,
+            peer_messages.CancelAtWorker(worker, client, first, item, rpc.recursive),
         )
     else:
         node.sender.notify(worker, messages.Interrupt(client, first, item, rpc.recursive))

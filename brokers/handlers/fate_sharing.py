@@ -7,38 +7,26 @@ failover of its node, and also reports an owner that had died before the watch b
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from zray.protocol.ids import ActorId, NodeId
+from zray.protocol.ids import ActorId
 
-from ..actor_manager.manager import ActorManager
-from ..actor_manager.subscriptions import ActorSubscriptions
 from ..processes.jobs import SHARED_WORKER, ends_with, is_actor_id
+from ..processes.loop import SWEEP_S
 from ..processes.registry import Process
-from ..scheduling.scheduler import Scheduler
+from .process_death import end_owned_work
+
+if TYPE_CHECKING:
+    from ..node import Node
 
 
 class FateSharing:
-    """The actors that own work on one node.
+    """The actors that own work on one node."""
 
-    Args:
-        on_end: called with a dead owner, in hex.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        scheduler: Scheduler,
-        actor_manager: ActorManager,
-        on_end: Callable[[str], None],
-    ) -> None:
-        self._node = node
-        self._scheduler = scheduler
-        self._actor_manager = actor_manager
-        self._on_end = on_end
+    def __init__(self, node: Node) -> None:
+        self._node, self._scheduler, self._actor_manager = node, node.scheduler, node.actor_manager
         self._watched: set[ActorId] = set()
-        self.subscriptions: ActorSubscriptions | None = None
-        """Set if the node is in a cluster."""
+        node.loop.call_every(SWEEP_S, self.tick)
 
     def owner_of(self, process: Process, creator: ActorId = b"") -> str:
         """Return the owner of what a process creates, in hex, and watch that owner.
@@ -59,15 +47,17 @@ class FateSharing:
         if not is_actor_id(owner) or (actor := bytes.fromhex(owner)) in self._watched:
             return
         self._watched.add(actor)
-        if self.subscriptions is not None and actor not in self._actor_manager.actors:
-            self.subscriptions.watch(self._node, actor)
+        if self._node.cluster is not None and actor not in self._actor_manager.actors:
+            self._node.cluster.actor_subscriptions.watch(self._node.node_id, actor)
 
     def tick(self) -> None:
         """End the work of the owners that have died since the last tick."""
         # The subscriptions drop an actor when it dies, or when this node becomes its owner node.
-        remote = () if self.subscriptions is None else self.subscriptions.by_actor
+        remote = (
+            () if self._node.cluster is None else self._node.cluster.actor_subscriptions.by_actor
+        )
         local = self._actor_manager.actors
         dead = [each for each in self._watched if each not in local and each not in remote]
         for actor in sorted(dead):
             self._watched.remove(actor)
-            self._on_end(actor.hex())
+            end_owned_work(self._node, actor.hex())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
@@ -23,10 +22,8 @@ if TYPE_CHECKING:
     from ..processes.worker_pool import WorkerProcess
 
 
-def install(node: Node, node_env: dict[str, Any] | None) -> None:
-    """Connect the worker pool's reports, and start the node's own template if it has one."""
-    node.workers.on_forked = partial(_worker_forked, node)
-    node.workers.on_preloaded = partial(_imports_ended, node)
+def start_for_node(node: Node, node_env: dict[str, Any] | None) -> None:
+    """Start the node's own template if it has one."""
     if node_env is not None and node_env[PRELOAD]:
         node.workers.start_template(merge_runtime_env({}, node_env))
 
@@ -41,13 +38,13 @@ def start_for_job(node: Node, process: Process, rpc: messages.Preload) -> None:
     node.sender.reply(process, True)
 
 
-def _worker_forked(node: Node, worker: WorkerProcess) -> None:
+def worker_forked(node: Node, worker: WorkerProcess) -> None:
     """Start a worker's start timeout. It may have to install packages before it sends HELLO."""
     if worker.process in node.processes.starting:
         node.processes.forked(worker.process, node.loop.now + setup_timeout_s(dict(worker.env)))
 
 
-def _imports_ended(node: Node, job: str, warning: str) -> None:
+def imports_ended(node: Node, job: str, warning: str) -> None:
     if warning:
         print(warning, flush=True)
         node.log_forwarder.warn(job, warning)

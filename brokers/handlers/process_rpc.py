@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
 from zray.protocol import messages, peer_messages
-from zray.protocol.codec import Message, kind_of
+from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec
 
+from ..actor_manager.termination import KILLED
 from ..failover import object_recovery
 from ..objects.allocator import Extent
 from ..objects.types import LocateTicket
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 R = TypeVar("R", bound=messages.Rpc)
 Handler = Callable[["Node", Process, R], None]
 
-KILLED = "zray.kill() ended it"
 
 RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
     messages.Preload: preloading.start_for_job,
@@ -385,7 +385,7 @@ async def _kill(node: Node, actor: ActorId, *, no_restart: bool) -> int:
         node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
         incarnations = await node.actor_terminations.published(actor, node.loop.now)
     elif owner_node:
-        cluster.members.send(owner_node, kind_of(messages.KillActor), actor, no_restart)
+        cluster.members.send(owner_node, peer_messages.KillActor(actor, no_restart))
         incarnations = await cluster.remote_actors.incarnations(owner_node, actor)
     if no_restart and not incarnations:
         await node.journaled_names.end_if_lost(actor)
@@ -502,7 +502,7 @@ def _drain_node(node: Node, _process: Process, rpc: messages.DrainNode) -> None:
     if target == node.node_id:
         cluster.draining.begin(rpc.timeout_s, force=rpc.force)
     elif target in cluster.members:
-        cluster.members.send(target, peer_messages.DRAIN, rpc.timeout_s, rpc.force)
+        cluster.members.send(target, peer_messages.Drain(rpc.timeout_s, rpc.force))
 
 
 @_handles(messages.Voters)

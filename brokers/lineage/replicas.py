@@ -12,9 +12,8 @@ process's messages until the lineage of the references in them is replicated.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -22,16 +21,17 @@ from zray import errors
 from zray.net.peer_router import LINK_FRAME_BYTES_MAX, Payload
 from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ProcessId
-from zray.protocol.limits import LINEAGE_MESSAGE_BYTES_MAX
+from zray.protocol.limits import LINEAGE_COPIES, LINEAGE_MESSAGE_BYTES_MAX
+from zray.protocol.roles import Role
 
-from ..peers.members import Members
-from ..peers.membership import Membership
-from ..peers.relay import Relays
-from ..processes.loop import Loop
+from ..processes.loop import SWEEP_S
 from ..storage.lineage_log import LineageLog, record_count, unpack_blob
 from .inherited_index import LineageIndex
-from .local_tables import LocalTables
 from .replication import SETTLE_S, EndLineage, LineageReplication, SendLineage
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _SUBMISSION_WAIT_S = 0.002
 _BARRIER_POLL_S = 0.05
@@ -50,40 +50,23 @@ class _Replica(Struct):
 
 
 class LineageReplicas:
-    """The sending and the receiving side of lineage replication on one node.
+    """The sending and the receiving side of lineage replication on one node."""
 
-    Args:
-        node: this node's id.
-        members: the linked nodes.
-        membership: knows which incarnations are dead.
-        relays: carries the messages between processes of different nodes, and has the barrier.
-        path: the directory for the replicas. It is emptied.
-        copies: the number of nodes that should replicate this node's lineage.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        membership: Membership,
-        local_tables: LocalTables,
-        *,
-        relays: Relays,
-        loop: Loop,
-        path: str,
-        copies: int,
-    ) -> None:
-        self._members = members
-        self._membership = membership
-        self._local_tables = local_tables
-        self._loop = loop
-        self._path = Path(path)
-        self.replication = LineageReplication(node, copies, SETTLE_S)
+    def __init__(self, cluster: Cluster) -> None:
+        node = cluster.node
+        self._cluster, self._loop, self._local_tables = cluster, node.loop, node.local_tables
+        self._members, self._membership = cluster.members, cluster.membership
+        self._relays = cluster.relays
+        # The lineage of a remote driver's node is useless once that node is gone.
+        copies = (
+            node.settings.get("lineage_copies", LINEAGE_COPIES) if node.role is Role.NODE else 0
+        )
+        self._path = Path(node.directory, "copies")
+        self.replication = LineageReplication(node.node_id, copies, SETTLE_S)
         self.replicas: dict[tuple[NodeId, int], dict[str, _Replica]] = {}
         """The replicas by (node, incarnation), and then by job."""
         self.failures = 0
         """The number of failed writes to replicas."""
-        self._relays = relays
         self._is_urgent = False
         self._awaited_submissions: dict[ProcessId, tuple[int, float]] = {}
         """By process: a task whose reference arrived before its submission, which takes another
@@ -91,12 +74,12 @@ class LineageReplicas:
         self._barrier_positions: dict[str, int] = {}
         """By job, the position that must be replicated before the barrier opens."""
         self._first_backup: NodeId = b""
-        self.on_first_backup_changed: Callable[[], None] = lambda: None
-        """Called when the first backup changes, so that the node can register it with the GCS."""
-        self.is_successor_registered: Callable[[], bool] = lambda: True
-        """Returns whether the GCS knows that backup as the successor, or can't be reached."""
         if self._path.exists():
             shutil.rmtree(self._path)
+        cluster.members.on(peer_messages.Lineage, self.handle_lineage)
+        cluster.members.on(peer_messages.LineageAck, self.handle_ack)
+        cluster.members.on(peer_messages.LineageEnded, self.handle_lineage_ended)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     # -- this node's lineage -----------------------------------------------------------------------
 
@@ -117,7 +100,7 @@ class LineageReplicas:
         for (node, incarnation), replicas in list(self.replicas.items()):
             if job in replicas and incarnation <= self._membership.dead_incarnations.get(node, 0):
                 # The dead writer can't send LINEAGE_ENDED.
-                self.handle_lineage_ended(node, incarnation, job)
+                self.handle_lineage_ended(node, peer_messages.LineageEnded(incarnation, job))
 
     def on_all_linked(self) -> None:
         """Choose the backups now, because all living nodes are linked."""
@@ -182,7 +165,8 @@ class LineageReplicas:
         """Return whether the successor has the awaited lineage, or no node can store it."""
         replication = self.replication
         return not replication.can_replicate or (
-            self.is_successor_registered() and replication.is_replicated(self._barrier_positions)
+            self._cluster.actor_failover.is_successor_registered()
+            and replication.is_replicated(self._barrier_positions)
         )
 
     def _replicate_flushed(self) -> None:
@@ -192,7 +176,7 @@ class LineageReplicas:
         self._perform()
 
     def tick(self) -> None:
-        """Send new lineage and seal replicas. Call this a few times a second, after a flush."""
+        """Send new lineage and seal replicas. The node's sweep has just flushed the lineage."""
         self.replication.tick(self._loop.now)
         self._replicate_flushed()
         self._seal()
@@ -205,12 +189,12 @@ class LineageReplicas:
                     self._send(command)
                 elif isinstance(command, EndLineage):
                     incarnation = self._membership.incarnation
-                    self._send_message(
-                        command.node, peer_messages.LINEAGE_ENDED, incarnation, command.job
+                    self._members.send(
+                        command.node, peer_messages.LineageEnded(incarnation, command.job)
                     )
         if self.replication.first_backup != self._first_backup:
             self._first_backup = self.replication.first_backup
-            self.on_first_backup_changed()
+            self._cluster.gcs.successor_registration.tick()
 
     def _send(self, command: SendLineage) -> None:
         positions: list[int] = []
@@ -226,37 +210,28 @@ class LineageReplicas:
                 positions.append(position)
                 blobs.append(blob)
         incarnation = self._membership.incarnation
-        if size and not self._send_message(
+        if size and not self._members.send(
             command.node,
-            peer_messages.LINEAGE,
-            incarnation,
-            command.job,
-            [*positions, end],
+            peer_messages.Lineage(incarnation, command.job, [*positions, end]),
             payloads=tuple(blobs),
         ):
             size = 0
         self.replication.on_sent(command.node, command.job, size)
 
-    def _send_message(
-        self, node: NodeId, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()
-    ) -> bool:
-        return self._members.send(node, kind, *fields, payloads=payloads)
-
-    def handle_ack(self, node: NodeId, job: str, position: int) -> None:
+    def handle_ack(self, node: NodeId, message: peer_messages.LineageAck) -> None:
         """Handle LINEAGE_ACK: a backup has written the lineage below this position."""
-        self.replication.on_ack(node, job, position, self._loop.now)
+        self.replication.on_ack(node, message.job, message.position, self._loop.now)
         self._perform()
 
     # -- replicas of other nodes' lineage --------------------------------------------------------
 
-    def handle_lineage(
-        self, node: NodeId, incarnation: int, job: str, positions: list[int], *blobs: Payload
-    ) -> None:
+    def handle_lineage(self, node: NodeId, message: peer_messages.Lineage, *blobs: Payload) -> None:
         """Handle LINEAGE: store blobs at these positions. The extra last position is their end.
 
         Raises:
             RemoteProtocolError: the blobs are damaged, or come from a dead incarnation.
         """
+        incarnation, positions = message.incarnation, message.positions
         if len(positions) != len(blobs) + 1 or positions != sorted(positions):
             raise errors.RemoteProtocolError("LINEAGE with blobs and positions that do not match")
         if not self._membership.admits(node, incarnation):
@@ -265,7 +240,7 @@ class LineageReplicas:
         if any(each is None for each in records):
             raise errors.RemoteProtocolError("LINEAGE that is damaged")
         try:
-            log = self._replica_of(node, incarnation, job).log
+            log = self._replica_of(node, incarnation, message.job).log
             for position, each in zip(positions, records, strict=False):
                 assert each is not None
                 if position > log.next_position:
@@ -278,7 +253,7 @@ class LineageReplicas:
             self.failures += 1
             print(f"lineage of node {node.hex()} can't be kept: {error}", flush=True)
             stored_end = positions[0]
-        self._send_message(node, peer_messages.LINEAGE_ACK, job, stored_end)
+        self._members.send(node, peer_messages.LineageAck(message.job, stored_end))
 
     def _replica_of(self, node: NodeId, incarnation: int, job: str) -> _Replica:
         replicas = self.replicas.setdefault((node, incarnation), {})
@@ -288,14 +263,14 @@ class LineageReplicas:
             replica = replicas[job] = _Replica(self._local_tables.open_replica_log(path))
         return replica
 
-    def handle_lineage_ended(self, node: NodeId, incarnation: int, job: str) -> None:
+    def handle_lineage_ended(self, node: NodeId, message: peer_messages.LineageEnded) -> None:
         """Handle LINEAGE_ENDED: delete the replica of another node's ended job."""
-        replicas = self.replicas.get((node, incarnation), {})
-        replica = replicas.pop(job, None)
+        replicas = self.replicas.get((node, message.incarnation), {})
+        replica = replicas.pop(message.job, None)
         if replica is not None:
             replica.log.discard()
         if not replicas:
-            self.replicas.pop((node, incarnation), None)
+            self.replicas.pop((node, message.incarnation), None)
 
     def indexes_of(self, node: NodeId) -> dict[str, LineageIndex]:
         """Return an index of each job's replica of a dead node's lineage."""

@@ -39,6 +39,7 @@ The directory is a pure state machine. It appends to ``commands``, and the node 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from zray.protocol import outcome
@@ -78,7 +79,13 @@ _PULLS_MAX = 3
 class ObjectDirectory:
     """The entries of all shared objects that one node knows."""
 
-    def __init__(self, node_id: NodeId = b"") -> None:
+    def __init__(
+        self,
+        node_id: NodeId = b"",
+        *,
+        replica_node: Callable[[], NodeId | None] = lambda: None,
+        lost_error: Callable[[str], bytes] | None = None,
+    ) -> None:
         self.node_id = node_id
         """This node's id, or b"" if the node is not in a cluster."""
         self.entries: dict[ObjectId, ObjectEntry] = {}
@@ -99,11 +106,12 @@ class ObjectDirectory:
         self.is_foreign = self.ownership.is_foreign
         """Returns whether another node is an object's owner node."""
         self.evacuation = Evacuation(self, self.ownership.owner_node)
-        self.replication = ObjectReplication(self, resolve=self._resolve)
+        self.replication = ObjectReplication(self, resolve=self._resolve, successor=replica_node)
         self.reconstruction = Reconstruction(
             self,
             resolve=self._resolve,
             fail_waiters=self._fail_waiters,
+            lost_error=lost_error or (lambda _reason: self.all_copies_lost_outcome),
             drop_if_unreferenced=self._drop_if_unreferenced,
         )
         self.owner_died_outcome = b""

@@ -13,7 +13,6 @@ milliseconds at most.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from zray import errors
 from zray.net.peer_router import Payload
@@ -49,23 +48,25 @@ class InlineTransfer:
 
     # -- sending with LOCATE_REPLY ---------------------------------------------------------------
 
-    def value_for_reply(self, node: NodeId, rows: list[Any]) -> tuple[Payload, ...]:
+    def value_for_reply(
+        self, node: NodeId, rows: list[peer_messages.Location]
+    ) -> tuple[Payload, ...]:
         """Return the value to attach to a LOCATE_REPLY, if any, and move its row to the front."""
         member = self._members.get(node)
         if member is None or self._members.is_congested(member.link):
             return ()
-        for index, (object_id, result, nbytes, sources) in enumerate(rows):
-            entry = self._directory.entries.get(object_id)
+        for index, row in enumerate(rows):
+            entry = self._directory.entries.get(row.object)
             if (
-                result is None
-                and nbytes <= INLINE_TRANSFER_BYTES_MAX
-                and sources[0] == self._node
+                row.outcome is None
+                and row.nbytes <= INLINE_TRANSFER_BYTES_MAX
+                and row.sources[0] == self._node
                 and entry is not None
                 and 0 <= entry.offset < ON_DISK  # Reading from disk would block the event loop.
                 and node in entry.locations  # Otherwise it asked only for the location.
             ):
                 rows[0], rows[index] = rows[index], rows[0]
-                return self._copy_value(entry.offset, nbytes)
+                return self._copy_value(entry.offset, row.nbytes)
         return ()
 
     def _copy_value(self, offset: int, nbytes: int) -> tuple[Payload, ...]:
@@ -90,7 +91,7 @@ class InlineTransfer:
         ):
             return False
         self._requested[pull.object] = sources[0], pull
-        self._members.send(sources[0], peer_messages.VALUE, pull.object)
+        self._members.send(sources[0], peer_messages.Value(pull.object))
         return True
 
     def take_request(self, node: NodeId, object_id: ObjectId) -> Pull | None:

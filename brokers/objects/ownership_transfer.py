@@ -14,6 +14,7 @@ ownership.py applies each step to the directory.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -21,11 +22,11 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.roles import Role
 
-from ..peers.members import Members
-from ..peers.membership import Membership
-from ..processes.loop import Loop
-from .directory import ObjectDirectory
 from .ownership import ReplicaRow, ReportRow
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 REPORT_TIMEOUT_S = 5.0
 """The time that a successor waits for the reports."""
@@ -50,31 +51,11 @@ class OwnershipTransfer:
         perform: performs the directory's pending commands.
     """
 
-    def __init__(
-        self,
-        members: Members,
-        membership: Membership,
-        *,
-        loop: Loop,
-        directory: ObjectDirectory,
-        perform: Callable[[], None],
-        role: Role,
-    ) -> None:
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._ownership = directory.ownership
+    def __init__(self, cluster: Cluster, perform: Callable[[], None]) -> None:
+        self._cluster, self._loop = cluster, cluster.node.loop
+        self._members, self._membership = cluster.members, cluster.membership
+        self._ownership = cluster.node.objects.ownership
         self._perform = perform
-        self._role = role
-        self.on_reports_collected: Callable[[list[NodeId]], None] = self.finish_failover
-        """Called after the reports for dead nodes. It must lead to a call of finish_failover()."""
-        self.head: Callable[[], NodeId] = lambda: b""
-        """Set by the cluster. Returns the GCS's node, which the GCS never declares dead."""
-        self.successor: Callable[[], NodeId | None] = lambda: None
-        """Set by the cluster. Returns this node's successor, None if it has none, or b"" if the
-        successor is not known yet, in which case no object counts as safe."""
-        self.leaves_first: Callable[[NodeId], bool] = lambda _node: False
-        """Set by the cluster to Draining.leaves_first()."""
         self._replicated: set[ObjectId] = set()
         """The objects of this draining node that its successor has acknowledged."""
         self._replicated_to: NodeId = b""
@@ -83,6 +64,9 @@ class OwnershipTransfer:
         """The start time of each failover for which this node is collecting reports."""
         self._unconfirmed: dict[NodeId, NodeId] = {}
         """The announced successor of each dead node, until the node table confirms it."""
+        cluster.members.on(peer_messages.FailoverBegin, self.on_failover_begin)
+        cluster.members.on(peer_messages.FailoverReport, self.on_failover_report)
+        cluster.members.on(peer_messages.FailoverDone, self.on_failover_done)
 
     # -- membership changes ----------------------------------------------------------------------
 
@@ -90,13 +74,13 @@ class OwnershipTransfer:
         """Tell a node that has joined or reconnected which dead nodes this one has taken over."""
         self._lost.pop(node, None)
         if self._ownership.taken_over:
-            self._members.send(node, peer_messages.FAILOVER_BEGIN, self._ownership.taken_over)
+            self._members.send(node, peer_messages.FailoverBegin(self._ownership.taken_over))
 
     def node_lost(self, node: NodeId) -> None:
         """Handle the loss of a node. Call this before the directory's node_lost()."""
         self._lost[node] = _LostNode(self._loop.now)
         self._ownership.report_complete(node, self._ownership.in_failover)
-        if self._membership.has_live_owner(node, self.head()):
+        if self._membership.has_live_owner(node, self._cluster.gcs_service.head()):
             self._ownership.undecided.add(node)
 
     @property
@@ -108,14 +92,18 @@ class OwnershipTransfer:
         lost = self._lost.get(node)
         if lost is None or self._loop.now - lost.since >= self._failover_timeout_s:
             return False
-        return not lost.is_taken_over and self._membership.has_live_owner(node, self.head())
+        return not lost.is_taken_over and self._membership.has_live_owner(
+            node, self._cluster.gcs_service.head()
+        )
 
     # -- reporting to a successor ----------------------------------------------------------------
 
-    def on_failover_begin(self, peer: NodeId, dead_nodes: list[NodeId]) -> None:
-        """Handle FAILOVER_BEGIN."""
-        self._unconfirmed.update(dict.fromkeys(dead_nodes, peer))
+    def on_failover_begin(self, peer: NodeId, message: peer_messages.FailoverBegin) -> None:
+        """Direct the requests for the dead nodes' objects and actors to their successor."""
+        self._cluster.successors.announced(peer, message.dead_nodes)
+        self._unconfirmed.update(dict.fromkeys(message.dead_nodes, peer))
         self.tick()
+        self._cluster.actor_failover.refresh_owners()
 
     def tick(self) -> None:
         """Apply timeouts and changes of the node table, and send the reports that are due."""
@@ -128,7 +116,9 @@ class OwnershipTransfer:
         for lost_node in sorted(self._ownership.undecided):
             lost = self._lost.get(lost_node)
             is_late = lost is None or now - lost.since >= self._failover_timeout_s
-            if is_late or not self._membership.has_live_owner(lost_node, self.head()):
+            if is_late or not self._membership.has_live_owner(
+                lost_node, self._cluster.gcs_service.head()
+            ):
                 self._ownership.abandon(lost_node)
         confirmed: dict[NodeId, list[NodeId]] = {}
         for lost_node, peer in list(self._unconfirmed.items()):
@@ -144,7 +134,7 @@ class OwnershipTransfer:
 
     def _send_report(self, successor: NodeId, dead_nodes: list[NodeId]) -> None:
         self._perform()  # Pending commands are for the dead node and must not go to its successor.
-        is_node = self._role is Role.NODE
+        is_node = self._cluster.role is Role.NODE
         part: list[ReportRow] = []
         nbytes = 0
         for row in self._ownership.report_to_successor(dead_nodes, successor, values=is_node):
@@ -152,19 +142,15 @@ class OwnershipTransfer:
             _object_id, _is_held, _length, result = row
             nbytes += len(result or b"")
             if len(part) == _ROWS_MAX or nbytes > _BYTES_MAX:
-                self._send_report_part(successor, dead_nodes, part, is_last=False)
+                self._members.send(
+                    successor, peer_messages.FailoverReport(dead_nodes, part, is_last=False)
+                )
                 part, nbytes = [], 0
-        self._send_report_part(successor, dead_nodes, part, is_last=True)
+        self._members.send(successor, peer_messages.FailoverReport(dead_nodes, part, is_last=True))
 
-    def _send_report_part(
-        self, node: NodeId, dead_nodes: list[NodeId], part: list[ReportRow], *, is_last: bool
-    ) -> None:
-        rows = [list(row) for row in part]
-        self._members.send(node, peer_messages.FAILOVER_REPORT, dead_nodes, rows, is_last)
-
-    def on_failover_done(self, peer: NodeId, dead_nodes: list[NodeId]) -> None:
+    def on_failover_done(self, peer: NodeId, message: peer_messages.FailoverDone) -> None:
         """Handle FAILOVER_DONE: the dead nodes' references may now be released."""
-        for dead_node in dead_nodes:
+        for dead_node in message.dead_nodes:
             if dead_node in self._lost and self._membership.owner_node_of(dead_node) == peer:
                 self._lost[dead_node].is_taken_over = True
 
@@ -173,31 +159,31 @@ class OwnershipTransfer:
     @property
     def at_risk(self) -> int:
         """Return the number of objects that other nodes need and the successor lacks."""
-        successor = self.successor()
+        successor = self._cluster.actor_failover.successor()
         if successor is None:
             return 0
-        will_stay = successor == self._replicated_to and not self.leaves_first(successor)
+        will_stay = successor == self._replicated_to and not self._cluster.draining.leaves_first(
+            successor
+        )
         is_safe = self._replicated if will_stay else ()
         return sum(row[0] not in is_safe for row in self._ownership.objects_at_risk())
 
     def replicate_to_successor(self) -> None:
         """Replicate the objects at risk to the successor. A repeated call resends the rest."""
-        successor = self.successor() or b""
+        successor = self._cluster.actor_failover.successor() or b""
         if successor != self._replicated_to:
             self._replicated, self._replicated_to = set(), successor
-        rows = [
-            list(row) for row in self._ownership.objects_at_risk() if row[0] not in self._replicated
-        ]
+        rows = [row for row in self._ownership.objects_at_risk() if row[0] not in self._replicated]
         for low in range(0, len(rows) if successor else 0, _ROWS_MAX):
             part = rows[low : low + _ROWS_MAX]
-            self._members.send(successor, peer_messages.REPLICATE, part, True)
+            self._members.send(successor, peer_messages.Replicate(part, True))
 
     def on_replicate(self, peer: NodeId, rows: list[ReplicaRow]) -> None:
         """Handle REPLICATE from a draining node whose successor this node is."""
         local = self._ownership.keep_replicas(rows)
         self._perform()
         if local:
-            self._members.send(peer, peer_messages.REPLICATE_ACK, local)
+            self._members.send(peer, peer_messages.ReplicateAck(local))
 
     def on_replicate_ack(self, peer: NodeId, objects: list[ObjectId]) -> None:
         """Handle REPLICATE_ACK from the successor."""
@@ -223,22 +209,21 @@ class OwnershipTransfer:
         for dead_node in dead:
             self._collecting_since[dead_node] = self._loop.now
         for member in list(self._members):
-            self._members.send(member, peer_messages.FAILOVER_BEGIN, dead)
+            self._members.send(member, peer_messages.FailoverBegin(dead))
         self.tick()
 
-    def on_failover_report(
-        self, peer: NodeId, dead_nodes: list[NodeId], rows: list[ReportRow], is_last: bool
-    ) -> None:
-        """Handle FAILOVER_REPORT."""
-        self._ownership.on_report(peer, rows)
-        if not is_last:
+    def on_failover_report(self, peer: NodeId, message: peer_messages.FailoverReport) -> None:
+        self._ownership.on_report(peer, message.objects)
+        if not message.is_last:
             return
-        self._ownership.report_complete(peer, dead_nodes)
+        self._ownership.report_complete(peer, message.dead_nodes)
         late = [
-            dead_node for dead_node in dead_nodes if dead_node not in self._ownership.in_failover
+            dead_node
+            for dead_node in message.dead_nodes
+            if dead_node not in self._ownership.in_failover
         ]
         if late:
-            self._members.send(peer, peer_messages.FAILOVER_DONE, late)
+            self._members.send(peer, peer_messages.FailoverDone(late))
         self._check_reports()
 
     def _check_reports(self) -> None:
@@ -251,7 +236,7 @@ class OwnershipTransfer:
         if ready:
             for dead_node in ready:
                 del self._collecting_since[dead_node]
-            self.on_reports_collected(ready)
+            self._cluster.lineage_failover.on_reports_complete(ready)
 
     def finish_failover(self, dead_nodes: list[NodeId]) -> None:
         """Finish the failover of dead nodes, once everything recoverable has been recovered."""
@@ -261,4 +246,4 @@ class OwnershipTransfer:
             if dead_node in self._lost:
                 self._lost[dead_node].is_taken_over = True
         for member in list(self._members):
-            self._members.send(member, peer_messages.FAILOVER_DONE, dead_nodes)
+            self._members.send(member, peer_messages.FailoverDone(dead_nodes))

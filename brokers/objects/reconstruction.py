@@ -147,6 +147,7 @@ class Reconstruction:
         resolve: _SetOutcome,
         fail_waiters: _SetOutcome,
         drop_if_unreferenced: Callable[[ObjectId, ObjectEntry], None],
+        lost_error: Callable[[str], bytes],
     ) -> None:
         self._directory = directory
         self._resolve, self._fail_waiters, self._drop_if_unreferenced = (
@@ -154,7 +155,7 @@ class Reconstruction:
             fail_waiters,
             drop_if_unreferenced,
         )
-        self.lost_error: Callable[[str], bytes] = lambda _reason: directory.all_copies_lost_outcome
+        self.lost_error = lost_error
         """Set by the node. Returns the error outcome of a lost object, given the reason."""
         self.recover_lineage: Callable[[ObjectId], bool] = lambda _object_id: False
         """Set by the node. Starts to search a dead owner node's lineage for an object's task, and

@@ -8,22 +8,19 @@ outgoing messages (borrow_barrier.py).
 from __future__ import annotations
 
 import os
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.net.peer_router import Payload
-from zray.protocol import messages, peer_messages
-from zray.protocol.codec import kind_of
+from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
 
-from ..peers.members import Members
-from ..peers.membership import Membership
-from ..processes.loop import Loop
+from ..processes.loop import SWEEP_S
 from ..processes.outcomes import error_outcome
 from ..transfer import commands as transferring
 from ..transfer.io_thread import TransferThread
@@ -31,10 +28,12 @@ from . import types
 from .allocator import Extent
 from .borrow_barrier import BorrowBarrier
 from .deferred_pulls import DeferredPulls
-from .directory import ObjectDirectory
 from .inline_transfer import InlineTransfer
 from .ownership_transfer import OwnershipTransfer
-from .store import Store
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _PRUNE_STEP = 500
 """The number of lost nodes between two scans of all entries that prune the set of lost nodes."""
@@ -68,31 +67,16 @@ class RemoteObjects:
     """
 
     def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        membership: Membership,
-        *,
-        loop: Loop,
-        directory: ObjectDirectory,
-        store: Store,
-        perform: Callable[[], None],
-        bulk: TransferThread,
-        address: str,
-        role: Role,
+        self, cluster: Cluster, bulk: TransferThread, address: str, perform: Callable[[], None]
     ) -> None:
-        self._node = node
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._directory = directory
-        self._store = store
+        node, directory = cluster.node, cluster.node.objects
+        self._members, self._membership = cluster.members, cluster.membership
+        self._node, self._loop = node.node_id, node.loop
+        self._directory, self._store = directory, node.store
         self._perform = perform
         self.bulk = bulk
-        self.address = address
-        self.ownership_transfer = OwnershipTransfer(
-            members, membership, loop=loop, directory=directory, perform=perform, role=role
-        )
+        self.bulk_port = peer_messages.BulkPort(address, bulk.name)
+        self.ownership_transfer = OwnershipTransfer(cluster, perform)
         self.replication = directory.replication
         self.barrier = BorrowBarrier()
         self.peers: dict[NodeId, bytes] = {}
@@ -108,7 +92,9 @@ class RemoteObjects:
         self._sources: dict[ObjectId, tuple[NodeId, ...]] = {}
         """The nodes from which each object is being pulled, for the error of a failed pull."""
         self._deferred_pulls = DeferredPulls()
-        self.inline = InlineTransfer(node, members, directory=directory, store=store)
+        self.inline = InlineTransfer(
+            node.node_id, cluster.members, directory=directory, store=node.store
+        )
         self._allocation_errors: dict[ObjectId, Exception] = {}
         self._expected: set[ObjectId] = set()
         """The objects that the transfer thread was asked to serve before their pull had started."""
@@ -118,24 +104,30 @@ class RemoteObjects:
         directory.all_copies_lost_outcome = error_outcome(
             errors.ObjectLostError("every node that had this object is gone")
         )
-
-    @property
-    def bulk_info(self) -> list[Any]:
-        """Return the description of the bulk port for LINK_HELLO."""
-        return [self.address, self.bulk.name]
+        cluster.members.on(peer_messages.AddRef, self.on_add_ref)
+        cluster.members.on(peer_messages.AddRefAck, self.on_add_ref_ack)
+        cluster.members.on(peer_messages.RemoveRef, self.on_remove_ref)
+        cluster.members.on(peer_messages.CopyDropped, self.on_copy_dropped)
+        cluster.members.on(peer_messages.Evacuate, self.on_evacuate)
+        cluster.members.on(peer_messages.LocateRemote, self.on_locate_remote)
+        cluster.members.on(peer_messages.LocateReply, self.on_locate_reply)
+        cluster.members.on(peer_messages.Value, self.on_value)
+        cluster.members.on(peer_messages.Transfer, self.on_transfer)
+        cluster.members.on(peer_messages.Replicate, self.on_replicate)
+        cluster.members.on(peer_messages.ReplicateAck, self.on_replicate_ack)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     # -- membership ------------------------------------------------------------------------------
 
     def node_joined(
-        self, node: NodeId, bulk_info: list[Any], key: bytes, role: Role = Role.NODE
+        self, node: NodeId, port: peer_messages.BulkPort, key: bytes, role: Role = Role.NODE
     ) -> None:
         """Connect to a new member, which has authenticated with the public key ``key``.
 
         A gateway is never a source of objects, because its bytes could be a malicious pickle.
         """
-        address, peer = bulk_info
-        self.peers[node] = peer
-        self.bulk.connect(peer, address, key, is_source=role is not Role.GATEWAY)
+        self.peers[node] = port.name
+        self.bulk.connect(port.name, port.address, key, is_source=role is not Role.GATEWAY)
         if self._dying.pop(node, None) is not None:
             self._directory.process_died(node)
         self._directory.node_joined(node)
@@ -177,7 +169,7 @@ class RemoteObjects:
         self._prune_at = len(directory.lost_nodes) + _PRUNE_STEP
 
     def tick(self) -> None:
-        """Apply timeouts. The node calls this a few times a second."""
+        """Apply timeouts."""
         now = self._loop.now
         self.bulk.tick()
         self.ownership_transfer.tick()
@@ -233,26 +225,42 @@ class RemoteObjects:
 
     # -- peer messages ---------------------------------------------------------------------------
 
-    def on_add_ref(self, peer: NodeId, object_ids: list[ObjectId]) -> None:
+    def on_add_ref(self, peer: NodeId, message: peer_messages.AddRef) -> None:
         """Handle ADD_REF from another node."""
-        self._directory.add_refs(peer, object_ids)
+        self._directory.add_refs(peer, message.objects)
         self._unacked_refs[peer] += 1
 
-    def on_locate_reply(self, peer: NodeId, rows: list[list[Any]], *values: Payload) -> None:
+    def on_remove_ref(self, peer: NodeId, message: peer_messages.RemoveRef) -> None:
+        self._directory.release(peer, message.deltas, message.results)
+
+    def on_copy_dropped(self, peer: NodeId, message: peer_messages.CopyDropped) -> None:
+        self._directory.on_copy_dropped(peer, message.objects)
+
+    def on_evacuate(self, peer: NodeId, message: peer_messages.Evacuate) -> None:
+        self._directory.evacuation.on_evacuate(peer, message.objects)
+
+    def on_locate_remote(self, peer: NodeId, message: peer_messages.LocateRemote) -> None:
+        self._directory.locate(peer, message.objects, message.purpose)
+
+    def on_locate_reply(
+        self, peer: NodeId, message: peer_messages.LocateReply, *values: Payload
+    ) -> None:
         """Handle LOCATE_REPLY, which may carry the value of its first object."""
+        rows = message.objects
         if values and rows and self._is_source(peer):
-            self.inline.set_received(rows[0][0], values[0])
-        for object_id, result, nbytes, sources in rows:
-            self._directory.on_locate_reply(object_id, result, nbytes, sources)
+            self.inline.set_received(rows[0].object, values[0])
+        for row in rows:
+            self._directory.on_locate_reply(row.object, row.outcome, row.nbytes, row.sources)
         if values:
             self._perform()  # Performs the Pull command, which takes the value.
             self.inline.clear_received()
 
-    def on_value(self, peer: NodeId, object_id: ObjectId, *values: Payload) -> None:
+    def on_value(self, peer: NodeId, message: peer_messages.Value, *values: Payload) -> None:
         """Handle VALUE: a request from the object's owner node, or the reply to this node's."""
+        object_id = message.object
         if self._directory.is_foreign(object_id):
             payloads = self.inline.value_for_owner(peer, object_id)
-            self._members.send(peer, peer_messages.VALUE, object_id, payloads=payloads)
+            self._members.send(peer, peer_messages.Value(object_id), payloads=payloads)
             return
         pull = self.inline.take_request(peer, object_id)
         if pull is None:
@@ -263,17 +271,26 @@ class RemoteObjects:
             self._start_pull(pull)
         self.inline.clear_received()
 
-    def on_add_ref_ack(self, peer: NodeId, count: int) -> None:
-        """Handle ADD_REF_ACK."""
-        self.barrier.acknowledged(peer, count)
+    def on_add_ref_ack(self, peer: NodeId, message: peer_messages.AddRefAck) -> None:
+        self.barrier.acknowledged(peer, message.count)
         self._send_ready()
+
+    def on_replicate(self, peer: NodeId, message: peer_messages.Replicate) -> None:
+        if message.is_leaving:
+            self.ownership_transfer.on_replicate(peer, message.objects)
+        else:
+            self.replication.on_replicate(peer, message.objects)
+
+    def on_replicate_ack(self, peer: NodeId, message: peer_messages.ReplicateAck) -> None:
+        self.ownership_transfer.on_replicate_ack(peer, message.objects)
+        self.replication.on_replicate_ack(peer, message.objects)
 
     def flush_acks(self) -> None:
         """Acknowledge the ADD_REF messages of this event loop iteration."""
         if self._unacked_refs:
             counted, self._unacked_refs = self._unacked_refs, Counter()
             for peer, count in counted.items():
-                self._members.send(peer, peer_messages.ADD_REF_ACK, count)
+                self._members.send(peer, peer_messages.AddRefAck(count))
 
     # -- commands of the directory ---------------------------------------------------------------
 
@@ -282,63 +299,52 @@ class RemoteObjects:
 
         ADD_REF goes first, so that the barrier opens early, and REMOVE_REF goes last.
         """
-        add_refs: dict[NodeId, list[ObjectId]] = {}
-        rows: dict[int, dict[NodeId, list[Any]]] = {
-            peer_messages.COPY_DROPPED: {},
-            peer_messages.LOCATE_REPLY: {},
-        }
-        locates: dict[tuple[NodeId, int], list[ObjectId]] = {}
-        stored: list[types.StoredHere] = []
-        replication: list[tuple[NodeId, int, list[Any]]] = []
-        releases: dict[NodeId, list[Any]] = {}
+        owner_node, send = self._directory.ownership.owner_node, self._members.send
+        add_refs: dict[NodeId, list[ObjectId]] = defaultdict(list)
+        stored: list[peer_messages.StoredAt] = []
+        replication: list[tuple[NodeId, peer_messages.PeerMessage]] = []
+        locates: dict[tuple[NodeId, int], list[ObjectId]] = defaultdict(list)
+        dropped: dict[NodeId, list[ObjectId]] = defaultdict(list)
+        replies: dict[NodeId, list[peer_messages.Location]] = defaultdict(list)
+        releases: dict[NodeId, list[tuple[ObjectId, int]]] = defaultdict(list)
         for command in commands:
             match command:
                 case types.AddRemoteRef(object_id):
-                    add_refs.setdefault(self._directory.ownership.owner_node(object_id), []).append(
-                        object_id
-                    )
+                    add_refs[owner_node(object_id)].append(object_id)
                 case types.RemoveRemoteRef(node, object_id):
-                    releases.setdefault(node, []).append([object_id, 1])
+                    releases[node].append((object_id, 1))
                 case types.LocateRemote(object_id, purpose):
-                    locates.setdefault(
-                        (self._directory.ownership.owner_node(object_id), purpose), []
-                    ).append(object_id)
+                    locates[owner_node(object_id), purpose].append(object_id)
                 case types.CopyDropped(object_id):
-                    dropped = rows[peer_messages.COPY_DROPPED]
-                    dropped.setdefault(self._directory.ownership.owner_node(object_id), []).append(
-                        object_id
-                    )
+                    dropped[owner_node(object_id)].append(object_id)
                 case types.LocateReply(node, object_id, result, nbytes, sources):
-                    replies = rows[peer_messages.LOCATE_REPLY].setdefault(node, [])
-                    replies.append([object_id, result, nbytes, list(sources)])
-                case types.StoredHere():
-                    stored.append(command)
+                    location = peer_messages.Location(object_id, result, nbytes, list(sources))
+                    replies[node].append(location)
+                case types.StoredHere(object=object_id, nbytes=nbytes, holder=holder):
+                    stored.append(peer_messages.StoredAt(object_id, nbytes, holder))
                 case types.Replicate(node, row):
-                    replication.append((node, peer_messages.REPLICATE, [[list(row)], False]))
+                    replication.append((node, peer_messages.Replicate([row], is_leaving=False)))
                 case types.AckReplicated(node, object_id):
-                    replication.append((node, peer_messages.REPLICATE_ACK, [[object_id]]))
+                    replication.append((node, peer_messages.ReplicateAck([object_id])))
                 case _:
                     self._perform_bulk(command)
-        for owner_node, object_ids in add_refs.items():
-            if owner_node not in self._directory.lost_nodes:
-                self.barrier.ref_added(owner_node)
-                self._members.send(owner_node, kind_of(messages.AddRef), object_ids, False)
+        for node, object_ids in add_refs.items():
+            if node not in self._directory.lost_nodes:
+                self.barrier.ref_added(node)
+                send(node, peer_messages.AddRef(object_ids))
         for notice in stored:
-            owner_node = self._directory.ownership.owner_node(notice.object)
-            self._members.send(
-                owner_node, peer_messages.STORED_AT, notice.object, notice.nbytes, notice.holder
-            )
-        for node, kind, fields in replication:
-            self._members.send(node, kind, *fields)
-        for (owner_node, purpose), object_ids in locates.items():
-            self._members.send(owner_node, peer_messages.LOCATE_REMOTE, object_ids, purpose)
-        for kind, by_node in rows.items():
-            for node, each in by_node.items():
-                is_reply = kind == peer_messages.LOCATE_REPLY
-                values = self.inline.value_for_reply(node, each) if is_reply else ()
-                self._members.send(node, kind, each, payloads=values)
+            send(owner_node(notice.object), notice)
+        for node, message in replication:
+            send(node, message)
+        for (node, purpose), object_ids in locates.items():
+            send(node, peer_messages.LocateRemote(object_ids, Purpose(purpose)))
+        for node, object_ids in dropped.items():
+            send(node, peer_messages.CopyDropped(object_ids))
+        for node, locations in replies.items():
+            values = self.inline.value_for_reply(node, locations)
+            send(node, peer_messages.LocateReply(locations), values)
         for node, deltas in releases.items():
-            self._members.send(node, kind_of(messages.RemoveRef), deltas, [])
+            send(node, peer_messages.RemoveRef(deltas, []))
 
     def _perform_bulk(self, command: types.Command) -> None:
         match command:
@@ -399,7 +405,7 @@ class RemoteObjects:
         for owner_node, rows in stored.items():
             for low in range(0, len(rows), _ROWS_MAX):
                 part = rows[low : low + _ROWS_MAX]
-                self._members.send(owner_node, peer_messages.EVACUATE, [list(row) for row in part])
+                self._members.send(owner_node, peer_messages.Evacuate(part))
 
     @property
     def at_risk(self) -> int:
@@ -446,11 +452,12 @@ class RemoteObjects:
         node = node_of(peer)
         if self.peers.get(node) == peer:
             payloads = () if chunk is None else (chunk,)
-            self._members.send(node, peer_messages.TRANSFER, header, payloads=payloads)
+            self._members.send(node, peer_messages.Transfer(header), payloads=payloads)
 
-    def on_transfer(self, node: NodeId, header: bytes, chunk: Payload | None = None) -> None:
-        """Handle TRANSFER."""
-        self.bulk.received_on_link(self.peers[node], header, chunk)
+    def on_transfer(
+        self, node: NodeId, message: peer_messages.Transfer, chunk: Payload | None = None
+    ) -> None:
+        self.bulk.received_on_link(self.peers[node], message.header, chunk)
 
     def closed_ports(self) -> dict[NodeId, str]:
         """Return a sentence about each linked node whose bulk port this node cannot reach."""
@@ -465,7 +472,7 @@ class RemoteObjects:
 
     def _describe(self, node: NodeId) -> str:
         member = self._members.get(node)
-        host = member.details["hostname"] if member is not None else ""
+        host = member.details.hostname if member is not None else ""
         host = os.uname().nodename if node == self._node else host
         return f"node {node.hex()} ({host})" if host else f"node {node.hex()}"
 

@@ -32,11 +32,15 @@ class ObjectReplication:
     """
 
     def __init__(
-        self, directory: ObjectDirectory, *, resolve: Callable[[ObjectId, ObjectEntry, bytes], None]
+        self,
+        directory: ObjectDirectory,
+        *,
+        resolve: Callable[[ObjectId, ObjectEntry, bytes], None],
+        successor: Callable[[], NodeId | None],
     ) -> None:
         self._directory, self._resolve = directory, resolve
-        self.successor: Callable[[], NodeId | None] = lambda: None
-        """Set by the cluster. Returns the successor, None if there is none, or b"" if unknown."""
+        self.successor = successor
+        """Returns the successor, None if there is none, or b"" if unknown."""
         self.replica_nodes: dict[ObjectId, NodeId] = {}
         """The other node of each replicated object, or b"" if no node has been asked yet."""
         self._acknowledged: set[ObjectId] = set()

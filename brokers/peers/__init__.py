@@ -1,7 +1,7 @@
 """The other nodes: membership, validation of their messages, and relaying between processes.
 
 The peer links themselves, with their keys and sockets, are in zray/net/peer_dealers.py and
-zray/net/peer_router.py. Messages are dispatched in brokers/handlers/peer_messages.py.
+zray/net/peer_router.py. Messages are dispatched in dispatch.py.
 
 Files (P = pure state machine, S = does I/O):
     members.py            S  the linked nodes, and sending to them

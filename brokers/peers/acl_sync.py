@@ -12,17 +12,20 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.net.curve import ClusterKeys
-from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_router import Sender
 from zray.protocol import peer_messages
 from zray.protocol.roles import Role
 
-from .members import Member, Members
+from ..processes.loop import SWEEP_S
+from .members import Member
 from .validation import BreachError
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _ADDRESSES_MAX = 10_000
 
@@ -31,29 +34,19 @@ class KeyListSharing:
     """Sends and receives the key list for one node.
 
     Args:
-        keys: this node's keys, or None if the cluster has none. Nothing is sent then.
-        role: this node's role.
         key_role: the role of the key that this node presents.
     """
 
-    def __init__(
-        self,
-        members: Members,
-        inbox: PeerInbox,
-        keys: ClusterKeys | None,
-        *,
-        role: Role,
-        key_role: Role,
-    ) -> None:
-        self._members = members
-        self._inbox = inbox
-        self._keys = keys
-        self._role = role
+    def __init__(self, cluster: Cluster, key_role: Role) -> None:
+        self._members, self._inbox, self._role = cluster.members, cluster.inbox, cluster.role
+        self._keys = keys = cluster.keys
         self._key_role = key_role
         self._sent_version = 0 if keys is None else keys.acl.version
         self._key_at: OrderedDict[str, bytes] = OrderedDict()
         self.error = ""
         """The reason why the keys cannot be read, or "". No new peer is admitted meanwhile."""
+        cluster.members.on_any_peer(peer_messages.AclUpdate, self.on_key_list)
+        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     # -- distribution ----------------------------------------------------------------------------
 
@@ -80,9 +73,9 @@ class KeyListSharing:
         roster = keys.acl
         if keys.role_of(member.key, retired=True) is not Role.NODE:
             roster = roster.visible_to(keys.member_of(member.key))
-        self._members.send(member.node, peer_messages.ACL_UPDATE, roster.to_plain())
+        self._members.send(member.node, peer_messages.AclUpdate(roster.to_plain()))
 
-    def on_key_list(self, sender: Sender, plain: Any) -> None:
+    def on_key_list(self, sender: Sender, message: peer_messages.AclUpdate) -> None:
         """Handle ACL_UPDATE: accept the list if it is newer.
 
         Raises BreachError if the sender may not change the list, and SecurityError if the list
@@ -100,7 +93,7 @@ class KeyListSharing:
             print(
                 f"the list of keys stays as it is: {sender.address} may not change it", flush=True
             )
-        elif keys.apply_received(plain, sender.key):
+        elif keys.apply_received(message.acl, sender.key):
             print(f"version {keys.acl.version} of the list of keys is in force", flush=True)
 
     def is_authority(self, key: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""The nodes that this node has a link to, and sending to them.
+"""The nodes that this node has a link to, with messages and requests in both directions.
 
 A message leaves at once unless the borrow barrier holds it back
 (brokers/objects/borrow_barrier.py). A node whose link overflows is added to ``overflowed``, and
@@ -8,31 +8,31 @@ brokers/cluster.py then treats it as lost.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
 
 from msgspec import Struct
 
 from zray.errors import ClusterError
-from zray.net.peer_links import PeerLinks
-from zray.net.peer_router import Payload
-from zray.protocol import frames, peer_messages
+from zray.net.peer_router import Payload, Sender
+from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
+from zray.protocol.peer_messages import NodeDetails, PeerMessage, Reply, Request
 from zray.protocol.roles import Role
 
-from ..processes.loop import Loop
 from ..processes.requests import PendingRequests
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _CONGESTED_MESSAGES = 100
 _CONGESTED_BYTES = 1 << 20
-_LANES = {
-    peer_messages.RENEW_ACTOR_LEASE: Lane.LEASE,
-    peer_messages.ACTOR_LEASE_RENEWED: Lane.LEASE,
-    peer_messages.GCS_LEADER: Lane.GCS,
-    peer_messages.TRANSFER: Lane.TRANSFER,
-}
-"""The messages that may overtake those of Lane.WORK."""
+
+M = TypeVar("M", bound=PeerMessage)
+Q = TypeVar("Q", bound=Request)
+R = TypeVar("R", bound=Reply)
 
 
 class Member(Struct):
@@ -40,7 +40,7 @@ class Member(Struct):
 
     node: bytes
     address: str
-    details: dict[str, Any]
+    details: NodeDetails
     link: bytes
     """The name of the outgoing link. It is the address, because the link may be dialled before the
     node's id is known."""
@@ -59,74 +59,101 @@ class LostNode(Struct):
     node: NodeId
     reason: str
     address: str
-    details: dict[str, Any]
-
-
-class SendBarrier(Protocol):
-    """A barrier that may hold back messages to other nodes."""
-
-    def admit(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
-        """Return whether a message may be sent now. If not, the barrier sends it later."""
-
-    def buffer_until_joined(
-        self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]
-    ) -> bool:
-        """Buffer a message for a node that is not a member yet. Return False for a former
-        member."""
+    details: NodeDetails
 
 
 class Members(dict[NodeId, Member]):
     """The linked nodes, by node id."""
 
-    barrier: SendBarrier
-    """Must be set before anything is sent."""
-
-    def __init__(self, links: PeerLinks, loop: Loop) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         super().__init__()
-        self.links = links
+        self._cluster, self._loop, self.links = cluster, cluster.node.loop, cluster.links
         self.joining: dict[bytes, str] = {}
         """The address of each link whose handshake has not completed."""
         self.overflowed: set[NodeId] = set()
         """The nodes whose link has rejected a message. Later messages would be invalid without it.
         """
-        self.requests = PendingRequests(loop)
-        self._loop = loop
+        self.requests = PendingRequests(self._loop)
+        self.handlers: dict[type[PeerMessage], Callable[..., None]] = {}
+        self.open_handlers: dict[type[PeerMessage], Callable[..., None]] = {}
+        for kind in kinds_of(Reply):
+            self.on(kind, self._on_reply)
 
     @property
     def nodes(self) -> list[Member]:
         """The members that run work, which excludes clients and gateways."""
         return [each for each in self.values() if each.role is Role.NODE]
 
-    def send(
-        self, node: NodeId, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
-    ) -> bool:
+    # -- handlers, which dispatch.py calls -------------------------------------------------------
+
+    def on(self, kind: type[M], handler: Callable[Concatenate[NodeId, M, ...], None]) -> None:
+        """Register the handler of a member's message. It also gets the payloads, as arguments."""
+        assert kind not in self.handlers
+        self.handlers[kind] = handler
+
+    def on_any_peer(
+        self, kind: type[M], handler: Callable[Concatenate[Sender, M, ...], None]
+    ) -> None:
+        """Register the handler of a message whose sender needs a valid key, but no membership."""
+        assert kind not in self.open_handlers
+        self.open_handlers[kind] = handler
+
+    def spawn_on(
+        self, kind: type[M], handler: Callable[[NodeId, M], Coroutine[Any, None, None]]
+    ) -> None:
+        """Register a handler that may wait."""
+
+        def spawn(peer: NodeId, message: M) -> None:
+            self._loop.spawn(handler(peer, message))
+
+        self.on(kind, spawn)
+
+    def on_request(self, kind: type[Q], handler: Callable[[NodeId, Q], Awaitable[Reply]]) -> None:
+        """Register the coroutine that returns the reply to a member's request."""
+
+        async def answer(peer: NodeId, message: Q) -> None:
+            reply = await handler(peer, message)
+            reply.request = message.request
+            if peer in self:
+                self.send(peer, reply)
+
+        self.spawn_on(kind, answer)
+
+    def _on_reply(self, peer: NodeId, reply: Reply) -> None:
+        self.requests.on_reply(peer, reply.request, reply)
+
+    # -- sending ---------------------------------------------------------------------------------
+
+    def send(self, node: NodeId, message: PeerMessage, payloads: tuple[Payload, ...] = ()) -> bool:
         """Send to another node. Return False if it is gone or its link is full."""
-        header = frames.pack(kind, *fields, payloads=len(payloads))
-        if kind in peer_messages.BARRIER_EXEMPT:
-            return self.deliver(node, header, payloads, _LANES.get(kind, Lane.WORK))
-        return self.send_header(node, header, payloads)
+        if message.uses_barrier:
+            return self.send_header(node, encode(message), payloads)
+        return self.deliver(node, encode(message), payloads, message.lane)
 
     async def request(
-        self, node: NodeId, kind: int, *fields: Any, timeout_s: float = math.inf
-    ) -> Any:
+        self, node: NodeId, message: Request, reply_type: type[R], timeout_s: float = math.inf
+    ) -> R:
         """Send a request to a member, and return its reply.
 
         Raises:
             ClusterError: the node has no link, its link has ended, or the timeout has expired.
         """
+
+        def send(request: int) -> None:
+            message.request = request
+            self.send(node, message)
+
         if node not in self:
             raise ClusterError("there is no link to it")
-        return await self.requests.request(
-            node, lambda request: self.send(node, kind, request, *fields), timeout_s
-        )
-
-    def on_reply(self, node: NodeId, request: int, *fields: Any) -> None:
-        self.requests.on_reply(node, request, fields)
+        reply = await self.requests.request(node, send, timeout_s)
+        if not isinstance(reply, reply_type):
+            raise ClusterError("it has sent the wrong kind of reply")
+        return reply
 
     def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
         """Send a packed message, after earlier references have been counted by their owner
         nodes."""
-        if self.barrier.admit(node, header, payloads):
+        if self._cluster.remote_objects.admit(node, header, payloads):
             return self.deliver(node, header, payloads)
         return True
 
@@ -136,7 +163,7 @@ class Members(dict[NodeId, Member]):
         """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
-            return self.barrier.buffer_until_joined(node, header, tuple(payloads))
+            return self._cluster.remote_objects.buffer_until_joined(node, header, tuple(payloads))
         sent = self.links.send(member.link, header, payloads, lane)
         if not sent:
             self.mark_overflowed(node)
@@ -148,11 +175,10 @@ class Members(dict[NodeId, Member]):
         self._loop.is_dirty = True
 
     def send_on_link(
-        self, link: bytes, lane: Lane, kind: int, *fields: Any, payloads: tuple[Payload, ...] = ()
+        self, link: bytes, lane: Lane, message: PeerMessage, payloads: tuple[Payload, ...] = ()
     ) -> bool:
         """Send on a link whose peer need not be a member. Return False if it is full or gone."""
-        header = frames.pack(kind, *fields, payloads=len(payloads))
-        return self.links.send(link, header, payloads, lane)
+        return self.links.send(link, encode(message), payloads, lane)
 
     def is_congested(self, link: bytes, lane: Lane = Lane.WORK) -> bool:
         """Return whether a lane's queue is so long that messages that can wait should wait."""

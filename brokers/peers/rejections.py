@@ -9,25 +9,28 @@ peer that has not presented a member's key.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_router import Sender
-from zray.protocol import frames, messages, peer_messages
+from zray.protocol import messages, peer_messages
 from zray.protocol.codec import encode
-from zray.protocol.frames import parse_other_version
-from zray.protocol.ids import NodeId, ProcessId
-from zray.protocol.link_packets import is_outbound_only, outbound_only_address
+from zray.protocol.link_packets import (
+    is_outbound_only,
+    outbound_only_address,
+    parse_other_version,
+    version_rejection,
+)
 from zray.protocol.roles import Role, may_claim
 from zray.protocol.version import release_name
 
-from ..processes.loop import Loop
 from ..processes.outcomes import error_outcome
 from .authorization import refused_calls
 from .gateway_calls import GatewayCalls
-from .members import Members
 from .validation import RoleError
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
 _REJECTION_LINK_S = 2.0
@@ -37,30 +40,11 @@ _BANNED_MAX = 1000
 
 
 class Rejections:
-    """The rejections that one node has sent and received.
+    """The rejections that one node has sent and received."""
 
-    Args:
-        role: this node's role.
-        lost: called with a member that is being disconnected, and the reason.
-        send_to_process: Relays.send().
-    """
-
-    def __init__(
-        self,
-        members: Members,
-        inbox: PeerInbox,
-        loop: Loop,
-        *,
-        role: Role,
-        lost: Callable[[NodeId, str], None],
-        send_to_process: Callable[[ProcessId, Sequence[bytes], ProcessId], object],
-    ) -> None:
-        self._members = members
-        self._inbox = inbox
-        self._loop = loop
-        self._role = role
-        self._lost = lost
-        self._send_to_process = send_to_process
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._members, self._inbox = cluster, cluster.members, cluster.inbox
+        self._loop = cluster.node.loop
         self.by_address: dict[str, str] = {}
         """The reason for the last rejection by each address that this node dials."""
         self.silent: set[str] = set()
@@ -72,7 +56,7 @@ class Rejections:
         self._banned: OrderedDict[tuple[bytes, bytes], str] = OrderedDict()
         """The reason for each ban, by node id and key. The key is included so that a peer cannot
         get another one banned by using its id."""
-        self._rejection_links: dict[bytes, float] = {}
+        self._rejection_links: set[bytes] = set()
         self.gateways = GatewayCalls(self.refuse_calls)
 
     # -- rejections by other nodes ---------------------------------------------------------------
@@ -94,21 +78,21 @@ class Rejections:
 
     # -- rejections by this node -----------------------------------------------------------------
 
-    def check_role(self, sender: Sender, details: dict[str, Any]) -> Role:
+    def check_role(self, sender: Sender, details: peer_messages.NodeDetails) -> Role:
         """Return the role that a LINK_HELLO claims.
 
         If the sender may not have that role, this notifies the sender and raises RoleError.
         """
-        claimed = Role(details["role"])
+        claimed = details.role
         why = self._banned.get((sender.peer, sender.key), "")
         if not why and not may_claim(sender.role, claimed):
             why = f"its key is that of a {sender.role}, and it comes as a {claimed}"
-        known = self._members.get(details["node"])
+        known = self._members.get(details.node)
         if not why and known is not None and known.role is not claimed:
             why = f"its name is that of a {known.role}"
-        if not why and claimed is not Role.NODE and self._role is not Role.NODE:
+        if not why and claimed is not Role.NODE and self._cluster.role is not Role.NODE:
             why = "clients and gateways know nodes only"
-        address = details["address"]
+        address = details.address
         if not why and is_outbound_only(address) and address != outbound_only_address(sender.peer):
             why = "its address is that of another node"
         if why:
@@ -119,20 +103,17 @@ class Rejections:
     def read_other_version(self, sender: Sender, header: bytes) -> bool:
         """Handle a LINK_HELLO of another protocol version. Return False for any other message."""
         parsed = parse_other_version(header)
-        if parsed is None or parsed[1] != peer_messages.LINK_HELLO:
+        if parsed is None:
             return False
-        version, _kind, details = parsed
+        version, details = parsed
         ours, theirs = release_name(), release_name(version)
         if "refused" in details:
             # The text of an older release does not name the releases.
-            self.on_rejection({**details, "refused": _MISMATCH.format(there=theirs, here=ours)})
+            reason = _MISMATCH.format(there=theirs, here=ours)
+            self.rejected_by_peer(str(details["answers"]).encode(), reason)
         else:
             self._send_rejection(sender, details, _MISMATCH.format(there=ours, here=theirs))
         return True
-
-    def on_rejection(self, details: dict[str, Any]) -> None:
-        """Handle a LINK_HELLO that carries a rejection."""
-        self.rejected_by_peer(str(details["answers"]).encode(), str(details["refused"])[:500])
 
     def _send_rejection(self, sender: Sender, details: dict[str, Any], why: str) -> None:
         """Reject another release. Those before protocol 4 read only their own port."""
@@ -143,17 +124,15 @@ class Rejections:
         link = b"refusal of " + address.encode()
         if link in self._rejection_links or len(self._rejection_links) >= _REJECTION_LINKS_MAX:
             return
-        self._rejection_links[link] = self._loop.now + _REJECTION_LINK_S
+        self._rejection_links.add(link)
+        self._loop.spawn(self._close_later(link))
         self._members.links.dealers.connect(link, address, [sender.key] if sender.key else [])
-        reply = {"refused": why, "answers": str(details["to"])}
-        self._members.links.dealers.send(link, frames.pack(peer_messages.LINK_HELLO, reply))
+        self._members.links.dealers.send(link, version_rejection(why, str(details["to"])))
 
-    def tick(self) -> None:
-        """Close the links that were opened only to send a rejection."""
-        now = self._loop.now
-        for link in [each for each, until in self._rejection_links.items() if now > until]:
-            del self._rejection_links[link]
-            self._members.links.dealers.drop(link)
+    async def _close_later(self, link: bytes) -> None:
+        await self._loop.sleep(_REJECTION_LINK_S)
+        self._rejection_links.remove(link)
+        self._members.links.dealers.drop(link)
 
     # -- bans ------------------------------------------------------------------------------------
 
@@ -166,7 +145,7 @@ class Rejections:
         self._banned[peer] = reason
         while len(self._banned) > _BANNED_MAX:
             self._banned.popitem(last=False)
-        self._lost(sender.peer, f"it was shut out: {reason}")
+        self._cluster.node_lost(sender.peer, f"it was shut out: {reason}")
         self._inbox.refuse(sender, "shut out")
 
     def is_banned(self, node: bytes) -> bool:
@@ -199,5 +178,5 @@ class Rejections:
         )
         outcomes = [error_outcome(error)] * len(refused.numbers)
         replies = encode(messages.Replies(refused.numbers, outcomes, True))
-        self._send_to_process(source, [replies], destination)
+        self._cluster.relays.send(source, [replies], destination)
         return True

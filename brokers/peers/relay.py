@@ -10,23 +10,29 @@ For backpressure, the node stops reading from a process that sends more than a l
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
-from zray.net.relay_sender import RelaySender
-from zray.protocol import frames, messages, peer_messages, relay
+from zray.protocol import messages, peer_messages, relay
 from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
 from zray.protocol.limits import ENVELOPE_BYTES_MAX
 from zray.protocol.relay import check_envelope, destination_node, destination_of
+from zray.protocol.roles import Role
 
-from ..processes.loop import Loop
-from ..processes.registry import Process, Processes
+from ..processes.loop import SWEEP_S
+from ..processes.registry import Process
+from .authorization import check_sources
 from .backpressure import HIGH_WATER_BYTES, Backpressure
 from .lineage_barrier import LineageBarrier
-from .members import Members
+from .validation import BreachError
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _ENVELOPES_MAX = 256
 """The limit per RELAY, so that the receiving node can serve others in between."""
@@ -36,8 +42,8 @@ _KIND_AT = slice(1, 2)
 """The position of the message kind in a packed RPC."""
 _FORWARD = bytes((kind_of(messages.Forward),))
 _FORWARDS = Decoder([messages.Forward])
-RELAY_ONE = frames.pack(peer_messages.RELAY, payloads=1)
-"""The header of a RELAY with one envelope, which is the common case."""
+RELAY = encode(peer_messages.Relay())
+"""The header of every RELAY."""
 
 Outgoing = tuple[Process, list[bytes], NodeId | None]
 """A process's FORWARDs; or its report as a granted worker, with the requester to send it to."""
@@ -47,34 +53,27 @@ class Relays:
     """Relays envelopes in both directions.
 
     Args:
-        deliveries: the streams to this node's processes.
-        refuse: called with a local process that has sent an invalid message.
         end: called with a local process whose incoming backlog exceeds the limit.
     """
 
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        deliveries: RelaySender,
-        *,
-        processes: Processes,
-        loop: Loop,
-        refuse: Callable[[Process, Exception], None],
-        end: Callable[[ProcessId], None],
-    ) -> None:
-        self._node = node
-        self._members = members
-        self._deliveries = deliveries
-        self._processes = processes
-        self._loop = loop
-        self._refuse = refuse
-        self.backpressure = Backpressure(deliveries.backlog_bytes, self._send_flow_control, end)
+    def __init__(self, cluster: Cluster, end: Callable[[ProcessId], None]) -> None:
+        node = cluster.node
+        self._cluster, self._members, self._deliveries = (
+            cluster,
+            cluster.members,
+            cluster.deliveries,
+        )
+        self._node, self._processes, self._loop = node.node_id, node.processes, node.loop
+        self.backpressure = Backpressure(
+            self._deliveries.backlog_bytes, self._send_flow_control, end
+        )
         self.lineage_barrier: LineageBarrier[Outgoing] = LineageBarrier()
         """Holds messages back until the lineage of their references is replicated."""
         self.paused: list[tuple[Process, NodeId]] = []
         """The processes that are not being read, each with the node whose link must drain first, or
         with b"" if it waits for the lineage barrier."""
+        cluster.members.on(peer_messages.Relay, self._on_relay)
+        node.loop.call_every(SWEEP_S, self._deliveries.retry)
 
     def filter_forwards(self, process: Process, calls: list[bytes]) -> Iterable[bytes]:
         """Relay the FORWARDs among a process's RPCs and yield the others, keeping their order."""
@@ -84,7 +83,7 @@ class Relays:
             opened = self._unwrap(process, calls[0])
             if opened is not None:
                 node, envelope = opened
-                self._members.send_header(node, RELAY_ONE, (envelope,))
+                self._members.send_header(node, RELAY, (envelope,))
                 self._pause_if_full(process, node)
             return ()
         return self._filter_forwards(process, calls)
@@ -133,7 +132,7 @@ class Relays:
         """Send a process's FORWARDs, in one RELAY per node, or send its report."""
         process, calls, requester = outgoing
         if requester is not None:
-            self._members.send(requester, peer_messages.FROM_WORKER, process.process_id, *calls)
+            self._members.send(requester, peer_messages.FromWorker(process.process_id, *calls))
             return
         by_node: dict[NodeId, list[bytes]] = {}
         for packed in calls:
@@ -154,7 +153,7 @@ class Relays:
             if node == self._node:
                 raise RemoteProtocolError("FORWARD to a process of this node")
         except RemoteProtocolError as error:
-            self._refuse(process, error)
+            self._cluster.node.refuse(process, error)
             return None
         return node, envelope
 
@@ -212,27 +211,35 @@ class Relays:
     def _send_envelopes(self, node: NodeId, sealed: list[bytes]) -> bool:
         send = self._members.send_header
         if len(sealed) == 1:
-            return send(node, RELAY_ONE, tuple(sealed))
+            return send(node, RELAY, tuple(sealed))
         sent = True
         for group in _grouped(sealed):
-            header = frames.pack(peer_messages.RELAY, payloads=len(group))
-            sent = send(node, header, tuple(group)) and sent
+            sent = send(node, RELAY, tuple(group)) and sent
         return sent
+
+    def _on_relay(self, peer: NodeId, _message: peer_messages.Relay, *payloads: Payload) -> None:
+        role, envelopes = self._members[peer].role, list(payloads)
+        if role is not Role.NODE:
+            check_sources(role, peer, envelopes)
+        if role is Role.GATEWAY:
+            envelopes = [*self._cluster.rejections.gateways.admit(peer, envelopes)]
+        self.deliver(peer, envelopes)
 
     def deliver(self, peer: NodeId, sealed: Sequence[Payload]) -> None:
         """Deliver another node's envelopes to local processes.
 
-        Raises RemoteProtocolError if the source of an envelope is not a process of that node.
+        Raises BreachError if the source of an envelope is not a process of that node.
         """
-        prefix = peer[:NODE_PREFIX_BYTES]
+        try:
+            for envelope in sealed:
+                check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
+        except RemoteProtocolError as error:
+            raise BreachError(str(error)) from None
         if len(sealed) == 1:
-            (envelope,) = sealed
-            check_envelope(envelope, prefix)
-            self._deliver(destination_of(envelope), sealed)
+            self._deliver(destination_of(sealed[0]), sealed)
             return
         by_process: dict[ProcessId, list[Payload]] = {}
         for envelope in sealed:
-            check_envelope(envelope, prefix)
             by_process.setdefault(destination_of(envelope), []).append(envelope)
         for destination, each in by_process.items():
             self._deliver(destination, each)

@@ -1,6 +1,6 @@
 """Validates and authorizes a message from another node before any handler sees it.
 
-The schema in zray/protocol/peer_messages.py gives the allowed sender roles, the fields, the number
+Each class in zray/protocol/peer_messages.py gives the allowed sender roles, the fields, the number
 of payloads, and the ids that a message may name. A node may act only for its own processes,
 objects, actors and jobs, and address only those of the receiver. A race between honest nodes, such
 as a message for a worker that has just been returned, is no breach; the state machines handle it.
@@ -8,16 +8,13 @@ as a message for a worker that has just been returned, is no breach; the state m
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
-
 from zray.errors import RemoteProtocolError
-from zray.protocol import frames
-from zray.protocol.authorization import OwnedNodes
+from zray.protocol.codec import Decoder, kinds_of, name_of
 from zray.protocol.ids import NodeId
-from zray.protocol.peer_messages import PEER_ROWS
+from zray.protocol.peer_messages import OwnedNodes, PeerMessage
 from zray.protocol.roles import Role
-from zray.protocol.schema import PeerMessage
+
+DECODER = Decoder(kinds_of(PeerMessage))
 
 
 class BreachError(RemoteProtocolError):
@@ -43,52 +40,33 @@ class RoleError(RemoteProtocolError):
     """
 
 
-def check_link_message(
-    message: Sequence[Any],
-    payload_count: int,
-    sender: NodeId,
-    receiver: NodeId,
-    *,
-    nodes_represented_by: Callable[[NodeId], OwnedNodes] = lambda node: (node,),
-) -> PeerMessage:
-    """Validate a message and return its schema row. Raises BreachError if it is invalid.
-
-    Args:
-        message: the unpacked header.
-        payload_count: the number of frames after the header.
-        receiver: this node.
-        nodes_represented_by: returns a node together with the dead nodes that it has taken over.
-    """
-    kind = message[frames.KIND]
-    row = PEER_ROWS.get(kind)
-    if row is None:
-        raise BreachError(f"message {kind} is not for a node")
-    least, most = row.payloads
+def decode(header: bytes, payload_count: int) -> PeerMessage:
+    """Return a well-formed message, or raise BreachError."""
+    try:
+        message = DECODER.decode(header)
+    except RemoteProtocolError as error:
+        raise BreachError(str(error)) from None
+    least, most = message.payloads
     if not least <= payload_count <= most:
-        raise BreachError(f"{row.name} with {payload_count} payloads")
-    if not row.fields:
-        return row
-    at = 3
-    for name, check in row.fields.items():
-        if not check(message[at]):
-            raise BreachError(f"{row.name} with a malformed field {name!r}")
-        at += 1
-    is_authorized = row.authorize
-    if is_authorized is not None and not is_authorized(
-        message[frames.FIELDS], nodes_represented_by(sender), nodes_represented_by(receiver)
-    ):
-        raise ForeignError(f"{row.name} names an id that is not the sender's, or not this node's")
-    return row
+        raise BreachError(f"{name_of(type(message))} with {payload_count} payloads")
+    try:
+        message.check()
+    except ValueError as error:
+        raise BreachError(f"{name_of(type(message))} with malformed fields: {error}") from None
+    return message
 
 
-def check_role(row: PeerMessage, role: Role, message: Sequence[Any], sender: NodeId) -> None:
-    """Raise RoleError if the sender's role does not allow an already validated message."""
-    if role not in row.senders:
-        raise RoleError(f"a {role} may not send {row.name} to a node")
-    is_authorized = row.authorize_client
-    if (
-        is_authorized is not None
-        and role is not Role.NODE
-        and not is_authorized(message[frames.FIELDS], (sender,), (sender,))
-    ):
-        raise RoleError(f"a {role} may send {row.name} only of itself and its own jobs")
+def check_ids(message: PeerMessage, sender: OwnedNodes, receiver: OwnedNodes) -> None:
+    """Raise ForeignError if a message names an id that its sender may not name."""
+    if not message.is_authorized(sender, receiver):
+        name = name_of(type(message))
+        raise ForeignError(f"{name} names an id that is not the sender's, or not this node's")
+
+
+def check_role(message: PeerMessage, role: Role, sender: NodeId) -> None:
+    """Raise RoleError if the sender's role does not allow a message."""
+    if role not in message.senders:
+        raise RoleError(f"a {role} may not send {name_of(type(message))} to a node")
+    if role is not Role.NODE and not message.is_allowed_from(sender):
+        name = name_of(type(message))
+        raise RoleError(f"a {role} may send {name} only of itself and its own jobs")

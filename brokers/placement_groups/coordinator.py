@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from zray.errors import OptionError
+from zray.protocol.peer_messages import GroupOperation
 
 from ..resources.load_table import LoadTable
 from ..resources.node_selection import PlacementRequest
@@ -101,7 +102,7 @@ class NodeRequest:
         bundles: for PREPARE, the units of each bundle by index.
     """
 
-    op: str
+    op: GroupOperation
     node: bytes
     group: bytes
     attempt: int

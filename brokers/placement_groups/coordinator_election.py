@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+from zray.protocol import peer_messages
 from zray.protocol.ids import PROCESS_ID_BYTES, NodeId, node_of
 from zray.protocol.roles import Role
 
@@ -169,15 +170,16 @@ class CoordinatorElection:
             if self.is_dead(node):
                 leader.node_died(node, incarnation, now)
 
-    def on_reply(self, peer: NodeId, op: str, group: bytes, attempt: int, ok: bool) -> None:
+    def on_reply(self, peer: NodeId, message: peer_messages.GroupReply) -> None:
         """Handle GROUP_REPLY: a node's reply or inquiry."""
+        op, group, attempt = message.what, message.group, message.attempt
         leader, now = self.coordinator, self._loop.now
         if leader is None:
             return
         if op == "PREPARED":
-            leader.prepared(peer, group, attempt, ok, now)
+            leader.prepared(peer, group, attempt, message.ok, now)
         elif op == "COMMITTED":
-            leader.committed(peer, group, attempt, ok, now)
+            leader.committed(peer, group, attempt, message.ok, now)
         elif op == "RELEASED":
             leader.released(peer, group, now)
         else:

@@ -14,21 +14,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.protocol import peer_messages
-from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, NodeId, node_of
 
-from ..actor_manager.manager import ActorManager
 from ..peers.members import Members
-from ..peers.membership import Membership
-from ..processes.log_forwarding import LogForwarder
-from ..processes.loop import Loop
 from ..processes.outcomes import error_outcome
-from ..processes.registry import Process, Processes
-from ..processes.sender import ProcessSender
-from ..resources.bundles import ResourcePools
+from ..processes.registry import Process
 from ..resources.load_table import LoadTable
+from ..resources.node_resources import read_request
 from ..resources.node_selection import why_unreachable
-from ..scheduling.scheduler import Scheduler
 from . import coordinator, reservations, transactions
 from . import table as group_table
 from .coordinator_election import CoordinatorElection
@@ -38,7 +31,8 @@ from .strategies import why_group_infeasible
 from .table import GroupSpec, GroupTable
 
 if TYPE_CHECKING:
-    from ..gcs_client.session import GcsSession
+    from ..cluster import Cluster
+    from ..node import Node
 
 _TICK_S = 0.05
 """The tick interval while a protocol step is in progress."""
@@ -67,61 +61,27 @@ class WaitingGroup(NamedTuple):
 
 
 class PlacementGroupManager:
-    """The placement groups as one node sees and serves them.
+    """The placement groups as one node sees and serves them."""
 
-    Args:
-        log_forwarder: shows a driver the warning about an infeasible group.
-        job_of: returns the job of a process, in hex.
-        owner_of: returns the owner, in hex, of what a process or an actor in it creates.
-        watch_owner: requests a call of owner_died() when an actor, given in hex, dies.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        resources: ResourcePools,
-        *,
-        loop: Loop,
-        sender: ProcessSender,
-        processes: Processes,
-        scheduler: Scheduler,
-        actor_manager: ActorManager,
-        log_forwarder: LogForwarder,
-        job_of: Callable[[Process], str],
-        owner_of: Callable[[Process, bytes], str],
-        watch_owner: Callable[[str], None],
-        random_bytes: Callable[[int], bytes],
-    ) -> None:
-        self._node = node
-        self._resources = resources
-        self._loop = loop
-        self._sender = sender
-        self._processes = processes
-        self._scheduler = scheduler
-        self._actor_manager = actor_manager
-        self._log_forwarder = log_forwarder
-        self._job_of = job_of
-        self._owner_of = owner_of
-        self._watch_owner = watch_owner
-        self._random_bytes = random_bytes
+    def __init__(self, node: Node) -> None:
+        self._node, self._node_id, self._loop = node, node.node_id, node.loop
+        self._resources, self._scheduler = node.resources, node.scheduler
         self._members: Members | None = None
         """None on a standalone node."""
         self.table = GroupTable()
-        self.reservations = Reservations(resources)
+        self.reservations = Reservations(node.resources)
         self.store: GroupStore | None = None
         """None until the first request on a standalone node."""
         self.election = CoordinatorElection(
-            node,
+            node.node_id,
             self.table,
-            loop=loop,
-            spillback=scheduler.spillback,
+            loop=node.loop,
+            spillback=node.scheduler.spillback,
             store=lambda: self.store,
             send_request=self._send_request,
             remove_groups_of=self._remove_groups_of,
             wake=self.wake,
         )
-        self.is_adding_node: Callable[[list[Shape], float], bool] = lambda _shapes, _now: False
-        """AutoscalerStatus.is_adding_node(). Set by the node."""
         self._awaited: dict[bytes, list[Callable[[], None]]] = {}
         """For each group, the callbacks to run when this node sees its creation or removal."""
         self._pending_lookups: set[bytes] = set()
@@ -134,13 +94,16 @@ class PlacementGroupManager:
         self._next_tick_at = self._warn_at = 0.0
         self._waiting_s = _TICK_S
 
-    def join(self, members: Members, membership: Membership, session: GcsSession) -> None:
+    def join(self, cluster: Cluster) -> None:
         """Enter cluster mode, before the node serves any request."""
         from .gcs_store import GcsStore
 
-        self.store = GcsStore(session, self._table_changed)
-        self._members = members
-        self.election.join(members, membership)
+        self.store = GcsStore(cluster.gcs.session, self._table_changed)
+        self._members = cluster.members
+        self.election.join(cluster.members, cluster.membership)
+        cluster.members.on(peer_messages.GroupRequest, self.on_group_request)
+        cluster.members.on(peer_messages.GroupRemoved, self.on_group_removed)
+        cluster.members.on(peer_messages.GroupReply, self.election.on_reply)
 
     def wake(self) -> None:
         """Have serve() run at once."""
@@ -150,17 +113,21 @@ class PlacementGroupManager:
 
     def on_client_request(self, process: Process, op: str, arguments: list[Any]) -> None:
         """Handle GROUP. The reply may wait for the table."""
-        reply = partial(self._sender.reply, process)
+        reply = partial(self._node.sender.reply, process)
         handler = _OPS.get(op)
         if handler is None:
             raise errors.RemoteProtocolError(f"there is no request {op!r} about placement groups")
         handler(self, process, arguments, reply)
 
     def _create(self, process: Process, fields: list[Any], reply: _Reply) -> None:
-        group = process.process_id + self._random_bytes(GROUP_ID_BYTES - len(process.process_id))
-        job = bytes.fromhex(self._job_of(process))
+        group = process.process_id + self._node.random_bytes(
+            GROUP_ID_BYTES - len(process.process_id)
+        )
+        job = bytes.fromhex(self._node.job_of(process))
         options, creator = fields[:5], fields[5:]
-        owner = self._owner_of(process, _creator(*creator) if len(creator) == 1 else b"")
+        owner = self._node.fate_sharing.owner_of(
+            process, _creator(*creator) if len(creator) == 1 else b""
+        )
         spec = group_table.read_spec(group, options, job, bytes.fromhex(owner))
 
         def on_result(is_created: Any, error: Exception | None) -> None:
@@ -289,7 +256,7 @@ class PlacementGroupManager:
 
     def _group_removed(self, group: bytes, reason: str) -> None:
         """Fail this node's tasks and actors in a removed group. This is idempotent."""
-        spillback, actor_manager = self._scheduler.spillback, self._actor_manager
+        spillback, actor_manager = self._scheduler.spillback, self._node.actor_manager
         if spillback.groups.if_removed(group):
             return
         spillback.group_removed(group, reason)
@@ -300,7 +267,7 @@ class PlacementGroupManager:
         self._unpark(group)
 
     def _unpark(self, group: bytes) -> None:
-        self._scheduler.group_settled(group, self._actor_manager.by_group.get(group, ()))
+        self._scheduler.group_settled(group, self._node.actor_manager.by_group.get(group, ()))
 
     def on_group_gone(self, group: bytes, reason: str) -> None:
         """Handle GROUP_REMOVED: a grantor is about to kill the workers that it leased out of a
@@ -370,7 +337,7 @@ class PlacementGroupManager:
     def on_coordinator_request(
         self, peer: NodeId, op: str, group: bytes, attempt: int, bundles: Any
     ) -> None:
-        """Handle GROUP_REQUEST: pass a request of the coordinator to this node's reservations."""
+        """Pass a request of the coordinator to this node's reservations."""
         local, now = self.reservations, self._loop.now
         if op == "PREPARE":
             local.prepare(group, attempt, bundles, now, coordinator=peer)
@@ -387,6 +354,13 @@ class PlacementGroupManager:
         self._scheduler.schedule()
         self.is_due = True
 
+    def on_group_request(self, peer: NodeId, message: peer_messages.GroupRequest) -> None:
+        bundles = {index: read_request(units) for index, units in message.bundles}
+        self.on_coordinator_request(peer, message.what, message.group, message.attempt, bundles)
+
+    def on_group_removed(self, _peer: NodeId, message: peer_messages.GroupRemoved) -> None:
+        self.on_group_gone(message.group, message.reason)
+
     def _is_undecidable(self, prepared: reservations.Inquire) -> bool:
         """Return whether no coordinator can ever decide a prepared attempt.
 
@@ -400,7 +374,7 @@ class PlacementGroupManager:
         if not self.table.is_read or group not in self.table.specs:
             return self.table.is_read
         seats = () if decided is None else decided.locations.values()
-        if any((seat.node, seat.attempt) == (self._node, prepared.attempt) for seat in seats):
+        if any((seat.node, seat.attempt) == (self._node_id, prepared.attempt) for seat in seats):
             return False
         return self.election.is_dead(prepared.coordinator)
 
@@ -421,22 +395,22 @@ class PlacementGroupManager:
                 term = self.table.term
                 peer = requester or (None if term is None else term.node)
                 if peer is not None:  # Otherwise the next coordinator will ask again.
-                    self._send_reply(peer, _reply_fields(command))
+                    self._send_reply(peer, _reply_of(command))
 
-    def _send_reply(self, peer: NodeId, fields: tuple[Any, ...]) -> None:
-        if peer == self._node:
-            self.election.on_reply(peer, *fields)
+    def _send_reply(self, peer: NodeId, reply: peer_messages.GroupReply) -> None:
+        if peer == self._node_id:
+            self.election.on_reply(peer, reply)
         elif self._members is not None:
-            self._members.send(peer, peer_messages.GROUP_REPLY, *fields)
+            self._members.send(peer, reply)
 
     def _send_request(self, request: coordinator.NodeRequest) -> None:
         """Deliver a request of the local coordinator to this node or to another."""
         node, op, group, attempt = request.node, request.op, request.group, request.attempt
-        if node == self._node:
+        if node == self._node_id:
             self.on_coordinator_request(node, op, group, attempt, request.bundles)
         elif self._members is not None:
-            bundles = [[index, dict(units)] for index, units in request.bundles.items()]
-            self._members.send(node, peer_messages.GROUP_REQUEST, op, group, attempt, bundles)
+            bundles = [(index, dict(units)) for index, units in request.bundles.items()]
+            self._members.send(node, peer_messages.GroupRequest(op, group, attempt, bundles))
 
     def _open_ready(self) -> None:
         before = self._resources.offered
@@ -456,7 +430,7 @@ class PlacementGroupManager:
         requesters = self._scheduler.evict(grants, reason)
         for requester in sorted(set(requesters)):
             assert self._members is not None
-            self._members.send(requester, peer_messages.GROUP_REMOVED, group, reason)
+            self._members.send(requester, peer_messages.GroupRemoved(group, reason))
 
     def _release_evicted(self) -> None:
         for group, indexes in self.reservations.evicting().items():
@@ -473,8 +447,8 @@ class PlacementGroupManager:
         for owner in list(self.table.by_owner):
             if len(owner) == OBJECT_ID_BYTES:
                 if self.election.coordinator is not None:
-                    self._watch_owner(owner.hex())
-            elif node_of(owner) == self._node and owner not in self._processes.by_id:
+                    self._node.fate_sharing.watch(owner.hex())
+            elif node_of(owner) == self._node_id and owner not in self._node.processes.by_id:
                 self._remove_groups_of(owner, "its driver has ended")
 
     def owner_died(self, owner: bytes, why: str) -> None:
@@ -517,33 +491,34 @@ class PlacementGroupManager:
         """Warn a driver of an infeasible group, at most once while any of its groups wait."""
         now, before = self._loop.now, self._infeasible_since
         self._infeasible_since = {}
-        for job in self.table.waiting.keys() & self._processes.drivers.keys():
+        for job in self.table.waiting.keys() & self._node.processes.drivers.keys():
             since = before.get(job, now)
             if since is not None:
                 group = next((each for each in self.waiting(job) if each.problem), None)
-                if group is None or self.is_adding_node(group.spec.shapes, now):
+                if group is None or self._node.autoscaler.is_adding_node(group.spec.shapes, now):
                     continue
                 if now - since >= _INFEASIBLE_WARNING_S:
                     since = None
                     text = _warning(group, self._scheduler.spillback.table)
-                    self._log_forwarder.show(job.hex(), [("node", True, text)], option="errors")
+                    self._node.log_forwarder.show(
+                        job.hex(), [("node", True, text)], option="errors"
+                    )
             self._infeasible_since[job] = since
 
 
-def _reply_fields(
+def _reply_of(
     command: reservations.Prepared
     | reservations.Committed
     | reservations.Inquire
     | reservations.Removed,
-) -> tuple[Any, ...]:
-    """Return the fields of a GROUP_REPLY."""
+) -> peer_messages.GroupReply:
     if isinstance(command, reservations.Prepared):
-        return "PREPARED", command.group, command.attempt, command.ok
+        return peer_messages.GroupReply("PREPARED", command.group, command.attempt, command.ok)
     if isinstance(command, reservations.Committed):
-        return "COMMITTED", command.group, command.attempt, command.ok
+        return peer_messages.GroupReply("COMMITTED", command.group, command.attempt, command.ok)
     if isinstance(command, reservations.Inquire):
-        return "INQUIRED", command.group, command.attempt, True
-    return "RELEASED", command.group, 0, True
+        return peer_messages.GroupReply("INQUIRED", command.group, command.attempt, True)
+    return peer_messages.GroupReply("RELEASED", command.group, 0, True)
 
 
 _Reply = Callable[[Any, "Exception | None"], None]

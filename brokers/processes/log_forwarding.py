@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
 
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
@@ -20,6 +21,10 @@ from .log_rotation import OutputLog
 from .registry import Process
 from .sender import ProcessSender
 from .worker_pool import WorkerProcess
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 Line = tuple[str, bool, str]
 """The label of the worker, whether the line went to stderr, and the text."""
@@ -103,6 +108,14 @@ class LogForwarder:
         """The last lines of the workers that have printed most recently, dead ones included."""
         self._repeated: dict[str, RepeatedLines] = {}
         """By job, for the jobs whose driver is on this node."""
+
+    def join(self, cluster: Cluster) -> None:
+        cluster.members.on(peer_messages.Output, self._on_output)
+
+    def _on_output(self, peer: NodeId, message: peer_messages.Output) -> None:
+        suffix = f", node {peer.hex()[:8]}"
+        lines = [(label + suffix, is_stderr, text) for label, is_stderr, text in message.lines]
+        self.show(message.job, lines)
 
     def add(self, worker: WorkerProcess, is_stderr: bool, lines: list[str]) -> None:
         """Collect lines that a worker has printed."""

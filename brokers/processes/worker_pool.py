@@ -140,6 +140,9 @@ class WorkerPool:
         node: this node's id, whose prefix the worker ids share.
         watch: called with (descriptor, callback) to poll a descriptor for reading.
         unwatch: called with a descriptor that is about to be closed.
+        on_lines: called with (worker, is_stderr, lines) for worker output.
+        on_forked: called when a worker's pid is known. It may have waited for a template.
+        on_preloaded: called with (job, warning) when the imports of a template have ended.
     """
 
     def __init__(
@@ -149,19 +152,16 @@ class WorkerPool:
         node: bytes,
         watch: Callable[[int, Callable[[], None]], None],
         unwatch: Callable[[int], None],
+        on_lines: Callable[[WorkerProcess, bool, list[str]], None],
+        on_forked: Callable[[WorkerProcess], None],
+        on_preloaded: Callable[[str, str], None],
     ) -> None:
         self.node = node
         self._forked = 0
         self.by_process: dict[bytes, WorkerProcess] = {}
         self.by_pid: dict[int, WorkerProcess] = {}
         self.ready = False
-        self.on_lines: Callable[[WorkerProcess, bool, list[str]], None]
-        """Called with (worker, is_stderr, lines) for worker output. Must be set before the first
-        fork."""
-        self.on_preloaded: Callable[[str, str], None] = lambda _job, _warning: None
-        """Called with (job, warning) when the imports of a template have ended."""
-        self.on_forked: Callable[[WorkerProcess], None] = lambda _worker: None
-        """Called when a worker's pid is known. It may have waited for a template until then."""
+        self._on_lines, self._on_forked, self._on_preloaded = on_lines, on_forked, on_preloaded
         self._watch = watch
         self._unwatch = unwatch
         self._early_statuses: dict[int, int] = {}
@@ -262,7 +262,7 @@ class WorkerPool:
         if isinstance(message, messages.ZygoteReady):
             self.ready = True
         elif isinstance(message, messages.Preloaded):
-            self.on_preloaded(message.job, message.warning)
+            self._on_preloaded(message.job, message.warning)
         elif isinstance(message, messages.Forked):
             process, pid = message.process, message.pid
             forgotten = (each for each in self._forgotten if each.process == process)
@@ -273,7 +273,7 @@ class WorkerPool:
             elif worker is not None:
                 worker.pid = pid
                 self.by_pid[worker.pid] = worker
-                self.on_forked(worker)
+                self._on_forked(worker)
                 if worker.pid in self._early_statuses:
                     worker.status = self._early_statuses.pop(worker.pid)
                     self.exited.append(worker)
@@ -320,7 +320,7 @@ class WorkerPool:
         rest = worker.buffers.get(descriptor)
         if rest:
             worker.buffers[descriptor] = b""
-            self.on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
+            self._on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
 
     def _emit_lines(self, worker: WorkerProcess, descriptor: int, data: bytes) -> None:
         *lines, rest = (worker.buffers[descriptor] + data).split(b"\n")
@@ -333,14 +333,14 @@ class WorkerPool:
             texts = [line.decode(errors="replace") for line in lines]
             if is_stderr:
                 _name, worker.last_line = split(texts[-1])
-            self.on_lines(worker, is_stderr, texts)
+            self._on_lines(worker, is_stderr, texts)
 
     def _close_pipe(self, worker: WorkerProcess, descriptor: int) -> None:
         rest = worker.buffers.pop(descriptor, None)
         if rest is None:
             return
         if rest:
-            self.on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
+            self._on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
         self._unwatch(descriptor)
         os.close(descriptor)
 

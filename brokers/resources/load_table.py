@@ -12,14 +12,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+
+import msgspec
 
 from zray.errors import RemoteProtocolError
-from zray.protocol.peer_validators import is_load
+from zray.protocol.peer_messages import LoadReport, NodeState
 from zray.protocol.units import CPU, RESOURCE_UNITS
 from zray.protocol.version import PYTHON
 
-ALIVE, DRAINING, DEAD = "ALIVE", "DRAINING", "DEAD"
+ALIVE: NodeState = "ALIVE"
+DRAINING: NodeState = "DRAINING"
+DEAD: NodeState = "DEAD"
 
 _REPORTS_UNTIL_COUNTED = 2
 """The first report after a send may predate the work's arrival. The second one includes the work.
@@ -58,7 +61,7 @@ class NodeLoad:
     wait_us: int = 0
     store_bytes: int = 0
     store_bytes_max: int = 0
-    state: str = ALIVE
+    state: NodeState = ALIVE
     python: str = PYTHON
     slots: float = field(init=False, compare=False)
     """The number of one-CPU tasks that the node runs at once. A node without CPUs counts as 1."""
@@ -72,9 +75,9 @@ class NodeLoad:
         """A value that orders the rows of one node: the newer row has the larger version."""
         return self.incarnation, self.revision
 
-    def fields(self) -> list[Any]:
+    def report(self) -> LoadReport:
         """Return the row in its wire format. ``read_load`` is the inverse."""
-        return [
+        return LoadReport(
             self.node,
             self.incarnation,
             self.revision,
@@ -87,17 +90,23 @@ class NodeLoad:
             self.store_bytes_max,
             self.state,
             self.python,
-        ]
+        )
 
 
-def read_load(fields: Any) -> NodeLoad:
-    """Validate and decode a row from a message. Raises RemoteProtocolError if it is malformed."""
-    if not is_load(fields):
-        raise RemoteProtocolError("malformed row of the load table")
-    node, incarnation, revision, total, available, *others = fields
-    total = {name: units for name, units in total.items() if units}
-    available = {name: units for name, units in available.items() if units}
-    return NodeLoad(node, incarnation, revision, total, available, *others)
+def read_load(report: LoadReport) -> NodeLoad:
+    """Return the row of a report, without the resources that have no units."""
+    fields = msgspec.structs.asdict(report)
+    fields["total"] = {name: units for name, units in report.total.items() if units}
+    fields["available"] = {name: units for name, units in report.available.items() if units}
+    return NodeLoad(**fields)
+
+
+def unpack_load(packed: bytes) -> NodeLoad:
+    """Decode a report that the GCS has published. Raises RemoteProtocolError if it is malformed."""
+    try:
+        return read_load(msgspec.msgpack.decode(packed, type=LoadReport))
+    except msgspec.DecodeError as error:
+        raise RemoteProtocolError(f"malformed row of the load table: {error}") from None
 
 
 def estimate_wait_us(queued_us: float, busy_us: Iterable[float]) -> float:

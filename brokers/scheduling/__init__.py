@@ -28,5 +28,4 @@ Files (P = pure state machine, S = does I/O):
     remote_grants.py       P  spillback, grantor side: leases workers to other nodes
     orphans.py             P  keeps actor workers alive while their owner node fails over
     idle_offers.py         P  offers idle workers to overloaded nodes
-    spillback_handlers.py  S  sends and receives the messages of spillback
 """

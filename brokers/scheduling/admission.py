@@ -24,13 +24,17 @@ ANY_WAIT_S = 30.0
 class Admission:
     """The admission control of one node."""
 
-    def __init__(self, state: SchedulerState) -> None:
+    def __init__(
+        self,
+        state: SchedulerState,
+        awaits_object: Callable[[bytes], bool],
+        awaits_memory: Callable[[bytes], bool],
+    ) -> None:
         self._state = state
-        self.awaits_object: Callable[[bytes], bool] = lambda _process: False
-        """Returns whether a process waits for an object that is not on this node. Set by the node.
-        """
-        self.awaits_memory: Callable[[bytes], bool] = lambda _process: False
-        """Returns whether a process waits only for space in the object store. Set by the node."""
+        self.awaits_object = awaits_object
+        """Returns whether a process waits for an object that is not on this node."""
+        self.awaits_memory = awaits_memory
+        """Returns whether a process waits only for space in the object store."""
         self._keeping_cpus: dict[bytes, bool] = {}
         """The blocked workers that keep their CPUs. The value is True if the last tick() found the
         worker waiting for something other than memory."""

@@ -19,10 +19,12 @@ from .types import SchedulingKey, WorkerRequest
 class Feasibility:
     """The placement checks of one node."""
 
-    def __init__(self, state: SchedulerState, node: bytes, labels: Mapping[str, str]) -> None:
+    def __init__(
+        self, state: SchedulerState, node: bytes, labels: Mapping[str, str], admission: Admission
+    ) -> None:
         self._state = state
         self.labels = dict(labels)
-        self.admission = Admission(state)
+        self.admission = admission
         self.table = LoadTable(node)
         self.memory_allows: Callable[[SchedulingKey], bool] = lambda _key: True
         """Returns whether there is memory for one more task. Set by the OOM policy."""

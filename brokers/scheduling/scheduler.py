@@ -40,7 +40,7 @@ to ``commands``, which brokers/handlers/commands.py carries out.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +57,7 @@ from zray.protocol.units import CPU
 from ..processes.jobs import ends_with, is_plain, job_of
 from ..resources.node_resources import ResourceSet
 from ..resources.node_selection import ANYWHERE, SPREAD, Locality
+from .admission import Admission
 from .auto_resources import AutoResources
 from .exiting_workers import ExitingWorkers
 from .feasibility import Feasibility
@@ -107,6 +108,9 @@ class Scheduler:
         node: bytes = bytes(8),
         labels: Mapping[str, str] | None = None,
         runs_work: bool = True,
+        awaits_object: Callable[[bytes], bool] = lambda _process: False,
+        awaits_memory: Callable[[bytes], bool] = lambda _process: False,
+        is_partitioned: Callable[[bytes], bool] = lambda _node: False,
     ) -> None:
         self.pool_size = pool_size
         self.state = state = SchedulerState(resources, runs_work=runs_work)
@@ -121,7 +125,8 @@ class Scheduler:
         self.running = state.running
         self.forking = state.forking
         self.ended_jobs = state.ended_jobs
-        self.feasibility = Feasibility(state, node, labels or {})
+        admission = Admission(state, awaits_object, awaits_memory)
+        self.feasibility = Feasibility(state, node, labels or {}, admission)
         groups = GroupStates()
         self.leases = WorkerLeases(state)
         self.idle_offers = IdleOffers(state, self.feasibility.table)
@@ -160,6 +165,7 @@ class Scheduler:
             groups,
             work_stealing=self.work_stealing,
             schedule=self.schedule,
+            is_partitioned=is_partitioned,
         )
         self.exiting_workers = ExitingWorkers(resources)
         self.retries = TaskRetries(self.commands, groups, partial(self.queue, front=True))

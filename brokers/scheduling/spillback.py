@@ -119,6 +119,7 @@ class Spillback:
         *,
         work_stealing: WorkStealing,
         schedule: Callable[[], None],
+        is_partitioned: Callable[[bytes], bool],
     ) -> None:
         self._state = state
         self._feasibility = feasibility
@@ -130,8 +131,8 @@ class Spillback:
         self.groups = groups
         self.in_cluster = False
         """Other nodes may join, so work that cannot run here may wait for them."""
-        self.is_partitioned: Callable[[bytes], bool] = lambda _node: False
-        """Returns whether a node is alive but has no link to this node. Set in a cluster."""
+        self.is_partitioned = is_partitioned
+        """Returns whether a node is alive but has no link to this node."""
         self._partitioned: set[bytes] = set()
         """The partitioned nodes that queued work may be waiting for."""
         self._waiting_since: dict[SchedulingKey | bytes, float] = {}

@@ -17,6 +17,7 @@ from zray.protocol.ids import node_of, object_id
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..processes.jobs import job_of
+from ..processes.loop import SWEEP_S
 from ..resources.node_selection import ANYWHERE, NodeConstraints, why_infeasible, why_unreachable
 from . import deadlock, pending_reasons
 
@@ -47,6 +48,7 @@ class DeadlockMonitor:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._debouncer = deadlock.DeadlockDebouncer()
+        node.loop.call_every(SWEEP_S, self.tick)
 
     def tick(self) -> None:
         """Warn about work that has been stuck for a while. Called twice a second."""
@@ -190,6 +192,6 @@ class DeadlockMonitor:
         lines = [("node", True, text)]
         job_node = node_of(bytes.fromhex(wait.job)) if wait.job else node.node_id
         if node.cluster is not None and job_node != node.node_id:
-            node.cluster.members.send(job_node, peer_messages.OUTPUT, wait.job, lines)
+            node.cluster.members.send(job_node, peer_messages.Output(wait.job, lines))
         else:
             node.log_forwarder.show(wait.job, lines, option="errors")

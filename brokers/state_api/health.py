@@ -183,7 +183,7 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
     now = time.time()
     for lost in cluster.lost_nodes:
         has_returned = lost.node in cluster.members
-        is_ephemeral = EPHEMERAL_LABEL in lost.details.get("labels", ())
+        is_ephemeral = EPHEMERAL_LABEL in lost.details.labels
         is_routine = is_ephemeral or lost.node in cluster.draining.stopped
         if now - lost.at < _LOSS_SHOWN_S and not (has_returned or is_routine):
             yield f"node {lost.node.hex()} was lost in the last 10 minutes: {lost.reason}"

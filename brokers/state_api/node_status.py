@@ -159,7 +159,7 @@ def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
         )
     return {
         "address": cluster.inbox.address,
-        "bulk_address": cluster.remote_objects.address,
+        "bulk_address": cluster.remote_objects.bulk_port.address,
         "keys": node.settings["cluster"].get("keys"),
         "role": node.role,
         # A full node may wait for the GCS in the background, but a driver's own node may not.
@@ -190,8 +190,8 @@ def _advertised(node: Node, _arguments: dict[str, Any]) -> list[dict[str, str]]:
         {
             "node": each.node.hex(),
             "address": each.address,
-            "bulk_address": each.details["bulk"][0],
-            "hostname": each.details["hostname"],
+            "bulk_address": each.details.bulk.address,
+            "hostname": each.details.hostname,
             "dialled": each.link.decode(),
         }
         for each in cluster.members.nodes
@@ -250,9 +250,9 @@ def _lost_nodes(node: Node) -> list[dict[str, Any]]:
             "NodeID": each.node.hex(),
             "Alive": False,
             "alive": False,
-            "NodeName": each.details.get("hostname", ""),
-            "NodeManagerHostname": each.details.get("hostname", ""),
-            "Directory": each.details.get("directory", ""),
+            "NodeName": each.details.hostname,
+            "NodeManagerHostname": each.details.hostname,
+            "Directory": each.details.directory,
             "State": DEAD,
             "DeathReason": each.reason,
             "Resources": {},
@@ -276,8 +276,8 @@ def _other_nodes(node: Node) -> list[dict[str, Any]]:
         {
             "node": each.node,
             "address": each.address,
-            "directory": each.details["directory"],
-            "hostname": each.details["hostname"],
+            "directory": each.details.directory,
+            "hostname": each.details.hostname,
             "leaving": node.cluster.draining.others.get(each.node),
         }
         for each in node.cluster.members.nodes

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from zray import errors
-from zray.protocol import peer_messages
 from zray.protocol.ids import NodeId
 from zray.protocol.limits import (
     QUERIES_MAX,
@@ -26,12 +25,15 @@ from zray.protocol.limits import (
     QUERY_TIMEOUT_S,
 )
 from zray.protocol.packing import packb
+from zray.protocol.peer_messages import Query, QueryNext, QueryRows
+from zray.protocol.roles import Role
 
 from ..processes.requests import timeout_error
 from .incremental import Steps, TimeSlicer
 from .scatter_gather import GatherResult, ScatterGather
 
 if TYPE_CHECKING:
+    from ..cluster import Cluster
     from ..node import Node
 
 
@@ -39,6 +41,9 @@ _PACK_STEP_ROWS = 100
 _BUFFERED_ROWS_MAX = 4 * QUERY_ROWS_MAX
 """The limit on buffered reply rows, because a hostile node may query and never fetch."""
 
+_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part", "demand"))
+"""The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
+to call actors."""
 GCS = b"gcs"
 """The id of the shared tables among the sources of a query."""
 
@@ -73,6 +78,10 @@ class PeerQueries:
         """The replies that are being computed or merged."""
         self.clocks: dict[NodeId, ClockOffset] = {}
         """The clock offsets of other nodes, measured from their replies."""
+
+    def join(self, cluster: Cluster) -> None:
+        cluster.members.on_request(Query, self._on_query)
+        cluster.members.on_request(QueryNext, self._on_query_next)
 
     # -- outgoing queries ------------------------------------------------------------------------
 
@@ -118,18 +127,16 @@ class PeerQueries:
         cluster, deadline = self._node.cluster, self._loop.now + QUERY_TIMEOUT_S
         if cluster is None or peer not in cluster.members:
             raise errors.ClusterError("it is alive, and there is no link to it")
-        request: tuple[Any, ...] = (peer_messages.QUERY, name, arguments)
+        request: Query | QueryNext = Query(what=name, arguments=arguments)
         while self._loop.now < deadline:
             requested_at = time.time()
-            rows, cursor, error, *times = await cluster.members.request(
-                peer, *request, timeout_s=QUERY_REPLY_S
-            )
-            self._measure_clock(peer, requested_at, *times)
-            if error is not None:
-                raise errors.ClusterError(error)
-            if not result.add_page(peer, rows, has_more=bool(cursor)):
+            page = await cluster.members.request(peer, request, QueryRows, QUERY_REPLY_S)
+            self._measure_clock(peer, requested_at, page.received_at, page.sent_at)
+            if page.error is not None:
+                raise errors.ClusterError(page.error)
+            if not result.add_page(peer, page.rows, has_more=bool(page.cursor)):
                 return
-            request = (peer_messages.QUERY_NEXT, cursor)
+            request = QueryNext(cursor=page.cursor)
         raise timeout_error(QUERY_TIMEOUT_S)
 
     def _measure_clock(
@@ -153,10 +160,14 @@ class PeerQueries:
             raise errors.RemoteProtocolError(f"it does not know the query {name!r}")
         return await LOCAL_HANDLERS[name](self._node, arguments)
 
-    async def on_query(self, peer: NodeId, name: str, arguments: dict[str, Any]) -> tuple[Any, ...]:
-        received_at = time.time()
+    async def _on_query(self, peer: NodeId, query: Query) -> QueryRows:
+        cluster, received_at = self._node.cluster, time.time()
+        assert cluster is not None
+        if query.what in _NOT_FOR_GATEWAYS and cluster.members[peer].role is Role.GATEWAY:
+            raise errors.RemoteProtocolError(f"a gateway asks for {query.what!r}")
         try:
-            pages = await self.slicer.run(_pages(await self._read_locally(name, arguments)))
+            rows = await self._read_locally(query.what, query.arguments)
+            pages = await self.slicer.run(_pages(rows))
         except errors.ZrayError as error:
             return _failure(str(error), received_at)
         if len(pages) > 1 and self._is_buffer_full:
@@ -164,8 +175,8 @@ class PeerQueries:
             return _failure(reason, received_at)
         return self._next_page(peer, deque(pages), received_at)
 
-    async def on_query_next(self, peer: NodeId, cursor: int) -> tuple[Any, ...]:
-        pages = self._buffered.pop((peer, cursor), None)
+    async def _on_query_next(self, peer: NodeId, message: QueryNext) -> QueryRows:
+        pages = self._buffered.pop((peer, message.cursor), None)
         if pages is None:
             return _failure("its reply expired before it was fetched", time.time())
         return self._next_page(peer, pages, time.time())
@@ -175,24 +186,22 @@ class PeerQueries:
         rows = sum(len(page) for pages in self._buffered.values() for page in pages)
         return len(self._buffered) >= QUERIES_MAX or rows > _BUFFERED_ROWS_MAX
 
-    def _next_page(
-        self, peer: NodeId, pages: deque[list[Any]], received_at: float
-    ) -> tuple[Any, ...]:
+    def _next_page(self, peer: NodeId, pages: deque[list[Any]], received_at: float) -> QueryRows:
         """Return the first page, and keep the others for a while under a new cursor."""
         rows, cursor = pages.popleft(), 0
         if pages:
             cursor = next(self._cursors)
             self._buffered[peer, cursor] = pages
             self._loop.spawn(self._expire(peer, cursor))
-        return (rows, cursor, None, received_at, time.time())
+        return QueryRows(rows=rows, cursor=cursor, received_at=received_at, sent_at=time.time())
 
     async def _expire(self, peer: NodeId, cursor: int) -> None:
         await self._loop.sleep(2 * QUERY_REPLY_S)
         self._buffered.pop((peer, cursor), None)
 
 
-def _failure(reason: str, received_at: float) -> tuple[Any, ...]:
-    return ([], 0, reason, received_at, time.time())
+def _failure(reason: str, received_at: float) -> QueryRows:
+    return QueryRows(rows=[], error=reason, received_at=received_at, sent_at=time.time())
 
 
 def _pages(rows: list[Any]) -> Steps[list[list[Any]]]:

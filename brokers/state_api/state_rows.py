@@ -342,7 +342,7 @@ def own_node_row(node: Node) -> dict[str, Any]:
         pid=os.getpid(),
         start_time_ms=int(node.started_at * 1000),
         **usage.host_usage(),
-        bulk_address="" if cluster is None else cluster.remote_objects.address,
+        bulk_address="" if cluster is None else cluster.remote_objects.bulk_port.address,
         versions=installed(),
     )
 
@@ -363,8 +363,8 @@ def silent_node_row(node: Node, silent: NodeId, reason: str) -> dict[str, Any]:
         state="SILENT",
         state_message=reason,
         node_ip=host_of(address) if address else "",
-        node_name="" if member is None else member.details["hostname"],
-        directory="" if member is None else member.details["directory"],
+        node_name="" if member is None else member.details.hostname,
+        directory="" if member is None else member.details.directory,
     )
 
 

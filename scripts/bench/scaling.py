@@ -20,11 +20,13 @@ from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Row
 from scripts.bench.report import machine
 from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load
+from zray.brokers.peers.validation import decode
 from zray.brokers.resources.load_table import LoadTable, NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.resources.node_selection import PlacementRequest, choose
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
+from zray.protocol.codec import encode
 from zray.protocol.rows import Batch
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
@@ -125,9 +127,8 @@ def message_us() -> float:
     messages = 5_000
     begin = time.process_time()
     for number in range(messages):
-        fields = (number, {CPU: 1}, {CPU: 1}, [], False, False, False)
-        packed = frames.pack(peer_messages.REQUEST_WORKER, *fields)
-        frames.unpack(packed)
+        request = peer_messages.RequestWorker(number, {CPU: 1}, {CPU: 1}, (), False, False, False)
+        decode(encode(request), 0)
     return (time.process_time() - begin) / messages * 1e6
 
 

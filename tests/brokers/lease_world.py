@@ -18,9 +18,8 @@ from msgspec.structs import astuple
 from zray.brokers.actor_manager.fencing import ActorFences, FreeName, Stopped
 from zray.brokers.actor_manager.leases import ActorLeases
 from zray.brokers.peers.membership import Membership
-from zray.protocol.codec import kind_of
 from zray.protocol.limits import NODE_LEASE_S_MIN
-from zray.protocol.peer_messages import RENEW_ACTOR_LEASE
+from zray.protocol.peer_messages import RenewActorLease
 
 OWNER_NODE, EXECUTING_NODE = b"owner" + bytes(4), b"executing" + bytes(4)
 WORKER, ACTOR = b"hostwork", b"homeactor0000000"
@@ -197,7 +196,7 @@ class World:
         node.leases.check()
         node.fences.check()
         for line in node.leases.outbox.take():
-            if kind_of(type(line.message)) == RENEW_ACTOR_LEASE:
+            if type(line.message) is RenewActorLease:
                 self.send("executing", "owner", partial(self.renew, *astuple(line.message)))
             else:
                 self.send("owner", "executing", partial(self.granted, *astuple(line.message)))

@@ -14,22 +14,26 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
+from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.cluster import Cluster
+from zray.brokers.failover import object_recovery
 from zray.brokers.handlers.commands import perform_objects
-from zray.brokers.handlers.peer_messages import handle, object_handlers
 from zray.brokers.objects.allocator import Extent
 from zray.brokers.objects.directory import ObjectDirectory
 from zray.brokers.objects.remote_objects import RemoteObjects
 from zray.brokers.peers.deferred_messages import DeferredMessages
+from zray.brokers.peers.dispatch import handle
 from zray.brokers.peers.members import Member, Members
 from zray.brokers.peers.membership import Membership, NodeRow, TakeOver
 from zray.brokers.peers.relay import Relays
+from zray.brokers.peers.successors import Successors
 from zray.brokers.transfer import commands
 from zray.net.peer_router import Sender
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id, node_of, object_id, process_id
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.peer_messages import BulkPort
 from zray.protocol.purposes import Purpose
 from zray.protocol.relay import Reassembly, check_envelope, destination_of, seal
 from zray.protocol.roles import Role
@@ -46,6 +50,7 @@ class FakeTransferThread:
 
     def __init__(self) -> None:
         self.queue: list[Any] = []
+        self.name = b"bulk"
         self.wanted: dict[bytes, tuple[int, list[bytes]]] = {}
         self.answers: dict[bytes, int | None] = {}
         self.given: list[int] = []
@@ -154,33 +159,27 @@ class FakeCluster(Cluster):
         self.node = node  # type: ignore[assignment]
         links: Any = Links(world, node.node_id)
         self.links = links
-        self.members = Members(links, node.loop)
+        self.members = Members(self)
         self.membership = Membership(node.node_id)
         self.membership.table_read([NodeRow(node.node_id, 1, "", alive=True)], 0.0)
         self.refused = 0
         bulk: Any = FakeTransferThread()
-        self.remote_objects = RemoteObjects(
-            node.node_id,
-            self.members,
-            self.membership,
-            loop=node.loop,
-            directory=node.objects,
-            store=node.store,  # type: ignore[arg-type]
-            perform=partial(perform_objects, node),
-            bulk=bulk,
-            address="tcp://127.0.0.1:1",
-            role=Role.NODE,
-        )
-        self.members.barrier = self.remote_objects
+        self.role, self.deliveries = Role.NODE, SimpleNamespace(backlog_bytes=None, retry=None)
+        self.remote_objects = RemoteObjects(self, bulk, "", partial(perform_objects, node))
+        self.draining = SimpleNamespace(leaves_first=lambda _node: False)
+        self.gcs_service = SimpleNamespace(head=bytes)
+        self.successors = Successors(self.membership, self.members, bytes)
+        self.actor_failover = SimpleNamespace(refresh_owners=lambda: None, successor=lambda: None)
+        finish = self.remote_objects.ownership_transfer.finish_failover
+        self.lineage_failover = SimpleNamespace(on_reports_complete=finish)
         self.remote_workers = {}
-        self.relays = FakeRelay(node, self.members)
+        self.relays = FakeRelay(self, None)
         self.journals = cast("Any", self)
         self.answered: list[tuple[bytes, int]] = []
         """Each actor, and the latest request whose objects are all replicated."""
         node.objects.replication.successor = lambda: min(self.members, default=None)
         self.deferred_messages = DeferredMessages(lambda _done: None)
-        self.open_handlers = {}
-        self.member_handlers = object_handlers(self)
+        object_recovery.join(self)
 
     def objects_replicated(self, actor: bytes, question: int) -> None:
         """Record the notification that the actor's worker would receive."""
@@ -190,28 +189,15 @@ class FakeCluster(Cluster):
 class FakeRelay(Relays):
     """A relay between the processes of two nodes, without their streams."""
 
-    def __init__(self, cluster: Node, members: Members) -> None:
-        unused: Any = None
-        super().__init__(
-            cluster.node_id,
-            members,
-            cast("Any", SimpleNamespace(backlog_bytes=lambda _process: 0)),
-            processes=unused,
-            loop=unused,
-            refuse=unused,
-            end=unused,
-        )
-        self._cluster = cluster
-
     def deliver(self, peer: bytes, sealed: Sequence[Any]) -> None:
         """Deliver relayed messages to their destination processes."""
-        cluster = self._cluster
+        node = self._cluster.node
         for envelope in sealed:
             check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
             result = Reassembly().add(bytes(envelope))
             assert result is not None, "a short message was fragmented"
             assert node_of(result[0]) == peer
-            cluster.processes[destination_of(envelope)].mailbox.append(unpackb(result[1]))
+            node.processes[destination_of(envelope)].mailbox.append(unpackb(result[1]))
 
 
 class Process:
@@ -244,11 +230,15 @@ class Node:
         self.world = world
         self.node_id = node_id(f"nod{name}".encode())
         self.sender = self
-        self.loop = SimpleNamespace(now=0.0, wake=SimpleNamespace(set=lambda: None))
+        self.loop = VirtualLoop()
         self.objects = ObjectDirectory(self.node_id)
         self.store = FakeStore()
         # No task runs here, so a lost object has no known producer.
         self.scheduler = SimpleNamespace(spillback=SimpleNamespace(remote_workers={}))
+        self.processes = {
+            each: Process(each)
+            for each in (process_id(self.node_id, own) for own in (b"ppp1", b"ppp2"))
+        }
         self.cluster = FakeCluster(world, self)
         directory = self.objects
         directory.lost_outcome, directory.owner_died_outcome = LOST, OWNER_DIED
@@ -256,10 +246,6 @@ class Node:
             OWNER_NODE_DIED,
             COPIES_DIED,
         )
-        self.processes = {
-            each: Process(each)
-            for each in (process_id(self.node_id, own) for own in (b"ppp1", b"ppp2"))
-        }
         for each in self.processes:
             directory.process_joined(each)
 
@@ -315,7 +301,7 @@ class NodesWorld:
     def join(self, node: Node, other: bytes) -> None:
         """Create a link, as the handshake does."""
         node.cluster.members[other] = Member(other, "", {}, other)
-        node.cluster.remote_objects.node_joined(other, ["", other + b"12345678"], b"")
+        node.cluster.remote_objects.node_joined(other, BulkPort("", other + b"12345678"), b"")
 
     def process(self, identity: bytes) -> Process:
         return self.nodes[node_of(identity)].processes[identity]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -40,21 +41,17 @@ class World(dict[bytes, Any]):
         self.manager = ActorManager(shared_workers_max=1)
         self.processes = Processes()
         self.scheduler = Scheduler(ResourceSet({"CPU": 10_000}), pool_size=1, node=OWN)
-        world: Any = self
-        self.draining = Draining(
-            OWN,
-            world,
-            world,
-            loop=world,
-            scheduler=self.scheduler,
-            actor_manager=self.manager,
-            processes=self.processes,
-            other_copies=lambda: self.copies,
-        )
+        self.on = self.on_any_peer = self.call_every = Mock()
+        node = Mock(node_id=OWN, loop=self, scheduler=self.scheduler, processes=self.processes)
+        node.actor_manager = self.manager
+        cluster = Mock(node=node, members=self, remote_objects=self)
+        cluster.journal_copies.other_copies = lambda: self.copies
+        cluster.actor_failover.would_survive = lambda _actor: False
+        self.draining = Draining(cluster)
 
-    def send(self, node: bytes, kind: int, blockers: list[str] | None) -> None:
-        assert (node, kind) == (OTHER, peer_messages.LEAVING)
-        self.told.append(blockers)
+    def send(self, node: bytes, message: peer_messages.Leaving) -> None:
+        assert node == OTHER
+        self.told.append(message.waits_for)
 
     def stop(self, reason: str, *, is_requested: bool) -> None:
         self.why_stopped = reason
@@ -137,10 +134,10 @@ def test_a_node_tracks_the_drain_blockers_of_a_peer_until_the_peer_stays_or_dies
     world: World,
 ) -> None:
     for over in (
-        lambda: world.draining.on_leaving(OTHER, None),
+        lambda: world.draining.on_leaving(OTHER, peer_messages.Leaving(None)),
         lambda: world.draining.node_lost(OTHER),
     ):
-        world.draining.on_leaving(OTHER, WAITS)
+        world.draining.on_leaving(OTHER, peer_messages.Leaving(WAITS))
         assert world.draining.others == {OTHER: WAITS}
         over()
         assert not world.draining.others
@@ -164,7 +161,7 @@ def test_the_lower_id_leaves_first_if_both_nodes_of_a_journal_drain(
     world.copies = {b"actor": other}
     world.draining.begin(10.0, force=False)
     assert (world.why_stopped, world.told) == ("", [[]]), "the node announces its drain first"
-    world.draining.on_leaving(other, [])
+    world.draining.on_leaving(other, peer_messages.Leaving([]))
     world.passes(ANNOUNCE_S)
     assert bool(world.why_stopped) == leaves
 
@@ -178,11 +175,11 @@ def test_an_actor_leaves_a_draining_node_once_its_replica_is_complete(world: Wor
     manager.create(DRIVER, b"actor", b"class", details, b"")
     manager.worker_assigned(b"actor", worker, None, in_shared_worker=False)
     manager.started(worker, b"actor", 0, None)
-    world.draining.on_leaving(OTHER, [])
+    world.draining.on_leaving(OTHER, peer_messages.Leaving([]))
     assert not manager.restart_reasons
     manager.journal_replicated(b"actor")
     for _ in range(2):
-        world.draining.on_leaving(OTHER, [])
+        world.draining.on_leaving(OTHER, peer_messages.Leaving([]))
     manager.worker_died(worker, "killed")
     assert manager.actors[b"actor"].restarts_left == 2
 
@@ -201,7 +198,7 @@ def test_no_request_cancels_or_extends_the_drain_after_sigterm(world: World) -> 
 
 def test_sigterm_does_not_wait_if_no_other_node_stays(world: World) -> None:
     world.stored_for_others = 1
-    world.draining.on_leaving(OTHER, [])
+    world.draining.on_leaving(OTHER, peer_messages.Leaving([]))
     world.draining.on_sigterm(10.0)
     world.passes(ANNOUNCE_S)
     assert "by force" in world.why_stopped
@@ -210,7 +207,7 @@ def test_sigterm_does_not_wait_if_no_other_node_stays(world: World) -> None:
 @pytest.mark.parametrize(("owner", "waits"), [(node_id(b"less"), True), (OTHER, False)])
 def test_a_successor_waits_for_a_draining_owner_with_a_lower_id(world, owner, waits) -> None:
     world.replicas_of = [owner]
-    world.draining.on_leaving(owner, [])
+    world.draining.on_leaving(owner, peer_messages.Leaving([]))
     world.draining.begin(10.0, force=False)
     assert not world.why_stopped, "the owner has not heard of this drain yet"
     world.passes(2 * ANNOUNCE_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 from zray.brokers.processes.sender import ProcessSender
 from zray.errors import GcsFencedError
@@ -15,10 +16,7 @@ def test_a_fenced_node_answers_with_node_died_error() -> None:
     answers: list[bytes] = []
     calls = SimpleNamespace(queue=answers.append, outbound_bytes=0)
     driver: Any = SimpleNamespace(process_id=DRIVER, rpc_stream=calls)
-    nothing: Any = None
-    post = ProcessSender(
-        NODE, nothing, nothing, nothing, read_control_channel=nothing, read_rpc_stream=nothing
-    )
+    post = ProcessSender(Mock())
     post.reply(driver, None, GcsFencedError("end its actors and join again"))
     (answer,) = answers
     assert b"NodeDiedError" in answer

@@ -55,8 +55,7 @@ def test_every_limit_that_the_threat_model_names_is_in_the_code():
 
 def test_the_docs_name_only_existing_messages_and_every_peer_message():
     text = "\n".join(map(text_of, CLUSTER))
-    own = {name for name in vars(peer_messages) if name.isupper() and name[0] != "_"}
-    own = {name for name in own if type(getattr(peer_messages, name)) is int}
+    own = set(map(name_of, kinds_of(peer_messages.PeerMessage)))
     links = own - set(map(name_of, kinds_of(messages.LocalMessage)))
     known = own | set(map(name_of, kinds_of(messages.LocalMessage)))
     # The docs put constants in backticks, but not messages.

@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
-from unittest.mock import Mock
 
 from tests.house.sources import ROOT, python_files, report
 from zray.protocol import messages, peer_messages
 from zray.protocol.codec import kind_of, kinds_of, name_of
-from zray.protocol.peer_messages import PEER_MESSAGES
 
 LOCAL = kinds_of(messages.LocalMessage)
-EVERY = [(kind_of(each), name_of(each)) for each in LOCAL] + [
-    (row.kind, row.name) for row in PEER_MESSAGES
-]
+PEER = kinds_of(peer_messages.PeerMessage)
 ROLES = {"client", "driver", "worker", "node", "process", "zygote", "node or lease holder"}
 
 
 def test_no_two_messages_share_a_kind_or_a_name():
-    assert len({kind for kind, _name in EVERY}) == len(EVERY)
-    assert len({name for _kind, name in EVERY}) == len(EVERY)
+    for kinds in (LOCAL, PEER):
+        assert len({*map(kind_of, kinds)}) == len({*map(name_of, kinds)}) == len(kinds)
+
+
+def test_a_peer_message_with_the_kind_of_its_local_namesake_has_the_same_fields():
+    local = {(kind_of(each), name_of(each)): each for each in LOCAL}
+    for each in PEER:
+        namesake = local.get((kind_of(each), name_of(each)), each)
+        assert each.__struct_fields__ == namesake.__struct_fields__
 
 
 def test_every_message_has_known_roles_and_a_description():
@@ -74,31 +78,12 @@ def test_every_message_for_a_node_or_a_session_has_a_handler():
 
 
 def test_every_peer_message_is_sent_and_has_a_handler():
-    """Both ends run the same code, so each message needs a send site and a handler there.
-
-    A process message that a node forwards has no row in the table of peer messages.
-    """
-    from zray.brokers.handlers.peer_messages import member_handlers, open_handlers
-
-    ruled = member_handlers(Mock()).keys() | open_handlers(Mock()).keys() | {peer_messages.RELAY}
-    as_they_are = {*peer_messages.AS_CLIENT, *peer_messages.AS_OWNER_NODE}
-    kinds = {row.kind for row in PEER_MESSAGES} | as_they_are
-    names = dict(EVERY)
-    problems = [f"{names[kind]} has no rule" for kind in kinds - ruled]
-    problems += [f"{names[kind]} is not for a link" for kind in ruled - kinds]
-    sent: set[str] = set()
-    for source in python_files("brokers"):
-        read: list[ast.AST] = list(source.nodes)
-        if source.name == "brokers/handlers/peer_messages.py":  # Skip its handler tables.
-            read = [each for call in read if isinstance(call, ast.Call) for each in call.args]
-        sent |= {each.attr for each in read if isinstance(each, ast.Attribute)}
-        sent |= {each.id for each in read if isinstance(each, ast.Name)}
-    problems += [
-        f"{row.name} is never sent"
-        for row in PEER_MESSAGES
-        if not {row.name, row.name.title().replace("_", "")} & sent
-    ]
-    assert not problems, report(sorted(problems))
+    code = "".join(source.text for source in python_files("brokers"))
+    registration = re.compile(r"members\.(?:on\w*|spawn_on)\(\s*(?:peer_messages\.)?(\w+)")
+    needs_handler = [each.__name__ for each in PEER if not issubclass(each, peer_messages.Reply)]
+    assert sorted(registration.findall(code)) == sorted(needs_handler)
+    used = set(re.findall(r"(?<!: peer_messages\.)\b([A-Z]\w+)[(,]", registration.sub("", code)))
+    assert {each.__name__ for each in PEER} <= used
 
 
 def test_the_generated_pages_are_up_to_date():

@@ -1,6 +1,6 @@
 """Simulates spillback among three schedulers over a network with arbitrary delays.
 
-SimulatedNode runs a real scheduler's commands as brokers/scheduling/spillback_handlers.py does.
+SimulatedNode runs a real scheduler's commands as brokers/handlers/spillback.py does.
 Messages are in FIFO order per pair of nodes.
 """
 
@@ -145,7 +145,7 @@ class SimulatedNode:
     # -- peer messages ---------------------------------------------------------------------------
 
     def receive(self, peer: bytes, message: tuple[Any, ...]) -> None:
-        """Handle a message as brokers/scheduling/spillback_handlers.py does."""
+        """Handle a message as brokers/handlers/spillback.py does."""
         what, *fields = message
         scheduler, now = self.scheduler, self.world.now
         match what:

@@ -65,7 +65,7 @@ class Load:
     hot: float = 1.0
     seconds: float = 1.0
 
-    def count(self, kind: int) -> int:
+    def count(self, kind: type) -> int:
         """Return the number of tasks in a batch of this kind."""
         return max(1, min(64, self.batch_us // self.task_us[kind]))
 
@@ -261,7 +261,7 @@ class ClusterNode:
     # -- after every event -----------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Execute commands, and mirror the hook in brokers/scheduling/spillback_handlers.py."""
+        """Execute commands, and mirror the hook in brokers/handlers/spillback.py."""
         scheduler, now = self.scheduler, self.cluster.now
         self.perform()
         if self.cluster.policy == BOTTOM_UP and now - self.checked_at >= _SPILLBACK_INTERVAL_S:
@@ -508,7 +508,7 @@ class Cluster:
         else:
             self.post(node.id, b"", lambda: self._decide(kind, first, count))
 
-    def _decide(self, kind: int, first: int, count: int) -> None:
+    def _decide(self, kind: type, first: int, count: int) -> None:
         """Model the central scheduler: wait for its service time, then forward the batch.
 
         Among up to 64 candidates, it picks the node to which it has sent the least work. It

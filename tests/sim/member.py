@@ -20,15 +20,16 @@ from tests.sim.world import World
 from tests.wire import decode
 from zray.brokers.cluster import Cluster
 from zray.brokers.io_ports import ClusterIO
-from zray.protocol import frames, messages, peer_messages
+from zray.brokers.peers.validation import DECODER
+from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
 
 _STEPS = {
-    peer_messages.JOURNAL_PART: "copy",
-    peer_messages.JOURNAL_PART_ACK: "kept",
-    peer_messages.JOURNAL_RESTORE: "give",
-    peer_messages.JOURNAL_DELETE: "over",
-    peer_messages.REPLICATE_ACTOR: "leave",
+    peer_messages.JournalPart: "copy",
+    peer_messages.JournalPartAck: "kept",
+    peer_messages.JournalRestore: "give",
+    peer_messages.JournalDelete: "over",
+    peer_messages.ReplicateActor: "leave",
 }
 """The crash point of each message that replicates a journal. See crash_points.py."""
 
@@ -175,7 +176,7 @@ class SimMember(SimNode):
 
     def pass_crash_point(self, header: bytes, direction: str) -> None:
         """Pass the crash point for a message that is sent or received."""
-        step = _STEPS.get(frames.unpack(header)[1])
+        step = _STEPS.get(DECODER.type_of(header))
         if step is not None:
             self.world.crash_points.reached(f"{step}: {direction}", self)
 

@@ -498,7 +498,7 @@ class SimNode(Node):
             "inbox": _Inbox(),
             "peers": SimPeers(world, process),
             "listener": self.listener,
-            "workers": SimWorkers(self, start_worker),
+            "open_workers": lambda **_callbacks: SimWorkers(self, start_worker),
             "segment": SimSegment(self, capacity_bytes),
             "spill": self.spill,
             "spill_thread": SimSpillThread(world),

@@ -31,9 +31,8 @@ if TYPE_CHECKING:
 TRACE_LINES = 6000
 DELIVERIES = b"deliveries"
 """The channel on which a node relays messages from remote processes to local ones."""
-_NAMES = {row.kind: row.name for row in peer_messages.PEER_MESSAGES} | {
-    kind_of(each): name_of(each) for each in kinds_of(messages.LocalMessage)
-}
+_KINDS = (*kinds_of(peer_messages.PeerMessage), *kinds_of(messages.LocalMessage))
+_NAMES = {kind_of(each): name_of(each) for each in _KINDS}
 
 
 Line = tuple[float, str, bytes | None]

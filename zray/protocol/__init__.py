@@ -4,14 +4,12 @@ No module of this package opens a socket, reads a clock or draws a random number
 
     arguments.py          The argument record of a task or an actor call.
     at_most_once.py       A dead worker's record of tasks that must not run twice.
-    authorization.py      Checks of the ids that a peer message may name.
     autoscaling.py        The records that the nodes and the autoscaler exchange.
     cancelled.py          The error of a cancelled task or call.
     end_reasons.py        The reasons for which an actor ends.
     deadlines.py          The deadline of a task or call, between processes.
     detached_jobs.py      The record of a detached job.
     events.py             The field names of events, and the decoding of event batches.
-    frames.py             The encoding and decoding of message headers.
     ids.py                The ids of nodes, processes, tasks, objects and actors.
     journal_records.py    The records from which lost actors are revived.
     labels.py             Label selectors for nodes.
@@ -26,19 +24,16 @@ No module of this package opens a socket, reads a clock or draws a random number
     outcome.py            The encoding of a result: a value, an error or a location.
     packing.py            Typed wrappers around msgpack.
     peer_messages.py      The table of messages between nodes.
-    peer_validators.py    Validators for the fields of peer messages.
     purposes.py           The purpose, and so the priority, of a request for an object.
     relay.py              Envelopes for messages between processes on different nodes.
     replicas.py           The names under which the replicas of a served name are registered.
     roles.py              The roles of cluster members.
     routing_keys.py       The keys of keyed actors and groups, and consistent hashing.
     runtime_env.py        The encoding of a runtime_env as environment variables.
-    schema.py             The row types of the two message tables.
     sizes.py              The size check for values that users supply.
     specs.py              The specs of remote functions, actors and methods.
     state_schema.py       The tables and columns of the state API.
     transfer_messages.py  The messages of the chunked object transfer.
     units.py              Resource amounts as fixed-point integers.
-    validators.py         Basic validators and their combinators.
     version.py            The version of zray.
 """

@@ -32,12 +32,13 @@ from __future__ import annotations
 
 import enum
 import struct
+from typing import Any
 
 from .ids import PROCESS_ID_BYTES, NodeId
 from .limits import PROTOCOL_VERSION
-from .packing import packb
-from .peer_messages import LINK_HELLO
+from .packing import packb, unpackb
 
+_LINK_HELLO = 112
 MARKER = 0xC1
 STREAM_ID_BYTES = 8
 PREFIX = struct.Struct(f"<BB{PROCESS_ID_BYTES}s{PROCESS_ID_BYTES}s{STREAM_ID_BYTES}sIQ")
@@ -72,11 +73,28 @@ def is_packet(header: bytes) -> bool:
 def version_notice(own_address: str, dialled: str) -> bytes:
     """Return a bare LINK_HELLO, from which a node of any other release learns the version."""
     details = {"notice": True, "address": own_address, "to": dialled}
-    return packb((PROTOCOL_VERSION, LINK_HELLO, 0, details))
+    return packb((PROTOCOL_VERSION, _LINK_HELLO, 0, details))
 
 
 OWN_VERSION_NOTICE = b"".join(version_notice("", "").partition(b"notice")[:2])
 """The start of a version notice that needs no reply."""
+
+
+def version_rejection(reason: str, dialled: str) -> bytes:
+    """Return the LINK_HELLO that rejects a node of a release before protocol 4."""
+    return packb((PROTOCOL_VERSION, _LINK_HELLO, 0, {"refused": reason, "answers": dialled}))
+
+
+def parse_other_version(header: bytes) -> tuple[int, dict[str, Any]] | None:
+    """Return the version and the details of a LINK_HELLO of another protocol version, or None."""
+    try:
+        version, kind, reserved, details = unpackb(header, strict_map_key=False)
+    except Exception:  # msgpack raises a dozen types for malformed input.
+        return None
+    is_hello = (
+        type(version) is int and (kind, reserved) == (_LINK_HELLO, 0) and type(details) is dict
+    )
+    return (version, details) if is_hello and version != PROTOCOL_VERSION else None
 
 
 def outbound_only_address(node: NodeId) -> str:

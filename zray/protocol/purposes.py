@@ -1,7 +1,6 @@
 """The purpose of a LOCATE request, which decides whether and how urgently an object is pulled."""
 
 from enum import IntEnum
-from typing import Any
 
 
 class Purpose(IntEnum):
@@ -19,7 +18,3 @@ class Purpose(IntEnum):
 
 PULLED = (Purpose.GET, Purpose.ARGUMENT, Purpose.PREFETCH)
 """The purposes for which the node pulls the value."""
-
-
-def is_purpose(value: Any) -> bool:
-    return type(value) is int and Purpose.GET <= value <= Purpose.PLACE

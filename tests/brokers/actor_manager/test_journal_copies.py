@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from msgspec.structs import astuple
 
 from zray.brokers.actor_manager.journal_copies import JournalCopies
 from zray.brokers.actor_manager.manager import Actor, ActorManager
@@ -29,9 +29,11 @@ class Node:
         self.manager = ActorManager(shared_workers_max=1)
         self.manager.is_node_available = lambda each: each not in self.dead
         self.specs = SpecReplication(lambda _job: None)
-        self.copies = JournalCopies(
-            node, self.manager, self.specs, self, linked=self.linked, is_dead=self.dead.__contains__
-        )
+        cluster = Mock(members=self.linked, journals=self)
+        cluster.node = Mock(node_id=node, actor_manager=self.manager)
+        cluster.actor_failover.spec_replication = self.specs
+        cluster.membership.is_dead = self.dead.__contains__
+        self.copies = JournalCopies(cluster)
 
     def request(self, actor: bytes, source: bytes) -> None:
         self.requests.append(source)
@@ -63,7 +65,7 @@ class World:
         self.owner.copies.actor_changed(ACTOR)
         self.owner.specs.actor_changed(self.actor)
         for message in self.owner.specs.outbox.take():
-            self.successor.specs.store_replica(OWNER, *astuple(message.message))
+            self.successor.specs.store_replica(OWNER, message.message)
 
     def start_on(self, node: bytes, *, is_replicated: bool = True) -> None:
         manager, worker = self.owner.manager, worker_id(node, 2)

@@ -30,7 +30,7 @@ class World:
         cluster = Mock(membership=self.membership, successors=self.successors)
         cluster.node.loop, cluster.node.actor_manager.actors = self.loop, self.own
         cluster.journals.stored = self.journals.copy
-        cluster.journals.on_actor_died = lambda _node, actor: self.journals.remove(actor)
+        cluster.journals.on_actor_died = self.journals.remove
         cluster.remote_actors.incarnations = self.ask
         JournalCollector(cluster)
 

@@ -16,7 +16,7 @@ from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.actor_manager import journal_replication
 from zray.brokers.actor_manager.journal_replication import JournalReplication
 from zray.brokers.processes.futures import Future
-from zray.protocol import messages, peer_messages
+from zray.protocol import messages
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.protocol.packing import packb
 from zray.store.durable_journal import DurableJournal
@@ -33,7 +33,7 @@ class World:
     """Two nodes and the messages in flight between them."""
 
     def __init__(self, folder: Path) -> None:
-        self.sent: deque[tuple[bytes, int, tuple[Any, ...]]] = deque()
+        self.sent: deque[tuple[bytes, Any, tuple[Any, ...]]] = deque()
         self.told: list[tuple[Any, ...]] = []
         self.host_of = HOST
         self.is_cut_off = False
@@ -43,6 +43,7 @@ class World:
         self.disk_jobs: deque[tuple[Any, Any]] = deque()
         self.unrecorded: list[Any] | None = None
         """If it is a list, it collects the releases that wait for the catalog."""
+        self.handlers = {}
         self.nodes = {node: self.node(node, folder) for node in (HOME, HOST)}
 
     def node(self, node: bytes, folder: Path) -> JournalReplication:
@@ -88,30 +89,18 @@ class World:
             self.deliver_one()
 
     def deliver_one(self) -> None:
-        node, kind, fields = self.sent.popleft()
-        its = self.nodes[node]
-        other = HOST if node == HOME else HOME
-        if kind in (peer_messages.JOURNAL_PART, peer_messages.JOURNAL_RESTORE):
-            actor, file, is_first, begin, done, begun, data, page = fields
-            part = JournalPart(file, is_first, begin, data, page, done, begun)
-            take = its.on_part if kind == peer_messages.JOURNAL_PART else its.on_transferred_part
-            take(other, actor, part)
-        elif kind == peer_messages.REPLICATE_JOURNAL:
-            its.start(*fields)
-        elif kind == peer_messages.JOURNAL_REFUSED:
-            its.on_refused(other, *fields)
-        elif kind != peer_messages.JOURNAL_RESTORED:
-            assert kind == peer_messages.JOURNAL_PART_ACK
-            its.on_ack(other, *fields)
+        node, message, payloads = self.sent.popleft()
+        self.handlers[node][type(message)](HOST if node == HOME else HOME, message, *payloads)
 
 
 class _Others:
     def __init__(self, world: World, node: bytes) -> None:
         self._world = world
+        self.on = world.handlers.setdefault(node, {}).__setitem__
 
-    def send(self, node: bytes, kind: int, *fields: Any, payloads: tuple[Any, ...] = ()) -> bool:
+    def send(self, node: bytes, message: Any, payloads: tuple[Any, ...] = ()) -> bool:
         if not self._world.is_cut_off:
-            self._world.sent.append((node, kind, (*fields, *payloads)))
+            self._world.sent.append((node, message, payloads))
         return not self._world.is_cut_off
 
 

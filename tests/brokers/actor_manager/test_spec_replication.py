@@ -5,16 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import astuple
 
 from zray.brokers.actor_manager.manager import ALIVE, RESTARTING, ActorManager, RecordActorState
 from zray.brokers.actor_manager.spec_replication import SpecReplication
 from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import WorkerRequest
-from zray.protocol.codec import kind_of
 from zray.protocol.ids import node_id, object_id, worker_id
-from zray.protocol.peer_messages import FORGET_ACTOR, REPLICATE_ACTOR
+from zray.protocol.peer_messages import ForgetActor, ReplicateActor
 
 HOME, HEIR, THIRD = (node_id(each) for each in (b"home", b"heir", b"thrd"))
 OWNER, WORKER = worker_id(HOME, 1), worker_id(THIRD, 2)
@@ -53,17 +51,16 @@ class World:
         else:
             self.leaves.actor_ended(ACTOR)
 
-    def tell(self) -> list[int]:
+    def tell(self) -> list[type]:
         """Deliver the owner node's messages to its successor."""
         lines = self.leaves.outbox.take()
         for line in lines:
             assert line.peer == HEIR
-            rule = {
-                REPLICATE_ACTOR: self.keeps.store_replica,
-                FORGET_ACTOR: self.keeps.remove_replica,
-            }[kind_of(type(line.message))]
-            rule(HOME, *astuple(line.message))
-        return [kind_of(type(line.message)) for line in lines]
+            if isinstance(line.message, ReplicateActor):
+                self.keeps.store_replica(HOME, line.message)
+            else:
+                self.keeps.remove_replica(HOME, line.message.actor)
+        return [type(line.message) for line in lines]
 
 
 @pytest.fixture
@@ -89,7 +86,7 @@ def test_the_successor_restarts_an_actor_after_the_old_incarnation_has_stopped(
     world.create(**options)
     world.home.worker_assigned(ACTOR, WORKER, Grant(1, {}), in_shared_worker=False)
     world.changed()
-    assert set(world.tell()) == {REPLICATE_ACTOR}
+    assert set(world.tell()) == {ReplicateActor}
     ((actor, job),) = world.keeps.pop_replicas(HOME)
     assert job == JOB
     heir = ActorManager(shared_workers_max=1)
@@ -144,7 +141,7 @@ def test_a_dead_actor_is_not_adopted(world: World) -> None:
     world.tell()
     world.home.kill(ACTOR, "killed", no_restart=True)
     world.changed()
-    assert world.tell() == [FORGET_ACTOR]
+    assert world.tell() == [ForgetActor]
     assert world.keeps.pop_replicas(HOME) == []
 
 
@@ -154,7 +151,7 @@ def test_a_new_successor_receives_all_specs(world: World) -> None:
     world.leaves.set_successor(b"", world.home.actors.values())
     assert world.tell() == []
     world.leaves.set_successor(HEIR, world.home.actors.values())
-    assert world.tell() == [REPLICATE_ACTOR]
+    assert world.tell() == [ReplicateActor]
 
 
 def test_the_successor_drops_its_replicas_when_the_owner_node_reconnects(world: World) -> None:

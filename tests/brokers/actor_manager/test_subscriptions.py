@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from zray.brokers.actor_manager.subscriptions import ActorSubscriptions
-from zray.brokers.peers.members import Members
 from zray.brokers.processes.registry import Processes
-from zray.brokers.processes.sender import ProcessSender
-from zray.protocol import messages
-from zray.protocol.codec import kind_of
+from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_id, node_of, process_id
 from zray.protocol.rows import ActorStatus
 
@@ -33,26 +31,27 @@ class World(dict[bytes, Any]):
         self.lost: dict[bytes, bytes | None] = {}
         """The successor of each unreachable owner node: b"" if there is none, None if unknown."""
         self.here: list[Any] = []
-        self.watchers = ActorSubscriptions(
-            cast(Members, self),
-            cast(ProcessSender, post),
-            Processes(),
-            owner_node=self._home,
-            watch_here=lambda process, actor: self.here.append((process, actor)),
-        )
+        self.on = Mock()
+        cluster = Mock(members=self, node=Mock(sender=post, processes=Processes()))
+        cluster.successors.owner_node_of = self._home
+        cluster.node.actor_manager.watch = lambda *watch: self.here.append(watch)
+        self.watchers = ActorSubscriptions(cluster)
 
     def _home(self, actor: bytes) -> bytes | None:
         home = node_of(actor)
         return home if home in self else self.lost.get(home, b"")
 
-    def send(self, node: bytes, kind: int, *fields: Any) -> None:
-        self.asked.append((node, kind, *fields))
+    def send(self, node, message):
+        self.asked.append((node, message))
 
     def _tell(self, process: bytes, message: Any) -> None:
         self.told.append((process, message))
 
     def lives(self, actor: bytes = ACTOR, begun: dict[bytes, int] | None = None) -> None:
-        self.watchers.on_actor_state([ActorStatus(actor, "ALIVE", WORKER, None, 1, b"", begun)])
+        self.watchers.on_actor_state(
+            HOME,
+            peer_messages.ActorState([ActorStatus(actor, "ALIVE", WORKER, None, 1, b"", begun)]),
+        )
 
     def heard(self) -> list[Any]:
         told, self.told = self.told, []
@@ -68,7 +67,7 @@ def test_the_node_subscribes_at_the_owner_node_and_forwards_states_to_subscriber
     world: World,
 ) -> None:
     world.watchers.watch(ONE, ACTOR)
-    assert world.asked == [(HOME, kind_of(messages.WatchActor), ACTOR)]
+    assert world.asked == [(HOME, peer_messages.WatchActor(ACTOR))]
     world.lives()
     world.lives(OTHER)
     row = ActorStatus(ACTOR, "ALIVE", WORKER, "", 1, b"", None)
@@ -144,7 +143,7 @@ def test_callers_get_no_endpoint_until_the_executing_node_is_reachable(world: Wo
     world.asked.clear()
     world[HOST] = None
     world.watchers.node_joined(HOST)
-    assert world.asked == [(HOME, kind_of(messages.WatchActor), ACTOR)]
+    assert world.asked == [(HOME, peer_messages.WatchActor(ACTOR))]
     world.lives()
     assert world.heard() == [
         (ONE, messages.ActorState([ActorStatus(ACTOR, "ALIVE", WORKER, "", 1, b"", None)]))
@@ -173,7 +172,7 @@ def test_subscriptions_move_to_the_successor_of_the_owner_node(world: World) -> 
     assert not world.asked
     world.lost[HOME] = HOST
     world.watchers.tick()
-    assert world.asked == [(HOST, kind_of(messages.WatchActor), ACTOR)]
+    assert world.asked == [(HOST, peer_messages.WatchActor(ACTOR))]
     world.lives()
     assert [process for process, *_what in world.heard()] == [ONE, TWO]
     world.watchers.tick()

@@ -23,7 +23,7 @@ def test_the_higher_term_wins_regardless_of_the_sender() -> None:
     assert not known.update(3, A, [A, B, C], source=A), (
         "the old leader does not know yet that it was deposed"
     )
-    assert known.fields == [4, B, [A, B, C]]
+    assert known.fields == (4, B, [A, B, C])
 
 
 def test_only_the_leader_can_report_that_it_stepped_down() -> None:

@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections import deque
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from tests.wire import plain_peer
 from zray.brokers.gcs_client.frames import FRAGMENT_BYTES
 from zray.brokers.gcs_client.proxy import GcsProxy
 from zray.brokers.gcs_client.raft_transport import RaftTransport, voter_name
 from zray.net.peer_dealers import LinkEvent, LinkState
 from zray.net.peer_router import Sender
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
 from zray.protocol.roles import Role
 
 HERE, THERE = "tcp://10.0.0.1:1", "tcp://10.0.0.2:1"
@@ -47,7 +49,7 @@ class Links:
         return len(self.sent), sum(len(each[-1]) for each in self.sent)
 
     def send(self, _link: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
-        kind, _count, _address, offset, nbytes = frames.unpack(header)[1:]
+        kind, _address, offset, nbytes = plain_peer(header)
         self.sent.append((kind, offset, nbytes, payloads[0]))
         return True
 
@@ -82,7 +84,7 @@ def test_heartbeats_overtake_the_fragments_of_a_large_frame_and_both_arrive(
     sender = Sender(voter_name(NODE), Role.NODE, b"", "10.0.0.2", b"stream")
     while links.sent:
         kind, offset, nbytes, piece = links.sent.popleft()
-        assert kind == peer_messages.GCS_RAFT
+        assert kind == peer_messages.GcsRaft
         voters.on_fragment(sender, THERE, offset, nbytes, piece)
         voters.serve()
     assert world.brought == [(NODE, b"voter", b"beat"), (NODE, b"voter", large)]
@@ -91,28 +93,16 @@ def test_heartbeats_overtake_the_fragments_of_a_large_frame_and_both_arrive(
 def test_messages_to_another_voter_take_the_fast_path_of_the_event_loop() -> None:
     links, said = Links(), deque[list[bytes]]()
     links.up[THERE.encode()] = True
-    loop: Any = SimpleNamespace(now=1.0, watch=lambda *_, **_more: None, is_dirty=False)
+    loop: Any = Mock(now=1.0, is_dirty=False)
     peer = SimpleNamespace(
         descriptor=0,
         receive=lambda: said.popleft() if said else None,
         has_message=lambda: bool(said),
         take_activity=lambda: (False, False),
     )
-    others: Any = dict.fromkeys(
-        (
-            "members",
-            "prober",
-            "expected_at",
-            "is_authority",
-            "on_leader_info",
-            "on_frame",
-            "on_progress",
-        )
-    )
-    process: Any = SimpleNamespace(starts=1)
-    whereabouts: Any = SimpleNamespace(own=HERE)
-    ways: dict[str, Any] = {"links": links, "peer": peer}
-    relay = GcsProxy(loop=loop, process=process, leader_tracker=whereabouts, **ways, **others)
+    cluster = Mock(node=Mock(loop=loop))
+    cluster.gcs_service.leader_tracker.own = HERE
+    relay = GcsProxy(cluster, Mock(starts=1), peer, None, links)
     said.append([b"voter", THERE.encode(), b"an entry"])
     relay._on_readable()
     assert [each[-1] for each in links.sent] == [b"an entry"]

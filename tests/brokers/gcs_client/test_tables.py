@@ -22,7 +22,6 @@ from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs_client.function_table import RemoteFunctions
 from zray.brokers.gcs_client.tables import GcsTables
-from zray.brokers.handlers.peer_messages import actor_handlers
 from zray.brokers.lineage.local_tables import LocalTables
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.membership import Membership, NodeRow
@@ -58,7 +57,7 @@ class Side:
         )
         self.node.actor_terminations = ActorTerminations(self.node.actor_manager)
         membership = Membership(node)
-        members: Any = Members(Mock(), self.node.loop)
+        members: Any = Members(Mock(node=self.node))
         members.send = self.send
         cluster: Any = Mock(node=self.node, members=members, membership=membership)
         self.cluster: Any = cluster
@@ -72,10 +71,10 @@ class Side:
         self.told: list[Any] = []
         self.made = 0
 
-    def send(self, node: bytes, kind: int, *fields: Any) -> None:
+    def send(self, node: bytes, message: Any) -> None:
         """Deliver a message to the other node immediately."""
         other = self.others[node]
-        actor_handlers(other.cluster)[kind](self.identity, *fields)
+        other.cluster.members.handlers[type(message)](self.identity, message)
 
     def find(self, name: str) -> None:
         """Look up an actor by name, as a process does."""
@@ -447,10 +446,11 @@ def test_code_is_fetched_from_the_gcs_if_the_node_of_the_driver_does_not_send_it
 
     job = process_id(A, b"drv\0").hex()
     processes = Processes()
-    cluster = Mock(members={}, node=Mock(node_id=B, loop=VirtualLoop(), processes=processes))
+    cluster = Mock(
+        members=Members(Mock()), node=Mock(node_id=B, loop=VirtualLoop(), processes=processes)
+    )
     cluster.gcs.tables.get_function = get_function
-    cluster.node.code_arrived = lambda function, _code: arrived.append(function)
-    code = RemoteFunctions(cluster)
+    code = RemoteFunctions(cluster, lambda function, _code: arrived.append(function))
     code.fetch(b"f", job)
     code.fetch(b"f", job)
     assert asked == [(b"f", job)]

@@ -10,6 +10,7 @@ from tests.brokers.objects.test_store import MB, OTHER, OWN, READER, Memory
 from zray.brokers.objects.inline_transfer import InlineTransfer
 from zray.brokers.objects.types import Pull
 from zray.protocol.ids import object_id, process_id
+from zray.protocol.peer_messages import Location
 
 
 def along(memory: Memory) -> InlineTransfer:
@@ -28,10 +29,10 @@ def test_a_value_is_inlined_for_a_node_that_wants_it_and_completes_the_pull(
     identity = memory.copy(1)
     entry = memory.directory.entries[identity]
     assert memory.store.segment.fill(entry.offset, MB, b"v" * MB)
-    row = [identity, None, MB, [OWN]]
+    row = Location(identity, None, MB, [OWN])
     assert here.value_for_reply(OTHER, [row]) == (), "the caller requested only the location"
     entry.locations[OTHER] = None
-    assert here.value_for_reply(OTHER, [[b"", b"small", -1, []], row]) == (b"v" * MB,)
+    assert here.value_for_reply(OTHER, [Location(b"", b"small", -1, []), row]) == (b"v" * MB,)
 
     wanted = object_id(process_id(OTHER, b"made"), 2)
     memory.directory.add_refs(READER, [wanted])

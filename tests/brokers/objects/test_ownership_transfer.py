@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from zray.brokers.objects.ownership_transfer import OwnershipTransfer
-from zray.brokers.peers.membership import Membership
 from zray.protocol.ids import NodeId, node_id, object_id, worker_id
-from zray.protocol.peer_messages import REPLICATE
-from zray.protocol.roles import Role
+from zray.protocol.peer_messages import Replicate
 
 OWN, HEIR, OTHER = (node_id(each) for each in (b"own-", b"heir", b"othr"))
 OBJECT = object_id(worker_id(OWN, 1), 1)
@@ -22,17 +20,12 @@ class World:
     def __init__(self) -> None:
         self.sent: list[Any] = []
         self.successor: NodeId | None = b""
-        members = SimpleNamespace(send=lambda *message: self.sent.append(message))
-        homes = SimpleNamespace(objects_at_risk=lambda: [ROW])
-        self.takeovers = OwnershipTransfer(
-            cast(Any, members),
-            Membership(OWN),
-            loop=cast(Any, SimpleNamespace(now=0.0)),
-            directory=cast(Any, SimpleNamespace(ownership=homes)),
-            perform=lambda: None,
-            role=Role.NODE,
-        )
-        self.takeovers.successor = lambda: self.successor
+        cluster = Mock()
+        cluster.members.send = lambda *message: self.sent.append(message)
+        cluster.node.objects.ownership.objects_at_risk = lambda: [ROW]
+        cluster.actor_failover.successor = lambda: self.successor
+        cluster.draining.leaves_first = lambda _node: False
+        self.takeovers = OwnershipTransfer(cluster, lambda: None)
 
 
 @pytest.fixture
@@ -45,7 +38,7 @@ def test_objects_are_at_risk_until_the_successor_acknowledges_them(world: World)
     assert (world.takeovers.at_risk, world.sent) == (1, [])
     world.successor = HEIR
     world.takeovers.replicate_to_successor()
-    assert world.sent == [(HEIR, REPLICATE, [list(ROW)], True)]
+    assert world.sent == [(HEIR, Replicate([ROW], True))]
     assert world.takeovers.at_risk == 1
     world.takeovers.on_replicate_ack(HEIR, [OBJECT])
     assert world.takeovers.at_risk == 0

@@ -11,14 +11,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.brokers.peers.test_validation import HONEST
+from tests.wire import forged_peer
 from zray.brokers.peers.authorization import check_sources, refused_calls
-from zray.brokers.peers.validation import BreachError, RoleError, check_link_message, check_role
+from zray.brokers.peers.validation import (
+    BreachError,
+    RoleError,
+    check_ids,
+    check_role,
+    decode,
+)
 from zray.errors import RemoteProtocolError
 from zray.protocol import messages, peer_messages
-from zray.protocol.codec import encode, kind_of
+from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import return_number
 from zray.protocol.packing import packb
-from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.relay import seal
 from zray.protocol.roles import Role
 from zray.serialization import blob
@@ -30,10 +37,11 @@ JOB, OTHERS_JOB = DRIVER.hex(), STRANGER.hex()
 WORKER, ACTOR = b"othr0001", b"othrdriv" + bytes(8)
 
 
-def look(role: Role, kind: int, fields: Sequence[Any]) -> None:
+def look(role: Role, kind: type, fields: Sequence[Any]) -> None:
     """Check a message from the given role as the node's listener does."""
-    message = [1, kind, 0, *fields]
-    check_role(check_link_message(message, 0, PEER, OTHER), role, message, PEER)
+    message = decode(forged_peer(kind, *fields), kind.payloads[0])
+    check_ids(message, [PEER], [OTHER])
+    check_role(message, role, PEER)
 
 
 def job(name: str) -> dict[str, Any]:
@@ -45,36 +53,38 @@ def ended(*actors: bytes) -> list[Any]:
 
 
 HASH = bytes(16)
-ITS_OWN: list[tuple[int, list[Any]]] = [
+ITS_OWN: list[tuple[type, list[Any]]] = [
     (
-        peer_messages.REQUEST_WORKER,
+        peer_messages.RequestWorker,
         [1, {}, {}, [["ZRAY_JOB_ID", JOB], ["A", "b"]], False, False, False],
     ),
-    (peer_messages.REQUEST_WORKER, [1, {}, {}, [], False, False, False]),
-    (peer_messages.CODE, [HASH, b"code", job(JOB)]),
-    (peer_messages.CODE, [HASH, b"code", None]),
-    (peer_messages.JOB_ENDED, [JOB]),
-    (kind_of(messages.ProcessDied), [DRIVER, "it left"]),
-    (kind_of(messages.ActorState), [ended(DRIVER + bytes(8))]),
+    (peer_messages.RequestWorker, [1, {}, {}, [], False, False, False]),
+    (peer_messages.Code, [HASH, b"code", job(JOB)]),
+    (peer_messages.Code, [HASH, b"code", None]),
+    (peer_messages.JobEnded, [JOB]),
+    (peer_messages.ProcessDied, [DRIVER, "it left"]),
+    (peer_messages.ActorState, [ended(DRIVER + bytes(8))]),
 ]
-OF_OTHERS_AS_A_NODE_MAY: list[tuple[int, list[Any]]] = [
-    (peer_messages.REQUEST_WORKER, [1, {}, {}, [["ZRAY_JOB_ID", OTHERS_JOB]], False, False, False]),
-    (kind_of(messages.ProcessDied), [WORKER, "it is said"]),
+OF_OTHERS_AS_A_NODE_MAY: list[tuple[type, list[Any]]] = [
+    (peer_messages.RequestWorker, [1, {}, {}, [["ZRAY_JOB_ID", OTHERS_JOB]], False, False, False]),
+    (peer_messages.ProcessDied, [WORKER, "it is said"]),
 ]
-OF_OTHERS: list[tuple[int, list[Any]]] = [
-    (peer_messages.CODE, [HASH, b"code", job(OTHERS_JOB)]),
-    (peer_messages.JOB_ENDED, [OTHERS_JOB]),
-    (kind_of(messages.ActorState), [ended(DRIVER + bytes(8), ACTOR)]),
+OF_OTHERS: list[tuple[type, list[Any]]] = [
+    (peer_messages.Code, [HASH, b"code", job(OTHERS_JOB)]),
+    (peer_messages.JobEnded, [OTHERS_JOB]),
+    (peer_messages.ActorState, [ended(DRIVER + bytes(8), ACTOR)]),
 ]
 
 
 @pytest.mark.parametrize(("kind", "fields"), ITS_OWN)
-def test_a_client_may_send_messages_about_itself_and_its_jobs(kind: int, fields: list[Any]) -> None:
+def test_a_client_may_send_messages_about_itself_and_its_jobs(
+    kind: type, fields: list[Any]
+) -> None:
     look(Role.CLIENT, kind, fields)
 
 
 @pytest.mark.parametrize(("kind", "fields"), OF_OTHERS_AS_A_NODE_MAY)
-def test_a_client_may_not_send_messages_about_other_nodes(kind: int, fields: list[Any]) -> None:
+def test_a_client_may_not_send_messages_about_other_nodes(kind: type, fields: list[Any]) -> None:
     with pytest.raises(RoleError, match="only of itself"):
         look(Role.CLIENT, kind, fields)
     look(Role.NODE, kind, fields)
@@ -83,7 +93,7 @@ def test_a_client_may_not_send_messages_about_other_nodes(kind: int, fields: lis
 @pytest.mark.parametrize(("kind", "fields"), OF_OTHERS)
 @pytest.mark.parametrize("role", [Role.NODE, Role.CLIENT])
 def test_no_role_may_send_messages_about_the_jobs_or_actors_of_another_node(
-    role: Role, kind: int, fields: list[Any]
+    role: Role, kind: type, fields: list[Any]
 ) -> None:
     with pytest.raises(BreachError, match="not the sender's"):
         look(role, kind, fields)
@@ -100,20 +110,18 @@ def test_a_node_may_relay_messages_only_from_its_own_processes() -> None:
 
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
 def test_message_kinds_of_other_roles_are_rejected_regardless_of_content(role: Role) -> None:
-    for row in PEER_ROWS.values():
+    for row in kinds_of(peer_messages.PeerMessage):
         if role not in row.senders:
             with pytest.raises(RoleError, match=role):
-                check_role(row, role, [1, row.kind, 0], PEER)
+                check_role(decode(forged_peer(row, *HONEST[row]), row.payloads[0]), role, PEER)
 
 
 @given(st.lists(st.none() | st.integers() | st.binary() | st.text(), max_size=7))
 def test_malformed_fields_raise_only_the_expected_errors(fields: list[Any]) -> None:
-    for row in PEER_ROWS.values():
-        # frames.unpack() checks the count.
-        fitting = (fields + [None] * len(row.fields))[: len(row.fields)]
+    for row in kinds_of(peer_messages.PeerMessage):
         for role in Role:
             try:
-                look(role, row.kind, fitting)
+                look(role, row, fields)
             except (RoleError, BreachError):
                 continue
 

@@ -6,43 +6,48 @@ The cases cover every message kind that names an id of its sender, sent on behal
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
-from zray.brokers.handlers import peer_messages
-from zray.brokers.peers import deferred_messages
+from tests.wire import forged_peer
+from zray.brokers.cluster import Cluster
+from zray.brokers.peers import deferred_messages, dispatch
 from zray.brokers.peers.deferred_messages import DeferredMessages
+from zray.brokers.peers.members import Members
 from zray.brokers.peers.membership import Membership, NodeRow
-from zray.brokers.peers.validation import ForeignError, check_link_message
+from zray.brokers.peers.validation import (
+    ForeignError,
+    check_ids,
+    decode,
+)
 from zray.net.peer_router import Sender
-from zray.protocol import frames
 from zray.protocol import peer_messages as link_messages
 from zray.protocol.ids import node_id
-from zray.protocol.peer_messages import PEER_ROWS
 from zray.protocol.roles import Role
 
-OPEN = (link_messages.LINK_HELLO,)
+OPEN = (link_messages.LinkHello,)
 """These messages identify the sender itself, so failover does not affect them."""
 
 
-def _is_spoken_for(kind: int) -> bool:
+def _is_spoken_for(kind: type) -> bool:
     """Return whether only a successor may send this kind on behalf of another node."""
-    message = frames.unpack(frames.pack(kind, *_fields(kind), payloads=payloads_of(kind)))
     try:
-        check_link_message(message, payloads_of(kind), THEIRS, OURS)
+        check_ids(decode(forged_peer(kind, *_fields(kind)), payloads_of(kind)), [THEIRS], [OURS])
     except ForeignError:
         return kind not in OPEN
     return False
 
 
-def _fields(kind: int) -> list[Any]:
+def _fields(kind: type) -> list[Any]:
     return cast(list[Any], replaced(HONEST[kind], THEIRS, OTHER))
 
 
-SPOKEN_FOR = sorted(filter(_is_spoken_for, HONEST))
+SPOKEN_FOR = list(filter(_is_spoken_for, HONEST))
 
 
 class World:
@@ -57,59 +62,58 @@ class World:
         self.cluster: Any = SimpleNamespace(
             node=SimpleNamespace(node_id=OURS, loop=SimpleNamespace(is_dirty=False)),
             membership=self.membership,
-            members={THEIRS: SimpleNamespace(role=Role.NODE, node=THEIRS)},
+            members=Members(Mock()),
             deferred_messages=DeferredMessages(self._catch_up),
-            open_handlers={},
-            member_handlers={kind: self._rule(kind) for kind in PEER_ROWS},
             rejections=SimpleNamespace(ban=lambda _sender, why: self.shut_out.append(why)),
             refused=0,
             losses={},
         )
+        self.cluster.has_left = partial(Cluster.has_left, self.cluster)
+        self.cluster.members[THEIRS] = Mock(role=Role.NODE)
+        self.cluster.members.handlers = {kind: self._rule(kind) for kind in HONEST}
         for node in (THEIRS, OTHER):
             self.membership.table_changed(NodeRow(node, 1, "tcp://there:1", alive=True), 0.0)
 
-    def _rule(self, kind: int) -> Callable[..., None]:
+    def _rule(self, kind: type) -> Callable[..., None]:
         return lambda *_fields: self.obeyed.append(kind)
 
     def _catch_up(self, done: Callable[[], None]) -> bool:
         self.asked.append(done)
         return True
 
-    def hear(self, kind: int, fields: list[Any]) -> None:
+    def hear(self, kind: type, fields: list[Any]) -> None:
         count = payloads_of(kind)
-        header = frames.pack(kind, *fields, payloads=count)
-        peer_messages.handle(self.cluster, self.sender, header, [b""] * count)
+        header = forged_peer(kind, *fields)
+        dispatch.handle(self.cluster, self.sender, header, [b""] * count)
 
     def answer(self) -> None:
         """Complete the latest refresh of the node table."""
         self.asked.pop()()
-        self.cluster.deferred_messages.replay(
-            lambda *said: peer_messages.handle(self.cluster, *said)
-        )
+        self.cluster.deferred_messages.replay(lambda *said: dispatch.handle(self.cluster, *said))
 
 
 def test_the_list_of_successor_message_kinds_is_not_empty() -> None:
-    assert {link_messages.JOURNAL_DELETE, link_messages.JOURNAL_RESTORE} <= set(SPOKEN_FOR)
+    assert {link_messages.JournalDelete, link_messages.JournalRestore} <= set(SPOKEN_FOR)
 
 
-@pytest.mark.parametrize("kind", SPOKEN_FOR, ids=lambda kind: PEER_ROWS[kind].name)
-def test_buffered_messages_are_handled_once_the_failover_is_confirmed(kind: int) -> None:
+@pytest.mark.parametrize("kind", SPOKEN_FOR, ids=lambda kind: kind.__name__)
+def test_buffered_messages_are_handled_once_the_failover_is_confirmed(kind: type) -> None:
     world = World()
     world.hear(kind, _fields(kind))
-    world.hear(link_messages.WORKERS_EXITED, [])
+    world.hear(link_messages.WorkersExited, [])
     assert (world.obeyed, world.shut_out) == ([], [])
     row = NodeRow(OTHER, 1, "tcp://there:1", alive=False, successor=THEIRS)
     world.membership.table_changed(row, 1.0)
     world.answer()
-    assert world.obeyed == [kind, link_messages.WORKERS_EXITED], (
+    assert world.obeyed == [kind, link_messages.WorkersExited], (
         "messages are handled in arrival order"
     )
     assert not world.shut_out
     assert not world.cluster.deferred_messages.waiting
 
 
-@pytest.mark.parametrize("kind", SPOKEN_FOR, ids=lambda kind: PEER_ROWS[kind].name)
-def test_a_sender_that_acts_for_a_live_node_is_banned(kind: int) -> None:
+@pytest.mark.parametrize("kind", SPOKEN_FOR, ids=lambda kind: kind.__name__)
+def test_a_sender_that_acts_for_a_live_node_is_banned(kind: type) -> None:
     world = World()
     world.hear(kind, _fields(kind))
     assert not world.shut_out
@@ -124,22 +128,22 @@ def test_each_message_is_checked_against_a_node_table_read_after_it_arrived() ->
     third = node_id(b"late")
     world.membership.table_changed(NodeRow(third, 1, "tcp://third:1", alive=True), 0.0)
     for home in (OTHER, third):
-        world.hear(link_messages.FAILOVER_WORKERS, [home, []])
+        world.hear(link_messages.FailoverWorkers, [home, []])
         row = NodeRow(OTHER, 1, "tcp://there:1", alive=False, successor=THEIRS)
         world.membership.table_changed(row, 1.0)
     world.answer()
-    assert (world.obeyed, world.shut_out) == ([link_messages.FAILOVER_WORKERS], [])
+    assert (world.obeyed, world.shut_out) == ([link_messages.FailoverWorkers], [])
     row = NodeRow(third, 1, "tcp://third:1", alive=False, successor=THEIRS)
     world.membership.table_changed(row, 2.0)
     world.answer()
-    assert (world.obeyed, world.shut_out) == ([link_messages.FAILOVER_WORKERS] * 2, [])
+    assert (world.obeyed, world.shut_out) == ([link_messages.FailoverWorkers] * 2, [])
 
 
 def test_a_disconnected_successor_is_not_banned_for_its_messages() -> None:
     """Node deaths often break links, and a ban is permanent."""
     world = World()
     world.cluster.members.clear()
-    world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
+    world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
     assert (world.obeyed, world.shut_out, world.asked) == ([], [], [])
     assert world.cluster.refused == 1
 
@@ -151,19 +155,19 @@ def test_the_buffer_limit_counts_header_bytes(
     world = World()
     lost: list[bytes] = []
     world.cluster.node_lost = lambda node, _why: lost.append(node)
-    world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
+    world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
     for _ in range(100):
-        world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
+        world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
     assert THEIRS in lost
 
 
 def test_gcs_replies_bypass_the_buffer() -> None:
     """They come from the head, which may be the successor."""
     world = World()
-    world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
+    world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
     heard: list[int] = []
-    world.cluster.open_handlers[link_messages.GCS_REPLY] = lambda *_fields: heard.append(1)
-    world.hear(link_messages.GCS_REPLY, [0, 0])
+    world.cluster.members.open_handlers[link_messages.GcsReply] = lambda *_fields: heard.append(1)
+    world.hear(link_messages.GcsReply, [0, 0])
     assert heard == [1]
 
 
@@ -171,5 +175,5 @@ def test_the_last_messages_of_a_departed_node_are_not_counted_as_refused():
     world = World()
     world.cluster.members.clear()
     world.cluster.losses[THEIRS] = 1
-    world.hear(link_messages.JOURNAL_DELETE, _fields(link_messages.JOURNAL_DELETE))
+    world.hear(link_messages.JournalDelete, _fields(link_messages.JournalDelete))
     assert (world.obeyed, world.cluster.refused) == ([], 0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -13,13 +13,14 @@ from zray.brokers.node import Node
 from zray.brokers.peers import backpressure
 from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.brokers.peers.members import Members
-from zray.brokers.peers.relay import RELAY_ONE, Relays
+from zray.brokers.peers.relay import RELAY, Relays
+from zray.brokers.peers.validation import DECODER
 from zray.brokers.processes.loop import Loop
 from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.poller import READABLE, WRITABLE, new_poller
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import frames, messages, peer_messages
+from zray.protocol import messages, peer_messages
 from zray.protocol.codec import encode
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.relay import Reassembly, seal
@@ -56,23 +57,17 @@ class World:
             for number, identity in enumerate((ME, YOU))
         }
         links: Any = Stub(queued=lambda link: (0, self.queued[link]))
-        loop: Any = Stub(modify=self.listening.__setitem__)
-        self.members: Any = Members(links, loop)
+        loop: Any = Mock(modify=self.listening.__setitem__)
+        cluster = Mock(links=links, node=Mock(node_id=HERE, loop=loop))
+        self.members = cluster.members = Members(cluster)
         self.members.update({node: Stub(link=node) for node in (B, C)})
         self.members.send_header = self._send
-        deliveries: Any = Stub(
+        cluster.deliveries = Mock(
             send=self._deliver, backlog_bytes=lambda _process: self.backlog_bytes
         )
-        processes: Any = Stub(by_id=self.processes)
-        self.relays = Relays(
-            HERE,
-            self.members,
-            deliveries,
-            processes=processes,
-            loop=loop,
-            refuse=lambda process, _error: self.refused.append(process.process_id),
-            end=self.ended.append,
-        )
+        cluster.node.processes.by_id = self.processes
+        cluster.node.refuse = lambda process, _error: self.refused.append(process.process_id)
+        self.relays = Relays(cluster, self.ended.append)
 
     def _send(self, node: bytes, header: bytes, sealed: tuple[bytes, ...]) -> bool:
         self.sent.append((node, header, list(sealed)))
@@ -92,7 +87,7 @@ class World:
         """Return the envelopes sent to a node, and check each RELAY header."""
         found: list[bytes] = []
         for to, header, sealed in self.sent:
-            assert frames.unpack(header)[1] == peer_messages.RELAY
+            assert DECODER.type_of(header) == peer_messages.Relay
             if to == node:
                 found += sealed
         return found
@@ -110,7 +105,7 @@ def say(source: bytes, to: bytes, *said: bytes) -> list[bytes]:
 def test_a_single_message_uses_the_constant_relay_header(world):
     (envelope,) = say(ME, AT_B, b"hello")
     world.forward(ME, envelope)
-    assert world.sent == [(B, RELAY_ONE, [envelope])]
+    assert world.sent == [(B, RELAY, [envelope])]
 
 
 def test_messages_are_batched_per_node_and_stay_in_order(world):

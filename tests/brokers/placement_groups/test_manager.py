@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -32,6 +32,7 @@ from zray.brokers.resources.bundles import ResourcePools
 from zray.brokers.resources.node_selection import NodeConstraints, PlacementRequest
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Run, WorkerRequest
+from zray.brokers.state_api.autoscaler_status import AutoscalerStatus
 from zray.protocol import peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
 from zray.protocol.packing import packb
@@ -61,9 +62,10 @@ class World:
         printed: Any = SimpleNamespace(show=self._show)
         self.scheduler = Scheduler(self.accounts, pool_size=1, node=OWN)
         self.dispatcher = ActorManager(shared_workers_max=1)
-        self.groups = PlacementGroupManager(
-            OWN,
-            self.accounts,
+        node = SimpleNamespace(
+            node_id=OWN,
+            autoscaler=AutoscalerStatus(),
+            resources=self.accounts,
             loop=self.loop,
             sender=post,
             processes=self.processes,
@@ -71,10 +73,13 @@ class World:
             actor_manager=self.dispatcher,
             log_forwarder=printed,
             job_of=lambda process: process.process_id.hex(),
-            owner_of=lambda process, creator: (creator or process.process_id).hex(),
-            watch_owner=self.watched.add,
+            fate_sharing=SimpleNamespace(
+                owner_of=lambda process, creator: (creator or process.process_id).hex(),
+                watch=self.watched.add,
+            ),
             random_bytes=lambda count: next(numbers).to_bytes(count),
         )
+        self.groups = PlacementGroupManager(node)
 
     def _answer(self, _process: Any, value: Any, error: Exception | None) -> None:
         self.answers.append((value, error))
@@ -217,10 +222,10 @@ def test_many_infeasible_groups_produce_one_warning(world: World) -> None:
 def test_a_client_with_the_lowest_id_does_not_keep_a_node_from_coordinating(world: World) -> None:
     group = world.create(1)
     client = SimpleNamespace(node=node_id(b"aaaa"), role=Role.CLIENT)
-    members: Any = {}
+    members = MagicMock()
     membership: Any = SimpleNamespace(living={client.node: client})
     store = world.groups.store
-    world.groups.join(members, membership, Mock())
+    world.groups.join(Mock(members=members, membership=membership))
     world.groups.store = store
     world.passes(1.0)
     assert world.state_of(group) == "CREATED"
@@ -239,6 +244,7 @@ class Others(dict[bytes, Any]):
         super().__init__(dict.fromkeys(nodes))
         self.living = dict.fromkeys((OWN, *nodes))
         self.sent: list[tuple[Any, ...]] = []
+        self.on = Mock()
 
     def send(self, *message: Any) -> None:
         self.sent.append(message)
@@ -251,7 +257,7 @@ class Others(dict[bytes, Any]):
 def others(world: World) -> Others:
     """Return two other nodes with an in-memory table; the second is the coordinator."""
     made: Any = Others(OTHER, THIRD)
-    world.groups.join(made, made, Mock())
+    world.groups.join(Mock(members=made, membership=made))
     world.groups.store = LocalStore(world.groups._table_changed)
     _write(world, TERM, Term(7, THIRD).pack())
     return cast(Others, made)
@@ -288,7 +294,7 @@ def test_a_reservation_is_released_if_its_coordinator_dies_without_deciding(
     _prepare(world, attempt=9 << 32)
     world.passes(5.0)
     assert world.accounts.available["CPU"] == 0, "the coordinator may still commit"
-    assert (THIRD, peer_messages.GROUP_REPLY, "INQUIRED", GROUP, 9 << 32, True) in others.sent
+    assert (THIRD, peer_messages.GroupReply("INQUIRED", GROUP, 9 << 32, True)) in others.sent
     others.dies(OTHER)
     world.passes(3.0)
     assert world.accounts.available["CPU"] == 2 * ONE
@@ -309,7 +315,7 @@ def test_a_reservation_stays_if_its_dead_coordinator_had_decided(
     world.passes(5.0)
     assert world.accounts.available["CPU"] == 0
     world.groups.on_coordinator_request(THIRD, "COMMIT", GROUP, 7 << 32, {})
-    assert others.sent[-1][2:] == ("COMMITTED", GROUP, 7 << 32, True)
+    assert others.sent[-1][1] == peer_messages.GroupReply("COMMITTED", GROUP, 7 << 32, True)
 
 
 def _begun(world: World) -> int:

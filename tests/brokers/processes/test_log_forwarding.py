@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 from zray.brokers.processes.log_forwarding import LogForwarder, RepeatedLines
 from zray.brokers.processes.sender import ProcessSender
@@ -68,10 +69,7 @@ def test_reminders_are_skipped_for_a_driver_that_does_not_read() -> None:
     driver = _driver(CONTROL_BACKLOG_BYTES_MAX + 1)
     driver.control_channel.queue = queued.append
     processes: Any = SimpleNamespace(by_id={DRIVER: driver})
-    nothing: Any = None
-    post = ProcessSender(
-        NODE, nothing, nothing, processes, read_control_channel=nothing, read_rpc_stream=nothing
-    )
+    post = ProcessSender(Mock(processes=processes))
     post.notify_best_effort(DRIVER, messages.ReclaimStore())
     assert queued == []
     driver.control_channel.outbound_bytes = 0

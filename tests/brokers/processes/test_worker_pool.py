@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import subprocess
+from unittest.mock import Mock
 
 import pytest
 
@@ -39,7 +40,13 @@ def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_for
     """A worker can connect and host an actor while the zygote still waits for a CPU."""
     zygote, readers = NoZygote(), {}
     workers = WorkerPool(
-        zygote, node=b"node" + bytes(4), watch=readers.__setitem__, unwatch=readers.pop
+        zygote,
+        node=b"node" + bytes(4),
+        watch=readers.__setitem__,
+        unwatch=readers.pop,
+        on_lines=Mock(),
+        on_forked=Mock(),
+        on_preloaded=Mock(),
     )
     with contextlib.ExitStack() as cleanup:
         zygote_end = Channel(zygote._theirs)

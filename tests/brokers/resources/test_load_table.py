@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.brokers.resources.load_table import (
     ALIVE,
@@ -15,8 +16,10 @@ from zray.brokers.resources.load_table import (
     NodeLoad,
     estimate_wait_us,
     read_load,
+    unpack_load,
 )
 from zray.errors import RemoteProtocolError
+from zray.protocol.packing import packb
 
 ONE = 10_000
 OWN, A, B = b"own-0000", b"a-000000", b"b-000000"
@@ -37,11 +40,11 @@ def table() -> LoadTable:
 
 def test_a_row_round_trips_through_a_message():
     sent = row(A, labels={"zone": "x"}, queue_tasks=3, wait_us=70, store_bytes=1, store_bytes_max=9)
-    assert read_load(sent.fields()) == sent
+    assert read_load(sent.report()) == sent
 
 
 def test_a_cpu_deficit_is_published_as_zero():
-    assert read_load(row(A, available={"CPU": -ONE}).fields()).available == {}
+    assert read_load(row(A, available={"CPU": -ONE}).report()).available == {}
 
 
 @pytest.mark.parametrize(
@@ -59,12 +62,12 @@ def test_a_cpu_deficit_is_published_as_zero():
     ],
 )
 def test_a_row_with_an_invalid_field_is_rejected(position: int, wrong: object):
-    fields = row(A).fields()
+    fields = list(astuple(row(A).report()))
     fields[position] = wrong
     with pytest.raises(RemoteProtocolError):
-        read_load(fields)
+        unpack_load(packb(fields))
     with pytest.raises(RemoteProtocolError):
-        read_load(fields[:-1])
+        unpack_load(packb(fields[:-1]))
 
 
 def test_an_older_row_never_replaces_a_newer_one(table: LoadTable):

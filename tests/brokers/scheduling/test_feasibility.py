@@ -5,6 +5,7 @@ from __future__ import annotations
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.resources.node_selection import ANYWHERE, NodeConstraints
+from zray.brokers.scheduling.admission import Admission
 from zray.brokers.scheduling.feasibility import Feasibility
 from zray.brokers.scheduling.state import SchedulerState
 from zray.brokers.scheduling.types import SchedulingKey, WorkerRequest
@@ -18,7 +19,9 @@ ONE_CPU = SchedulingKey({"CPU": ONE}, ())
 def places(*, runs_work: bool = True, others: bool = True) -> tuple[SchedulerState, Feasibility]:
     """Return the state of a one-CPU node that knows of a two-CPU peer."""
     books = SchedulerState(ResourceSet({"CPU": ONE}), runs_work=runs_work)
-    made = Feasibility(books, OWN, {"zone": "a"})
+    made = Feasibility(
+        books, OWN, {"zone": "a"}, Admission(books, lambda _: False, lambda _: False)
+    )
     for node in (OWN, OTHER)[: 1 + others]:
         made.table.update_from_peer(NodeLoad(node, 1, 1, {"CPU": 2 * ONE}, {"CPU": 2 * ONE}, {}))
     return books, made

@@ -5,17 +5,20 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from msgspec.msgpack import encode
 
 from tests.brokers.scheduling.test_spillback import LENT, OTHER, Home, ask
+from zray.brokers.handlers.spillback import SpillbackHandlers
+from zray.brokers.peers.members import Members
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.processes.registry import Processes
 from zray.brokers.resources.load_table import ALIVE, DRAINING, LoadTable, NodeLoad
-from zray.brokers.scheduling.spillback_handlers import SpillbackHandlers
 from zray.brokers.scheduling.types import ALONE, GrantedWorkerDied
 from zray.errors import RemoteProtocolError
-from zray.protocol.packing import packb
+from zray.protocol.peer_messages import WorkerDied
 from zray.protocol.roles import Role
 
 OWN, A, B = b"OWN_" + bytes(4), b"AAAA" + bytes(4), b"BBBB" + bytes(4)
@@ -23,17 +26,8 @@ CPU = {"CPU": 40_000}
 
 
 def loans_of(members: Any, membership: Membership, scheduler: Any, loop: Any) -> SpillbackHandlers:
-    return SpillbackHandlers(
-        OWN,
-        members,
-        membership,
-        loop=loop,
-        scheduler=scheduler,
-        processes=Processes(),
-        report=pytest.fail,
-        on_actor_worker=pytest.fail,
-        on_death=pytest.fail,
-    )
+    node = Mock(node_id=OWN, loop=loop, scheduler=scheduler, processes=Processes())
+    return SpillbackHandlers(Mock(node=node, members=members, membership=membership))
 
 
 class World:
@@ -42,7 +36,7 @@ class World:
     def __init__(self) -> None:
         self.table = LoadTable(OWN)
         borrowing = SimpleNamespace(table=self.table, on_load_report=self.table.update_from_peer)
-        self.members: dict[bytes, Any] = {}
+        self.members = Members(Mock())
         self.membership = Membership(OWN)
         scheduler = SimpleNamespace(spillback=borrowing)
         self.loans = loans_of(self.members, self.membership, scheduler, SimpleNamespace(now=0.0))
@@ -50,10 +44,10 @@ class World:
     def joins(self, node: bytes, role: Role = Role.NODE, revision: int = 1) -> None:
         self.members[node] = SimpleNamespace(role=role)
         if role is Role.NODE:
-            self.loans.node_joined(node, row(node, revision).fields())
+            self.loans.node_joined(node, row(node, revision).report())
 
     def told(self, *rows: NodeLoad) -> None:
-        self.loans.on_loads_published({each.node: packb(each.fields()) for each in rows})
+        self.loans.on_loads_published({each.node: encode(each.report()) for each in rows})
 
     def revisions(self) -> dict[bytes, int]:
         return {node: each.revision for node, each in self.table.rows.items()}
@@ -68,16 +62,19 @@ def world() -> World:
     return World()
 
 
-def test_a_task_oom_killed_on_a_remote_worker_is_retried_alone_and_keeps_its_retries() -> None:
+def test_a_task_oom_killed_on_a_remote_worker_is_retried_alone_and_keeps_its_retries(
+    monkeypatch,
+) -> None:
     home = Home()
     home.borrow()
-    loans = loans_of({}, Membership(OWN), home.scheduler, SimpleNamespace(now=0.0))
-    loans._on_death = lambda worker, reason, _process, **_: home.scheduler.worker_died(
-        worker, reason
+    loans = loans_of(Mock(), Membership(OWN), home.scheduler, SimpleNamespace(now=0.0))
+    monkeypatch.setattr(
+        "zray.brokers.handlers.spillback.announce_death",
+        lambda _node, worker, reason, _process, **_: home.scheduler.worker_died(worker, reason),
     )
     loans.add_remote_worker(LENT, 77)
     home.take()
-    loans.worker_died(LENT, "memory ran short", None, out_of_memory=True)
+    loans.on_worker_died(OTHER, WorkerDied(LENT, "memory ran short", None, lacks_memory=True))
     waiting = [
         (each.low, each.retries, each.scheduling_key.throttle)
         for each in home.scheduler.queues.all_ranges()
@@ -118,7 +115,7 @@ def test_load_rows_of_a_dead_incarnation_or_under_another_node_id_are_ignored(wo
     world.joins(A)
     world.membership.table_changed(NodeRow(A, 1, "tcp://a:1", alive=False), 0.0)
     world.told(row(A, 9))
-    world.loans.on_loads_published({A: packb(row(B, 9, incarnation=2).fields())})
+    world.loans.on_loads_published({A: encode(row(B, 9, incarnation=2).report())})
     assert world.revisions() == {A: 1}
     world.told(row(A, 1, incarnation=2))
     assert world.table.rows[A].incarnation == 2
@@ -127,7 +124,7 @@ def test_load_rows_of_a_dead_incarnation_or_under_another_node_id_are_ignored(wo
 def test_a_malformed_load_row_raises_a_protocol_error(world: World) -> None:
     world.joins(A)
     with pytest.raises(RemoteProtocolError):
-        world.loans.on_loads_published({A: packb([A, 1])})
+        world.loans.on_loads_published({A: encode([A, 1])})
 
 
 def test_a_change_of_drain_state_is_published_even_if_the_load_is_unchanged() -> None:
@@ -141,8 +138,8 @@ def test_a_change_of_drain_state_is_published_even_if_the_load_is_unchanged() ->
     membership = Membership(OWN)
     membership.joined(1)
     loop = SimpleNamespace(now=0.0)
-    loans = loans_of({}, membership, scheduler, loop)
+    loans = loans_of(Mock(), membership, scheduler, loop)
     for each, is_news in zip(rows, (True, False, True, False, True), strict=True):
         loop.now += 1.0
         told = loans._changed_load(loop.now)
-        assert told == (packb(each.fields()) if is_news else None)
+        assert told == (encode(each.report()) if is_news else None)

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.brokers.virtual_loop import VirtualLoop, outcome
-from zray.brokers.handlers.peer_messages import member_handlers
 from zray.brokers.peers.members import Members
 from zray.brokers.state_api.local_handlers import LOCAL_HANDLERS
 from zray.brokers.state_api.peer_queries import PeerQueries
@@ -26,10 +25,11 @@ class World:
 
     def node(self, own, other):
         node = Mock(node_id=own, loop=self.loop)
-        members = node.cluster.members = Members(Mock(), self.loop)
+        members = node.cluster.members = Members(Mock(node=node))
         members[other] = Mock()
         members.send = lambda *message: self.sent.append((own, *message))
-        node.queries, node.cluster.node = PeerQueries(node), node
+        node.queries = PeerQueries(node)
+        node.queries.join(node.cluster)
         return node
 
     def ask(self, what, *nodes, **options):
@@ -40,8 +40,8 @@ class World:
         count = 0
         while self.sent:
             self.loop.advance(latency_s)
-            sender, receiver, kind, *fields = self.sent.popleft()
-            member_handlers(self.nodes[receiver].cluster)[kind](sender, *fields)
+            sender, receiver, message = self.sent.popleft()
+            self.nodes[receiver].cluster.members.handlers[type(message)](sender, message)
             count += 1
         self.loop.advance()
         return count

@@ -10,6 +10,7 @@ from typing import Any, Self
 import psutil
 
 from tests.waiting import wait_until
+from tests.wire import forged_peer, plain_peer
 from zray.net.curve import ClusterKeys
 from zray.net.link_routes import Routes
 from zray.net.node_sockets import new_context
@@ -17,7 +18,7 @@ from zray.net.peer_dealers import LinkState, PeerDealers
 from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
 from zray.protocol.ids import node_id
 
 NODE = b"the node"
@@ -49,7 +50,7 @@ class HostileNode:
         self.states += [event.state for event in self.links.events()]
         while (found := self.inbox.receive()) is not None:
             with contextlib.suppress(Exception):
-                self.heard.append(frames.unpack(found[1]))
+                self.heard.append(plain_peer(found[1]))
         self.inbox.departed.clear()
 
     def until(self, condition: Callable[[], Any], what: str) -> None:
@@ -63,7 +64,7 @@ class HostileNode:
 
     def greeting(self, **other: Any) -> dict[str, Any]:
         """Return the LINK_HELLO fields of a node without resources."""
-        load = [self.own, 1, 1, {}, {}, {}, 0, 0, 0, 0, "ALIVE"]
+        load = [self.own, 1, 1, {}, {}, {}, 0, 0, 0, 0, "ALIVE", "3.12"]
         return {
             "node": self.own,
             "address": self.inbox.address,
@@ -84,15 +85,15 @@ class HostileNode:
 
     def join(self) -> Self:
         """Send LINK_HELLO, and wait for the node's."""
-        self.send(peer_messages.LINK_HELLO, self.greeting())
+        self.send(peer_messages.LinkHello, self.greeting())
         self.until(
-            lambda: any(each[1] == peer_messages.LINK_HELLO for each in self.heard), "a greeting"
+            lambda: any(each[0] == peer_messages.LinkHello for each in self.heard), "a greeting"
         )
         return self
 
-    def send(self, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
+    def send(self, kind: type, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
         """Send a well-framed message with arbitrary fields."""
-        self.send_raw(frames.pack(kind, *fields, payloads=len(payloads)), payloads)
+        self.send_raw(forged_peer(kind, *fields), payloads)
 
     def send_raw(self, header: bytes, payloads: tuple[bytes, ...] = ()) -> None:
         """Send arbitrary frames. They are dropped if the node has disconnected."""

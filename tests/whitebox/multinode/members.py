@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from tests.waiting import wait_until
-from tests.wire import decode
+from tests.wire import decode, forged_peer, plain_peer
 from zray.net.curve import ClusterKeys
 from zray.net.link_routes import Routes
 from zray.net.node_sockets import new_context
@@ -14,7 +14,7 @@ from zray.net.peer_dealers import LinkState, PeerDealers
 from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
-from zray.protocol import frames, peer_messages
+from zray.protocol import peer_messages
 from zray.protocol.ids import node_id
 from zray.protocol.relay import Reassembly, destination_of, seal
 from zray.protocol.roles import Role
@@ -52,11 +52,11 @@ class Member:
         self.received: list[tuple[list[Any], list[bytes]]] = []
         self.states: list[LinkState] = []
         self.links.connect(self.address, address, keys.server_keys())
-        self.say(peer_messages.LINK_HELLO, self.hello(claims))
+        self.say(peer_messages.LinkHello, self.hello(claims))
 
     def hello(self, claims: Role | str, **others: Any) -> dict[str, Any]:
         """Return the fields of a valid LINK_HELLO."""
-        row = [self.identity, 1, 1, {}, {}, {}, 0, 0, 0, 0, "DRAINING"]
+        row = [self.identity, 1, 1, {}, {}, {}, 0, 0, 0, 0, "DRAINING", "3.12"]
         return {
             "node": self.identity,
             "address": self.inbox.address,
@@ -74,21 +74,21 @@ class Member:
             "labels": {},
         } | others
 
-    def say(self, kind: int, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
+    def say(self, kind: type, *fields: Any, payloads: tuple[bytes, ...] = ()) -> None:
         """Send one message."""
-        header = frames.pack(kind, *fields, payloads=len(payloads))
+        header = forged_peer(kind, *fields)
         assert self.links.send(self.address, header, payloads)
         self.step()
 
     def relay(self, destination: bytes, *parts: bytes, source: bytes = b"") -> None:
         """Relay a message to a process, from this member's driver or from another source."""
         sealed = tuple(seal(destination, source or self.driver, parts))
-        self.say(peer_messages.RELAY, payloads=sealed)
+        self.say(peer_messages.Relay, payloads=sealed)
 
     def told(self) -> list[tuple[bytes, list[Any]]]:
         """Return the destination and header of each relayed message received so far."""
         found = []
-        for _header, sealed in self.heard(peer_messages.RELAY):
+        for _header, sealed in self.heard(peer_messages.Relay):
             for envelope in sealed:
                 message = Reassembly().add(envelope)
                 assert message is not None
@@ -103,16 +103,16 @@ class Member:
                 self.reasons.append(event.reason)
         while (message := self.inbox.receive()) is not None:
             _sender, header, payloads = message
-            self.received.append((frames.unpack(header), [bytes(each) for each in payloads]))
+            self.received.append((plain_peer(header), [bytes(each) for each in payloads]))
 
-    def heard(self, kind: int) -> list[tuple[list[Any], list[bytes]]]:
+    def heard(self, kind: type) -> list[tuple[list[Any], list[bytes]]]:
         """Return the received messages of one kind."""
         self.step()
-        return [each for each in self.received if each[0][1] == kind]
+        return [each for each in self.received if each[0][0] == kind]
 
     def await_welcome(self) -> None:
         """Wait for the node's LINK_HELLO."""
-        wait_until(lambda: self.heard(peer_messages.LINK_HELLO), what="a greeting")
+        wait_until(lambda: self.heard(peer_messages.LinkHello), what="a greeting")
 
     def await_rejection(self) -> str:
         """Wait for the node's reason not to admit this member."""

@@ -23,11 +23,11 @@ import zray
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
 from tests.waiting import wait_until
 from tests.whitebox.multinode.hostile import HostileNode, Vitals
+from tests.wire import forged_peer
 from zray.launch.admin_client import AdminClient
 from zray.net.curve import ClusterKeys, Role
 from zray.net.peer_dealers import LinkState
-from zray.protocol import frames, messages, peer_messages
-from zray.protocol.codec import kind_of
+from zray.protocol import peer_messages
 from zray.protocol.ids import process_id
 from zray.protocol.relay import seal
 from zray.testing import Cluster, TestNode
@@ -150,30 +150,30 @@ def test_a_thousand_connections_with_random_bytes_do_no_harm(
 # -- a malicious member --------------------------------------------------------------------------
 
 
-def _lies(third: bytes) -> dict[str, tuple[int, list[Any]]]:
+def _lies(third: bytes) -> dict[str, tuple[type, list[Any]]]:
     """Return forged messages about a third node. Regression: each was once accepted."""
     worker = process_id(third, b"\0\0\0\1")
     thing = worker + bytes(8)
     return {
-        "a call in another's name": (peer_messages.RELAY, []),
+        "a call in another's name": (peer_messages.Relay, []),
         "a row of another's load": (
-            peer_messages.OFFER,
-            [[third, 9, 9, {}, {}, {}, 0, 0, 0, 0, "DEAD"]],
+            peer_messages.Offer,
+            [[third, 9, 9, {}, {}, {}, 0, 0, 0, 0, "DEAD", "3.12"]],
         ),
         "the death of another's worker": (
-            peer_messages.WORKER_DIED,
+            peer_messages.WorkerDied,
             [worker, "I say so", None, False],
         ),
-        "the end of another's job": (peer_messages.JOB_ENDED, [worker.hex()]),
+        "the end of another's job": (peer_messages.JobEnded, [worker.hex()]),
         "the state of another's actor": (
-            kind_of(messages.ActorState),
-            [[[thing, "DEAD", None, None, 9, None]]],
+            peer_messages.ActorState,
+            [[[thing, "DEAD", None, None, 9, b""]]],
         ),
-        "where another's object is": (peer_messages.LOCATE_REPLY, [[[thing, b"\x80", -1, []]]]),
-        "a loan of another's worker": (peer_messages.WORKER_GRANTED, [1, worker, 1, [], None]),
-        "what another's worker did": (peer_messages.FROM_WORKER, [worker, b""]),
-        "keys that are not its to change": (peer_messages.ACL_UPDATE, [{}]),
-        "another's name": (peer_messages.LINK_HELLO, [{}]),
+        "where another's object is": (peer_messages.LocateReply, [[[thing, b"\x80", -1, []]]]),
+        "a loan of another's worker": (peer_messages.WorkerGranted, [1, worker, 1, [], None]),
+        "what another's worker did": (peer_messages.FromWorker, [worker, b""]),
+        "keys that are not its to change": (peer_messages.AclUpdate, [{}]),
+        "another's name": (peer_messages.LinkHello, [{}]),
     }
 
 
@@ -186,10 +186,10 @@ def test_a_member_that_forges_a_message_is_banned_and_reported(
     with HostileNode(member, target.address) as liar:
         liar.join()
         kind, fields = _lies(third)[lie]
-        if kind == peer_messages.LINK_HELLO:
+        if kind == peer_messages.LinkHello:
             fields = [liar.greeting(node=third)]
         sealed = seal(process_id(_node_id(target), b"\0\0\0\1"), third, [b"header"])
-        payloads = tuple(sealed) if kind == peer_messages.RELAY else ()
+        payloads = tuple(sealed) if kind == peer_messages.Relay else ()
         liar.send(kind, *fields, payloads=payloads)
         liar.await_cut()
         found = _security(target)
@@ -202,7 +202,7 @@ def test_a_member_that_forges_a_message_is_banned_and_reported(
         # The node rejects this id from now on.
         liar.states.clear()
         liar.heard.clear()
-        liar.send(peer_messages.LINK_HELLO, liar.greeting())
+        liar.send(peer_messages.LinkHello, liar.greeting())
         liar.until(lambda: LinkState.REFUSED in liar.states, "a refusal")
     _assert_all_is_well(besieged)
 
@@ -218,13 +218,13 @@ def test_a_node_that_claims_the_id_of_another_is_rejected(
 
         liar.links = PeerDealers(liar.contexts[1], third, member)
         liar.links.connect(b"the node", liar.address)
-        liar.send(peer_messages.LINK_HELLO, liar.greeting())
+        liar.send(peer_messages.LinkHello, liar.greeting())
         liar.await_cut()
     assert _security(target)["refused_connections"]["name of another"] > 0
     _assert_all_is_well(besieged)
 
 
-_kinds = sorted(HONEST)
+_kinds = list(HONEST)
 _values = (
     st.none()
     | st.booleans()
@@ -236,7 +236,7 @@ _values = (
 )
 
 
-Said = tuple[int, list[Any], int, list[tuple[int, int]]]
+Said = tuple[type, list[Any], int, list[tuple[int, int]]]
 """The kind, the fields, the number of payloads, and the header bytes to flip."""
 
 
@@ -253,14 +253,12 @@ def _mutated(draw: st.DrawFn) -> Said:
 
 
 _honest: st.SearchStrategy[Any] = st.sampled_from(
-    [*_kinds, *[peer_messages.RELAY, peer_messages.TO_WORKER] * 3]
+    [*_kinds, *[peer_messages.Relay, peer_messages.ToWorker] * 3]
 ).map(lambda kind: (kind, HONEST[kind], payloads_of(kind), []))
 """Valid messages, which the node handles before a mutated one ends the connection."""
 
 
-_TWICE: list[Said] = [
-    (peer_messages.REQUEST_WORKER, HONEST[peer_messages.REQUEST_WORKER], 0, [])
-] * 6
+_TWICE: list[Said] = [(peer_messages.RequestWorker, HONEST[peer_messages.RequestWorker], 0, [])] * 6
 """Regression: granting a second worker for a repeated request crashed the node."""
 
 
@@ -268,9 +266,7 @@ _TWICE: list[Said] = [
     max_examples=80, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(st.lists(_honest, max_size=8), st.lists(_mutated(), min_size=1, max_size=4))
-@example(
-    honest=[], mutated=[(peer_messages.LINK_JOURNAL, HONEST[peer_messages.LINK_JOURNAL], 0, [])]
-)
+@example(honest=[], mutated=[(peer_messages.LinkJournal, HONEST[peer_messages.LinkJournal], 0, [])])
 @example(honest=_TWICE, mutated=[_TWICE[0]])
 def test_mutated_frames_from_a_valid_key_do_not_stop_the_node(
     besieged: Cluster,
@@ -289,11 +285,11 @@ def test_mutated_frames_from_a_valid_key_do_not_stop_the_node(
         for kind, said, payloads, flips in honest + mutated:
             fields = replaced(said, OURS, _node_id(target))
             fields = replaced(fields, THEIRS, liar.own)
-            header = bytearray(frames.pack(kind, *fields, payloads=payloads))
+            header = bytearray(forged_peer(kind, *fields))
             for at, flip in flips:
                 header[at % len(header)] ^= flip
             part = payload
-            if kind == peer_messages.RELAY:
+            if kind == peer_messages.Relay:
                 (part,) = seal(worker, process_id(liar.own, b"\0\0\0\1"), [payload])
             liar.send_raw(bytes(header), (part,) * payloads)
         liar.send_raw(b"\xc1")  # Invalid MessagePack: the disconnect shows that all was read.

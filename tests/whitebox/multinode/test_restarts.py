@@ -11,7 +11,7 @@ from tests.waiting import wait_until
 from tests.whitebox.multinode.members import Member
 from zray.net.curve import ClusterKeys
 from zray.protocol.ids import node_id
-from zray.protocol.peer_messages import LINK_HELLO
+from zray.protocol.peer_messages import LinkHello
 from zray.protocol.roles import Role
 from zray.testing import Cluster
 
@@ -42,7 +42,7 @@ def test_ended_actors_and_remote_drivers_leak_no_journals_or_loss_records(cluste
             Member(f"tcp://{head.address}", keys, Role.CLIENT, "client")
         ) as new:
             new.await_welcome()
-            header, _payloads = new.heard(LINK_HELLO)[0]
+            header, _payloads = new.heard(LinkHello)[0]
         return driver_node in dict(header[-1]["losses"])
 
     wait_until(lambda: not is_in_greeting(), 20, what="the head to forget the driver's node")

@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 from tests.whitebox.multinode.members import Member
 from zray.net.curve import ClusterKeys
 from zray.protocol import messages, peer_messages
-from zray.protocol.codec import encode, kind_of
+from zray.protocol.codec import encode
 from zray.protocol.roles import Role
 from zray.serialization.exceptions import decode_exception
 from zray.serialization.safe_codec import encode_data
@@ -183,9 +183,9 @@ SINGS = b"cos\nmkdir\n(V%s\ntR."
 
 def find_service(actor: Any, member: Member) -> tuple[bytes, bytes]:
     """Return the actor's id and its worker, as the node reports them to a member."""
-    member.say(kind_of(messages.WatchActor), actor._actor_id)
-    states = wait_until(lambda: member.heard(kind_of(messages.ActorState)))
-    row = states[-1][0][3][0]
+    member.say(peer_messages.WatchActor, actor._actor_id)
+    states = wait_until(lambda: member.heard(peer_messages.ActorState))
+    row = states[-1][0][1][0]
     return row[0], row[2]
 
 
@@ -225,11 +225,11 @@ def test_pickled_arguments_of_a_gateway_are_never_unpickled(
 @pytest.mark.parametrize(
     "lie",
     [
-        lambda member: (kind_of(messages.KillActor), b"a" * 16, True),
-        lambda member: (peer_messages.CODE, b"f" * 16, b"code", None),
-        lambda member: (peer_messages.REQUEST_WORKER, 1, {}, {}, [], False, False, False),
-        lambda member: (peer_messages.LOCATE_REPLY, [[b"o" * 16, pickle.dumps(1), 5, []]]),
-        lambda member: (peer_messages.JOB_ENDED, (b"x" * 8).hex()),
+        lambda member: (peer_messages.KillActor, b"a" * 16, True),
+        lambda member: (peer_messages.Code, b"f" * 16, b"code", None),
+        lambda member: (peer_messages.RequestWorker, 1, {}, {}, [], False, False, False),
+        lambda member: (peer_messages.LocateReply, [[b"o" * 16, pickle.dumps(1), 5, []]]),
+        lambda member: (peer_messages.JobEnded, (b"x" * 8).hex()),
     ],
 )
 def test_a_gateway_that_sends_an_unauthorized_message_is_banned(
@@ -252,7 +252,7 @@ def test_a_gateway_that_sends_an_unauthorized_message_is_banned(
         return member.links.is_connected(member.address)
 
     wait_until(is_back)
-    member.say(peer_messages.LINK_HELLO, member.hello(Role.GATEWAY))
+    member.say(peer_messages.LinkHello, member.hello(Role.GATEWAY))
     assert member.await_rejection() in log_of(cluster)
     assert zray.get(actor.count.remote(), timeout=20) >= 0
 
@@ -275,7 +275,7 @@ def test_a_client_that_sends_a_message_for_nodes_only_is_disconnected(
 ) -> None:
     member = join(Role.CLIENT)
     member.await_welcome()
-    member.say(peer_messages.STOPPED, member.identity[:4] + b"0001")
+    member.say(peer_messages.Stopped, member.identity[:4] + b"0001")
     member.await_end()
     assert zray.get(service[1].count.remote(), timeout=20) >= 0
 
@@ -308,8 +308,8 @@ def test_a_client_does_not_count_as_a_node(
 
     found = set(zray.get([where.options(scheduling_strategy="SPREAD").remote() for _ in range(8)]))
     assert member.identity.hex() not in found
-    kinds = {each[0][1] for each in member.received}
-    assert peer_messages.REQUEST_WORKER not in kinds, "the peer was asked for a worker"
+    kinds = {each[0][0] for each in member.received}
+    assert peer_messages.RequestWorker not in kinds, "the peer was asked for a worker"
 
 
 def test_a_client_cannot_take_the_id_of_a_live_node(

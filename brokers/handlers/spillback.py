@@ -1,4 +1,4 @@
-"""The I/O layer of spillback: the messages behind spillback.py and remote_grants.py.
+"""The I/O layer of spillback: the messages behind the scheduler's spillback and remote grants.
 
 It sends and receives worker requests and their replies, forwards the reports of granted workers to
 their requesters, and produces this node's load reports.
@@ -6,26 +6,34 @@ their requesters, and produces this node's load reports.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol, cast
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+import msgspec
+
+from zray.errors import RemoteProtocolError
+from zray.net.peer_router import Payload
 from zray.net.unix_stream import Channel
 from zray.protocol import messages, peer_messages
-from zray.protocol.codec import Message
-from zray.protocol.ids import NodeId, ProcessId, node_of
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.codec import Decoder, Message
+from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
 from zray.store.started_calls import StartedCalls
 
 from ..peers.members import Members
-from ..peers.membership import Membership
+from ..peers.validation import BreachError
 from ..processes.jobs import ends_with, is_actor_id, job_of
-from ..processes.loop import Loop
-from ..processes.registry import Process, Processes
-from ..resources.load_table import ALIVE, NodeLoad, read_load
+from ..processes.registry import Process
+from ..resources.load_table import ALIVE, NodeLoad, read_load, unpack_load
 from ..resources.node_resources import read_request
-from . import types
-from .scheduler import Scheduler
+from ..scheduling import types
+from .process_death import announce_death
+from .process_messages import MESSAGE_HANDLERS
+from .process_rpc import RPC_HANDLERS
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
 
 _REPORT_INTERVAL_S = 0.1
 _PUBLISHED_MAX = 4096
@@ -51,6 +59,15 @@ messages to the node's inbox."""
 _SHARED_RPCS = frozenset((messages.Blocked, messages.Unblocked))
 """The RPCs that both nodes handle: the grantor accounts for the CPU, and the requester for the
 tasks."""
+M = TypeVar("M", bound=Message)
+_FROM_WORKER = Decoder([*WORK_MESSAGES, *WORK_RPCS])
+_CONTROL_MESSAGES = Decoder(
+    (
+        *(messages.StealRequest, messages.Superseded),
+        *(messages.EndActor, messages.ReleaseActor, messages.Exit),
+    )
+)
+"""The control messages that a requester may send to a granted worker."""
 
 
 class _RemoteControlChannel:
@@ -63,55 +80,17 @@ class _RemoteControlChannel:
         self.outbound_bytes = 0
 
     def queue(self, packed: bytes) -> None:
-        self._members.send(
-            node_of(self._worker), peer_messages.CONTROL_WORKER, self._worker, packed
-        )
-
-
-class _OnDeath(Protocol):
-    def __call__(
-        self,
-        process_id: bytes,
-        reason: str,
-        process: Process | None,
-        *,
-        may_run: bool,
-        started_calls: StartedCalls | None,
-    ) -> None: ...
+        self._members.send(node_of(self._worker), peer_messages.ControlWorker(self._worker, packed))
 
 
 class SpillbackHandlers:
-    """Connects the two spillback state machines to the other nodes.
+    """Connects the two spillback state machines to the other nodes."""
 
-    Args:
-        report: forwards a worker's report to its requester, after the worker's earlier messages.
-        on_actor_worker: called with a worker that is granted for an actor, and the requester.
-        on_death: called when a remote worker is gone. It takes the arguments of
-            process_death.announce_death() after the node.
-    """
-
-    def __init__(
-        self,
-        node: NodeId,
-        members: Members,
-        membership: Membership,
-        *,
-        loop: Loop,
-        scheduler: Scheduler,
-        processes: Processes,
-        report: Callable[[Process, NodeId, bytes], None],
-        on_actor_worker: Callable[[ProcessId, NodeId], None],
-        on_death: _OnDeath,
-    ) -> None:
-        self._node = node
-        self._members = members
-        self._membership = membership
-        self._loop = loop
-        self._scheduler = scheduler
-        self._processes = processes
-        self._report = report
-        self._on_actor_worker = on_actor_worker
-        self._on_death = on_death
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node = cluster, cluster.node
+        self._members, self._membership = cluster.members, cluster.membership
+        self._loop, self._processes = cluster.node.loop, cluster.node.processes
+        self._scheduler = scheduler = cluster.node.scheduler
         self.remote_workers: dict[bytes, Process] = {}
         self._reported_at = self._requested_at = self._swept_at = 0.0
         self._published: dict[NodeId, bytes] = {}
@@ -122,6 +101,20 @@ class SpillbackHandlers:
         self._started_calls: dict[bytes, StartedCalls | None] = {}
         """For each dead granted worker, the actor calls that had started. The requester is sent
         these."""
+        cluster.members.on(peer_messages.Offer, self.on_offer)
+        cluster.members.on(peer_messages.RequestWorker, self.on_request)
+        cluster.members.on(peer_messages.WorkerGranted, self.on_grant)
+        cluster.members.on(peer_messages.RevokeWorker, self.on_revoke_worker)
+        cluster.members.on(peer_messages.Stopped, self.on_stopped)
+        cluster.members.on(peer_messages.FromWorker, self.on_from_worker)
+        cluster.members.on(peer_messages.WorkerDied, self.on_worker_died)
+        cluster.members.on(peer_messages.OwnedJob, self.on_owned_job)
+        cluster.members.on(peer_messages.ReturnWorker, self.on_return_worker)
+        cluster.members.on(peer_messages.ToWorker, self.on_to_worker)
+        cluster.members.on(peer_messages.ControlWorker, self.on_control_worker)
+        cluster.members.on(peer_messages.CancelAtWorker, self.on_cancel_at_worker)
+        cluster.members.on(peer_messages.KillWorker, self.on_kill_worker)
+        cluster.members.on(peer_messages.ProbeWorker, self.on_probe_worker)
 
     # -- periodic work ---------------------------------------------------------------------------
 
@@ -174,7 +167,7 @@ class SpillbackHandlers:
         if load == self._last_load:
             return None
         self._last_load = load
-        return packb(row.fields())
+        return msgspec.msgpack.encode(row.report())
 
     def on_loads_published(self, rows: Mapping[bytes, bytes]) -> None:
         """Apply the load reports that the GCS has published. Those of non-members are kept for
@@ -189,10 +182,10 @@ class SpillbackHandlers:
             if member is not None and member.role is not Role.NODE:
                 continue  # A client has no workers to offer, whatever it reports.
             if member is not None:
-                row = read_load(unpackb(packed))
+                row = unpack_load(packed)
                 if row.node == node and self._membership.admits(node, row.incarnation):
                     reports.append(row)
-            if node != self._node:
+            if node != self._node.node_id:
                 self._published.pop(node, None)  # The oldest report is evicted first.
                 self._published[node] = packed
         while len(self._published) > _PUBLISHED_MAX:
@@ -202,7 +195,7 @@ class SpillbackHandlers:
     def _unlinked_rows(self) -> list[NodeLoad]:
         membership = self._membership
         rows = (
-            read_load(unpackb(self._published[node]))
+            unpack_load(self._published[node])
             for node, each in membership.living.items()
             if each.role is Role.NODE
             and membership.is_partitioned(node)
@@ -210,7 +203,7 @@ class SpillbackHandlers:
         )
         return [row for row in rows if row.state == ALIVE]
 
-    def node_joined(self, node: NodeId, load: list[Any]) -> None:
+    def node_joined(self, node: NodeId, load: peer_messages.LoadReport) -> None:
         """Add a new member to the load table.
 
         Args:
@@ -223,50 +216,33 @@ class SpillbackHandlers:
 
     # -- messages from other nodes ---------------------------------------------------------------
 
-    def on_offer(self, _node: NodeId, row: list[Any]) -> None:
+    def on_offer(self, _node: NodeId, message: peer_messages.Offer) -> None:
         """Handle OFFER: a node has free workers."""
-        self._scheduler.spillback.on_offer(read_load(row), self._loop.now)
+        self._scheduler.spillback.on_offer(read_load(message.load), self._loop.now)
 
-    def on_request(
-        self,
-        node: NodeId,
-        number: int,
-        placement: dict[str, int],
-        resources: dict[str, int],
-        environment: list[list[str]],
-        for_actor: bool,
-        may_wait: bool,
-        is_recovery: bool,
-    ) -> None:
+    def on_request(self, node: NodeId, message: peer_messages.RequestWorker) -> None:
         """Handle REQUEST_WORKER: a node requests a worker."""
         self._scheduler.remote_grants.on_request(
             node,
-            number,
-            read_request(placement),
-            read_request(resources),
-            tuple((name, value) for name, value in environment),
-            for_actor=for_actor,
-            may_wait=may_wait,
-            is_recovery=is_recovery,
+            message.request,
+            read_request(message.placement),
+            read_request(message.resources),
+            message.environment,
+            for_actor=message.for_actor,
+            may_wait=message.may_queue,
+            is_recovery=message.was_lost,
             now=self._loop.now,
         )
 
-    def on_grant(
-        self,
-        node: NodeId,
-        number: int,
-        worker: ProcessId | None,
-        pid: int,
-        gpu_ids: list[str],
-        load: list[Any] | None,
-    ) -> None:
+    def on_grant(self, node: NodeId, message: peer_messages.WorkerGranted) -> None:
         """Handle WORKER_GRANTED: a node grants a worker, or refuses and sends its current load."""
+        worker = message.worker
         if worker is not None:
-            self.add_remote_worker(worker, pid)
+            self.add_remote_worker(worker, message.pid)
         spillback = self._scheduler.spillback
-        if load is not None:
-            spillback.on_load_report(read_load(load))
-        spillback.on_grant(node, number, worker, tuple(gpu_ids), self._loop.now)
+        if message.load is not None:
+            spillback.on_load_report(read_load(message.load))
+        spillback.on_grant(node, message.request, worker, message.gpus, self._loop.now)
 
     # -- remote workers --------------------------------------------------------------------------
 
@@ -274,17 +250,18 @@ class SpillbackHandlers:
         job, owner = job_of(command.env), ends_with(command.env)
         if owner != job and (details := self._processes.jobs.get(job)) is not None:
             actor = bytes.fromhex(owner) if is_actor_id(owner) else None
-            self._members.send(command.node, peer_messages.OWNED_JOB, actor, details)
+            self._members.send(command.node, peer_messages.OwnedJob(actor, details))
         sent = self._members.send(
             command.node,
-            peer_messages.REQUEST_WORKER,
-            command.request,
-            command.placement,
-            command.resources,
-            [list(pair) for pair in command.env],
-            command.for_actor,
-            command.may_wait,
-            command.is_recovery,
+            peer_messages.RequestWorker(
+                command.request,
+                command.placement,
+                command.resources,
+                command.env,
+                command.for_actor,
+                command.may_wait,
+                command.is_recovery,
+            ),
         )
         if not sent:
             self._scheduler.spillback.on_grant(
@@ -302,30 +279,34 @@ class SpillbackHandlers:
     def return_worker(self, command: types.ReturnWorker) -> None:
         self.remote_workers.pop(command.worker, None)
         self._members.send(
-            command.grantor, peer_messages.RETURN_WORKER, command.worker, command.spent
+            command.grantor, peer_messages.ReturnWorker(command.worker, command.spent)
         )
 
-    def worker_died(
-        self,
-        worker: bytes,
-        reason: str,
-        started_calls: StartedCalls | None,
-        *,
-        out_of_memory: bool,
-        may_run: bool = False,
-    ) -> None:
-        """Handle the report of a grantor that a remote worker has died.
+    def on_revoke_worker(self, _peer: NodeId, message: peer_messages.RevokeWorker) -> None:
+        self._scheduler.spillback.on_revoke(message.worker, if_idle=message.if_idle)
 
-        Args:
-            started_calls: the actor calls that had started in the worker.
-            out_of_memory: the grantor's OOM policy killed the worker.
-            may_run: another incarnation of the worker's actor may still be running.
-        """
-        reason = f"{reason}, on node {node_of(worker).hex()}"
+    def on_stopped(self, _peer: NodeId, message: peer_messages.Stopped) -> None:
+        self._scheduler.steal_from_stopped(message.worker)
+
+    def on_from_worker(self, _peer: NodeId, message: peer_messages.FromWorker) -> None:
+        process = self.remote_workers.get(message.worker)
+        if process is None:
+            return  # The worker was returned or reported dead while this was in transit.
+        report = _decode_forwarded(_FROM_WORKER, message.packed)
+        if isinstance(report, messages.ToNode):
+            MESSAGE_HANDLERS[type(report)](self._node, process, [], report)
+        else:
+            RPC_HANDLERS[type(report)](self._node, process, report)
+
+    def on_worker_died(self, _peer: NodeId, message: peer_messages.WorkerDied) -> None:
+        worker, leases = message.worker, self._cluster.lease_enforcement
+        reason = f"{message.reason}, on node {node_of(worker).hex()}"
         worker_state = self._scheduler.workers.get(worker)
-        if out_of_memory and worker_state is not None:
+        if message.lacks_memory and worker_state is not None:
             worker_state.oom_reason = reason
-        self._remove_remote_worker(worker, reason, may_run=may_run, started_calls=started_calls)
+        may_run = not leases.is_settled(worker)  # Another incarnation of its actor may be running.
+        self._remove_remote_worker(worker, reason, may_run=may_run, started_calls=message.started)
+        leases.remote_worker_died(worker)
 
     def worker_lost(self, worker: bytes, reason: str) -> None:
         """Handle the loss of the link to a remote worker's node. The worker may still be
@@ -342,11 +323,13 @@ class SpillbackHandlers:
     ) -> None:
         process = self.remote_workers.pop(worker, None)
         if process is not None:
-            self._on_death(worker, reason, process, may_run=may_run, started_calls=started_calls)
+            announce_death(
+                self._node, worker, reason, process, may_run=may_run, started_calls=started_calls
+            )
 
     def probe_worker(self, worker: bytes) -> None:
         """Ask the node of an unresponsive remote worker whether a signal has stopped the worker."""
-        self._members.send(node_of(worker), peer_messages.PROBE_WORKER, worker)
+        self._members.send(node_of(worker), peer_messages.ProbeWorker(worker))
 
     # -- granted workers -------------------------------------------------------------------------
 
@@ -355,24 +338,60 @@ class SpillbackHandlers:
         worker = command.worker
         scheduler = self._scheduler
         # A refused requester has a stale report of this node. A fresh one steers it to other nodes.
-        load = scheduler.spillback.load_report(self._loop.now).fields() if worker is None else None
+        load = scheduler.spillback.load_report(self._loop.now).report() if worker is None else None
         process = None if worker is None else self._processes.by_id.get(worker)
         lease = None if worker is None else self._scheduler.remote_grants.leases.get(worker)
         if worker is not None and lease is not None and lease.for_actor:
-            self._on_actor_worker(worker, command.node)
+            self._cluster.lease_enforcement.worker_granted(worker, command.node)
         self._members.send(
             command.node,
-            peer_messages.WORKER_GRANTED,
-            command.request,
-            worker,
-            0 if process is None else process.pid,
-            list(command.gpu_ids),
-            load,
+            peer_messages.WorkerGranted(
+                command.request,
+                worker,
+                0 if process is None else process.pid,
+                command.gpu_ids,
+                load,
+            ),
         )
 
     def send_offer(self, command: types.Offer) -> None:
-        row = self._scheduler.spillback.load_report(self._loop.now).fields()
-        self._members.send(command.node, peer_messages.OFFER, row)
+        row = self._scheduler.spillback.load_report(self._loop.now).report()
+        self._members.send(command.node, peer_messages.Offer(row))
+
+    def on_owned_job(self, _peer: NodeId, message: peer_messages.OwnedJob) -> None:
+        self._processes.jobs.setdefault(message.job["job"], message.job)
+        if message.owner is not None:
+            self._node.fate_sharing.watch(message.owner.hex())
+
+    def on_return_worker(self, peer: NodeId, message: peer_messages.ReturnWorker) -> None:
+        if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
+            self._cluster.lease_enforcement.worker_returned(message.worker)
+            self._scheduler.remote_grants.worker_returned(peer, message.worker, spent=message.spent)
+
+    def on_to_worker(
+        self, peer: NodeId, message: peer_messages.ToWorker, *payloads: Payload
+    ) -> None:
+        if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
+            header, *rest = map(bytes, payloads)
+            if not self._cluster.lease_enforcement.buffer_message(message.worker, header, rest):
+                self._node.peers.send(message.worker, header, rest)
+
+    def on_control_worker(self, peer: NodeId, message: peer_messages.ControlWorker) -> None:
+        if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
+            control = _decode_forwarded(_CONTROL_MESSAGES, message.packed)
+            self._node.sender.notify(message.worker, control)
+
+    def on_cancel_at_worker(self, _peer: NodeId, message: peer_messages.CancelAtWorker) -> None:
+        call = (message.client, message.first, message.item)
+        self._node.sender.notify(message.worker, messages.Interrupt(*call, message.recursive))
+
+    def on_kill_worker(self, peer: NodeId, message: peer_messages.KillWorker) -> None:
+        self._scheduler.remote_grants.on_end_worker(peer, message.worker)
+
+    def on_probe_worker(self, peer: NodeId, message: peer_messages.ProbeWorker) -> None:
+        is_granted = self._scheduler.remote_grants.is_granted_to(peer, message.worker)
+        if is_granted and self._node.workers.is_stopped(message.worker):
+            self._members.send(peer, peer_messages.Stopped(message.worker))
 
     def runs_remote_actor(self, worker: bytes) -> bool:
         """Return whether a local worker runs an actor of another node."""
@@ -388,7 +407,7 @@ class SpillbackHandlers:
         worker = command.worker
         reason = command.reason.removeprefix(f"worker {worker.hex()} died: ")
         died = (worker, reason, self._started_calls.pop(worker, None), command.out_of_memory)
-        self._members.send(command.node, peer_messages.WORKER_DIED, *died)
+        self._members.send(command.node, peer_messages.WorkerDied(*died))
 
     def forward_message(self, process: Process, message: Message, header: bytes) -> bool:
         """Forward a granted worker's message to its requester. Return False if this node handles
@@ -411,5 +430,13 @@ class SpillbackHandlers:
         lease = self._scheduler.remote_grants.leases.get(process.process_id)
         if lease is None:
             return False
-        self._report(process, lease.requester, packed)
+        self._cluster.relays.report(process, lease.requester, packed)
         return True
+
+
+def _decode_forwarded(decoder: Decoder[M], packed: bytes) -> M:
+    """Decode a message for or from a worker that another node has forwarded."""
+    try:
+        return decoder.decode(packed)
+    except RemoteProtocolError as error:
+        raise BreachError(f"a malformed message is passed on: {error}") from None

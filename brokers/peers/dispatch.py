@@ -1,0 +1,118 @@
+"""Passes each message of another node to the handler that a component has registered for it.
+
+The message is validated and authorized first (validation.py). A peer that is not a member may send
+only the messages of Members.on_any_peer().
+"""
+
+from __future__ import annotations
+
+import traceback
+from typing import TYPE_CHECKING
+
+from zray import errors
+from zray.net.peer_router import LinkMessage, Payload, Sender
+from zray.protocol.codec import name_of
+from zray.protocol.peer_messages import GcsRaft, Relay
+from zray.protocol.roles import Role, may_claim
+
+from .relay import RELAY
+from .validation import DECODER, BreachError, ForeignError, RoleError, check_ids, check_role, decode
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
+_RELAYED = frozenset((Relay, GcsRaft))
+"""The messages that only pass through this node and change none of its state."""
+
+
+def handle(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:
+    """Validate and dispatch one message. An invalid message is counted and is never fatal.
+
+    A protocol breach ends the sender's link, because skipping one message would invalidate those
+    after it.
+    """
+    try:
+        if cluster.deferred_messages.waiting and _defer_in_order(
+            cluster, (sender, header, payloads)
+        ):
+            return
+        # The fast path: most messages are a RELAY, which its header bytes identify.
+        if header == RELAY and payloads:
+            member = cluster.members.get(sender.peer)
+            if member is not None and member.role is sender.role is Role.NODE:
+                cluster.relays.deliver(sender.peer, payloads)
+                return
+        _dispatch(cluster, sender, header, payloads)
+    except (RoleError, BreachError) as error:
+        if isinstance(error, ForeignError) and _defer_if_early(cluster, (sender, header, payloads)):
+            return
+        cluster.refused += 1
+        cluster.node.loop.is_dirty = True
+        cluster.rejections.ban(sender, str(error))
+    except Exception as error:  # A broken peer must not take this node down.
+        cluster.refused += 1
+        if cluster.refused < 100:
+            print(f"refused a message of node {sender.peer.hex()}: {error!r}", flush=True)
+            if not isinstance(error, errors.ZrayError):
+                traceback.print_exception(error)
+
+
+def _dispatch(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:
+    try:
+        message = decode(header, len(payloads))
+    except BreachError:
+        if cluster.rejections.read_other_version(sender, header):
+            return
+        raise
+    members, peer, kind = cluster.members, sender.peer, type(message)
+    represented_by = cluster.membership.nodes_represented_by
+    check_ids(message, represented_by(peer), represented_by(cluster.node.node_id))
+    if kind not in _RELAYED:
+        cluster.node.loop.is_dirty = True
+    if kind in members.open_handlers:
+        check_role(message, sender.role, peer)
+        members.open_handlers[kind](sender, message, *payloads)
+    elif (member := members.get(peer)) is not None:
+        if member.role is not Role.NODE or sender.role is not Role.NODE:
+            if not may_claim(sender.role, member.role):
+                raise RoleError(f"the key of a {sender.role} speaks for a {member.role}")
+            check_role(message, member.role, peer)
+        if kind not in members.handlers:
+            raise errors.RemoteProtocolError(f"this node has no component for {name_of(kind)}")
+        members.handlers[kind](peer, message, *payloads)
+    elif not cluster.has_left(peer):
+        raise errors.RemoteProtocolError("a message of a node that is not a member")
+
+
+def _defer_if_early(cluster: Cluster, message: LinkMessage) -> bool:
+    """Defer a message that may come from a successor. Return whether the caller must skip it.
+
+    A message from a lost node is dropped instead, like everything that it sends until it notices
+    the loss.
+    """
+    sender, header, _payloads = message
+    member = cluster.members.get(sender.peer)
+    if member is None:
+        is_void = (
+            sender.role is Role.NODE
+            and DECODER.type_of(header) not in cluster.members.open_handlers
+        )
+        cluster.refused += is_void and not cluster.has_left(sender.peer)
+        return is_void
+    return member.role is Role.NODE and cluster.deferred_messages.defer(message)
+
+
+def _defer_in_order(cluster: Cluster, message: LinkMessage) -> bool:
+    """Defer a message if earlier ones of its sender are deferred. Return whether it was.
+
+    GCS messages are never deferred: they may come from the same node, and the deferred messages
+    wait for them.
+    """
+    sender, header, _payloads = message
+    deferred, peer = cluster.deferred_messages, sender.peer
+    if peer not in deferred.waiting or DECODER.type_of(header) in cluster.members.open_handlers:
+        return False
+    is_deferred = deferred.append_if_deferring(message)
+    if is_deferred and deferred.overflows(peer):
+        cluster.node_lost(peer, "it has sent too much in the name of a dead node")
+    return is_deferred
