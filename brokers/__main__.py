@@ -47,6 +47,7 @@ def main() -> int:
     if arguments.what == "gcs":
         from .gcs.server import serve as serve_gcs
 
+        log_stream.log_to_stdout()
         return serve_gcs(
             arguments.dir,
             arguments.bind,
@@ -76,6 +77,7 @@ def main() -> int:
     user_limit = fds.raise_soft_limit()
     from .node_process import serve
 
+    log_stream.log_to_stdout()
     status, restart_settings = serve(arguments.dir, arguments.settings, arguments.ready_fd, zygote)
     sys.stdout.flush()
     sys.stderr.flush()

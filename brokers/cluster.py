@@ -12,6 +12,7 @@ the sender has lost each node, which lets the receiver notice a loss that it has
 
 from __future__ import annotations
 
+import logging
 import os
 from collections import Counter, deque
 from collections.abc import Callable
@@ -54,7 +55,6 @@ from .peers.rejections import Rejections
 from .peers.relay import Relays
 from .peers.successors import Successors
 from .processes.loop import SWEEP_S
-from .restart import end_incarnation
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
@@ -65,7 +65,10 @@ if TYPE_CHECKING:
     from .gcs_client.proxy import GcsProxy
     from .io_ports import ClusterIO
     from .node import Node
+    from .processes.loop import Loop
     from .processes.registry import Process
+
+_log = logging.getLogger(__name__)
 
 _BATCH_BYTES = 4 << 20
 _MESSAGE_BYTES = 4096
@@ -298,9 +301,7 @@ class Cluster:
     def _take_over(self, dead_nodes: list[bytes]) -> None:
         """Start the failover of dead nodes whose successor this node is."""
         for dead_node in dead_nodes:
-            print(
-                f"this node is the successor of node {dead_node.hex()}, which is dead", flush=True
-            )
+            _log.info(f"this node is the successor of node {dead_node.hex()}, which is dead")
             self.actor_failover.take_over(dead_node)
         self.actor_failover.finish_takeover()  # Not earlier, or a query would miss some actors.
         self.remote_objects.ownership_transfer.begin_failover()
@@ -478,7 +479,7 @@ class Cluster:
             self.actor_failover.node_joined(peer)
             for job in self._ended_jobs:  # A third node may have leased its workers for the job.
                 self.members.send(peer, peer_messages.JobEnded(job))
-        print(f"{role} {peer.hex()} at {address} is there", flush=True)
+        _log.info(f"{role} {peer.hex()} at {address} is there")
 
     def _losses_in(self, details: NodeDetails) -> int:
         """Return how often the sender of a LINK_HELLO has lost this node."""
@@ -526,7 +527,7 @@ class Cluster:
         if self.gcs_proxy is not None:
             self.gcs_proxy.on_link_closed(peer, member.address)
         self.membership.link_lost(peer, node.loop.now)
-        print(f"{member.role} {peer.hex()} is gone: {reason}", flush=True)
+        _log.info(f"{member.role} {peer.hex()} is gone: {reason}")
         cause = f"its node {peer.hex()} is gone: {reason}"
         for worker in node.scheduler.spillback.node_lost(peer):
             self.spillback_handlers.worker_lost(worker, cause)
@@ -590,3 +591,13 @@ class Cluster:
         self.deliveries.close()
         self.inbox.close()
         self.context.destroy(0)
+
+
+def end_incarnation(loop: Loop, reason: str, *, will_restart: bool) -> None:
+    """Stop a node that the cluster has given up on, and log whether it will restart."""
+    action = "restarts as a new node" if will_restart else "ends"
+    _log.warning(
+        f"this node {action}, all its actors and workers end: {reason}; to the rest of the"
+        " cluster it is dead"
+    )
+    loop.stop(f"fenced: {reason}")

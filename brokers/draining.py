@@ -15,6 +15,7 @@ that have not moved by then never will, and it does not wait at all if no other 
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -27,6 +28,8 @@ from .processes.loop import SWEEP_S
 
 if TYPE_CHECKING:
     from .cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 ANNOUNCE_S = 0.5
@@ -94,14 +97,14 @@ class Draining:
             return
         if self.is_terminating:
             timeout_s, force, self._is_final = self._sigterm_timeout_s, True, True
-        print(f"this node is leaving, in {timeout_s:g} s at the latest", flush=True)
+        _log.info(f"this node is leaving, in {timeout_s:g} s at the latest")
         self._begun_at, self._deadline = self._loop.now, self._loop.now + timeout_s
         self._force = force
         self._scheduler.remote_grants.set_draining(draining=True)
         self.tick()
 
     def _cancel(self) -> None:
-        print(f"this node stays: it still has {'; '.join(self.blockers())}", flush=True)
+        _log.warning(f"this node stays: it still has {'; '.join(self.blockers())}")
         self._deadline = None
         self._scheduler.remote_grants.set_draining(draining=False)
         self._announce(None)

@@ -9,6 +9,7 @@ new leader to the other nodes.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 
     from .cluster import Cluster
     from .gcs_client.process import GcsProcess
+
+_log = logging.getLogger(__name__)
 
 
 _LIST_LEARNERS_S = 2.0
@@ -170,9 +173,7 @@ class GcsService:
         if not is_new:
             return
         if leader != before:
-            print(
-                f"the cluster's GCS is at {leader or 'no known node'} now, term {term}", flush=True
-            )
+            _log.info(f"the cluster's GCS is at {leader or 'no known node'} now, term {term}")
             cluster.gcs.on_leader_changed()
         if source == self.leader_tracker.own:
             for member in list(cluster.members.values()):
@@ -183,9 +184,7 @@ class GcsService:
     def _on_located(self) -> None:
         """Join the cluster, and tell the linked nodes where its GCS is."""
         cluster = self._cluster
-        print(
-            f"the cluster's GCS is at {self.leader_tracker.leader or 'no known node'}", flush=True
-        )
+        _log.info(f"the cluster's GCS is at {self.leader_tracker.leader or 'no known node'}")
         cluster.gcs.on_located()
         for member in cluster.members.values():
             cluster.send_hello(member.link)
@@ -221,7 +220,7 @@ class GcsService:
         if self.local_replica is None:
             return
         change = "now keeps" if is_wanted else "no longer keeps"
-        print(f"this node {change} a replica of the GCS, as {by.hex()} asked", flush=True)
+        _log.info(f"this node {change} a replica of the GCS, as {by.hex()} asked")
         self.local_replica.remember(is_wanted=is_wanted)
         if self.registration is not None:
             self.registration.set_should_join(should_join=is_wanted)
@@ -238,7 +237,7 @@ class GcsService:
         )
         awaited = "" if gcs.is_joined else self.leader_tracker.describe_missing_quorum(linked)
         if awaited not in ("", self._awaited):
-            print(awaited, flush=True)
+            _log.warning(awaited)
         self._awaited = awaited
         if self._cluster.gcs_proxy is not None:
             self._cluster.gcs_proxy.process.has_other_voters = len(self.leader_tracker.voters) > 1
@@ -250,7 +249,7 @@ class GcsService:
             self.registration.tick(self._cluster.node.loop.now)
             self.registration.confirm()
             if self.registration.error not in ("", before):
-                print(f"the GCS process here waits: {self.registration.error}", flush=True)
+                _log.warning(f"the GCS process here waits: {self.registration.error}")
         known = [*self.leader_tracker.voters, *self._learners]
         if known != self._saved_seeds:
             self._saved_seeds = known
@@ -286,7 +285,7 @@ class GcsService:
         try:
             seed_addresses.save(keys.directory, voters)
         except OSError as error:
-            print(f"{keys.directory} can't have the voters' addresses: {error}", flush=True)
+            _log.warning(f"{keys.directory} can't have the voters' addresses: {error}")
 
     def is_handing_over(self, *, permanently: bool) -> bool:
         """Return whether a stopping node must keep running to transfer its GCS leadership or vote.

@@ -6,6 +6,7 @@ since. The operator's choice is saved in the node's directory and overrides --vo
 
 from __future__ import annotations
 
+import logging
 import os
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,8 @@ from zray.host.fsync import write_atomically
 
 if TYPE_CHECKING:
     from .cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 _SETTING_FILE = "node.voter"
 _SETTING_VALUES = {"yes": True, "no": False}
@@ -40,9 +43,7 @@ class LocalReplica:
         try:
             write_atomically(self._path, b"yes" if is_wanted else b"no", sync=False)
         except OSError as error:
-            print(
-                f"{self._path} can't be written, the next start will not know: {error}", flush=True
-            )
+            _log.warning(f"{self._path} can't be written, the next start will not know: {error}")
 
     def start(self, *, bootstraps: bool = False, wait: bool = False) -> None:
         """Start the GCS process.

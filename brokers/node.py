@@ -35,9 +35,9 @@ that started the node dies, the node stops.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import time
-import traceback
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -104,6 +104,8 @@ if TYPE_CHECKING:
     from .cluster import Cluster
     from .io_ports import NodeIO
     from .lineage.local_tables import LocalTables
+
+_log = logging.getLogger(__name__)
 
 _TICK_S = 0.01
 _TICK_MIN_S = 0.002
@@ -399,9 +401,8 @@ class Node:
         """Count and log an invalid message from a process."""
         self._malformed += 1
         if self._malformed < 100:
-            print(f"refused a message of {process}: {error!r}", flush=True)
-            if not isinstance(error, errors.ZrayError):
-                traceback.print_exception(error)  # A bug in the node, unless the sender is hostile.
+            bug = None if isinstance(error, errors.ZrayError) else error
+            _log.warning(f"refused a message of {process}: {error!r}", exc_info=bug)
 
     def _run_timers(self) -> None:
         now = self.loop.now
@@ -608,7 +609,7 @@ class Node:
         """Retry a fork later that has failed for lack of descriptors or memory."""
         if self.loop.now > self._fork_warned_at + _FORK_WARNING_S:
             self._fork_warned_at = self.loop.now
-            print(f"a worker can't be started now: {error}", flush=True)
+            _log.warning(f"a worker can't be started now: {error}")
         self._deferred_forks.append(command)
 
     def process_died(self, process_id: bytes, reason: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import json
+import logging
 import os
 import re
 import shutil
@@ -47,6 +48,8 @@ from .restart import ENDING_SIGNALS, settings_for_restart
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
 
+_log = logging.getLogger(__name__)
+
 
 _GC_THRESHOLD = 20_000
 """The threshold of the youngest garbage collector generation, in net allocations."""
@@ -67,19 +70,19 @@ def serve(
         report = _write_report(node, settings)
     except (errors.ZrayError, OSError, ValueError) as error:
         text = f"{type(error).__name__}: {error}"
-        print(f"the node did not start: {text}")
+        _log.warning(f"the node did not start: {text}")
         _send_report(ready_fd, {"error": text})
         return 1, None
     for signum in ENDING_SIGNALS:
         signal.signal(signum, lambda number, _frame: _on_signal(node, number))
     node.on_ready = lambda: _report_ready(node, report, ready_fd)
-    print(f"node {node.node_id.hex()} runs in {directory}, pid {os.getpid()}")
+    _log.info(f"node {node.node_id.hex()} runs in {directory}, pid {os.getpid()}")
     _tune_gc()
     crashed = True
     try:
         node.run()
         crashed = False
-        print(f"node {node.node_id.hex()} has ended: {node.loop.stopping}")
+        _log.info(f"node {node.node_id.hex()} has ended: {node.loop.stopping}")
         if node.on_ready is not None:
             last_output = node_directory.crash_traceback(directory) or _last_line(directory)
             why = f"the node ended before it was ready: {node.loop.stopping}{last_output}"
@@ -239,7 +242,7 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
         for directory in {node.directory, node.journal_directory}:
             node_port.save(directory, cluster.inbox.port)
     except OSError as error:
-        print(f"started again, this node will have another port: {error}")
+        _log.warning(f"started again, this node will have another port: {error}")
     if node.role is Role.NODE:
         cluster.gcs_service.local_replica = replica = LocalReplica(cluster)
         if settings.get("head") or replica.is_wanted(default=bool(settings.get("voter"))):

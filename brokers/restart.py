@@ -15,24 +15,13 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING:
-    from .processes.loop import Loop
+    pass
 
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 """The signals that ask a node to stop."""
 
 _ADDRESSES_MAX = 16
 """The number of former members that a restarted node dials. At least one should be alive."""
-
-
-def end_incarnation(loop: Loop, reason: str, *, will_restart: bool) -> None:
-    """Stop a node that the cluster has given up on, and log whether it will restart."""
-    action = "restarts as a new node" if will_restart else "ends"
-    print(
-        f"this node {action}, all its actors and workers end: {reason}; to the rest of the"
-        " cluster it is dead",
-        flush=True,
-    )
-    loop.stop(f"fenced: {reason}")
 
 
 def settings_for_restart(

@@ -19,6 +19,6 @@ Files (P = pure state machine, S = does I/O):
     lease_enforcement.py    S  the I/O layer of leases and fencing
     journal_replication.py  S  replicates the journals of actors to a second node
     journal_copies.py       P  restores the second copy of a journal, and reports missing copies
-    journal_gc.py           P  deletes the journals of dead actors
+    journal_gc.py           S  deletes the journals of dead actors
     spec_replication.py     P  replicates actor specs to the successor, for failover
 """

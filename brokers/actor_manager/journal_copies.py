@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from zray.protocol.ids import ActorId, NodeId
 
-from ..processes.loop import SWEEP_S
 from .manager import ALIVE, Actor
 
 if TYPE_CHECKING:
@@ -29,7 +28,6 @@ class JournalCopies:
         self._linked, self._membership = cluster.members, cluster.membership
         self._owned: dict[ActorId, Actor] = {}
         """This node's actors with survives="node"."""
-        cluster.node.loop.call_every(SWEEP_S, self.tick)
 
     def actor_changed(self, actor_id: ActorId) -> None:
         """Start or stop replication after an actor of this node has started, moved or died."""

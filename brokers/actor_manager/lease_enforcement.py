@@ -7,6 +7,7 @@ workers whose lease has expired.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,8 @@ from .manager import Start
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _TICK_S = 0.1
@@ -109,11 +112,11 @@ class LeaseEnforcement:
         if now >= self.leases.own_until:
             if self._suspended_since is None:
                 self._suspended_since = now
-                print("the lease of this node is not renewed: its actors are paused", flush=True)
+                _log.warning("the lease of this node is not renewed: its actors are paused")
         elif self._suspended_since is not None:
             lasted_s = now - self._suspended_since
             self._suspended_since = None
-            print(f"the lease is renewed: actors resume after {lasted_s:.1f} s", flush=True)
+            _log.info(f"the lease is renewed: actors resume after {lasted_s:.1f} s")
 
     def may_run(self, owner_node: NodeId) -> bool:
         """Return whether the actors of an owner node may run here now."""
@@ -136,10 +139,7 @@ class LeaseEnforcement:
         if slot is None:
             free = set(range(_UNGUARDED + 1, SLOTS)) - set(self._slots.values())
             if not free:
-                print(
-                    f"worker {worker.hex()} ends: {SLOTS} nodes already have actors here",
-                    flush=True,
-                )
+                _log.warning(f"worker {worker.hex()} ends: {SLOTS} nodes already have actors here")
                 self._workers.kill(worker)
                 return
             slot = self._slots[owner_node] = min(free)
@@ -175,9 +175,8 @@ class LeaseEnforcement:
         held = self._buffered.setdefault(worker, [])
         held.append((header, payloads))
         if len(held) > _BUFFERED_MESSAGES_MAX:
-            print(
-                f"worker {worker.hex()} ends: its actor's owner node does not renew its lease",
-                flush=True,
+            _log.warning(
+                f"worker {worker.hex()} ends: its actor's owner node does not renew its lease"
             )
             self._workers.kill(worker)
         return True

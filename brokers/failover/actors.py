@@ -9,6 +9,7 @@ actors that it does not know.
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from zray.protocol import peer_messages
@@ -22,6 +23,8 @@ from .actor_adoption import WorkerFailover
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 _MARGIN_S = 1.0
 """Unknown actors' names are freed this long after the last lease that could cover them has expired.
@@ -189,7 +192,7 @@ class ActorFailover:
         self.worker_failover.replay_messages()
         self._end_orphans()
         node.loop.call_at(self._membership.dead_leases_end_at + _MARGIN_S, self._free_names)
-        print(f"{len(actors)} actors of node {owner_node.hex()} go on under this one", flush=True)
+        _log.info(f"{len(actors)} actors of node {owner_node.hex()} go on under this one")
 
     def finish_takeover(self) -> None:
         """Start serving requests for the actors that take_over() has registered."""
@@ -227,6 +230,7 @@ class ActorFailover:
         """Run the periodic cleanup after failovers."""
         self.refresh_owners()
         self.worker_failover.tick()
+        self._cluster.journal_copies.tick()
         membership = self._membership
         if self._taken_over:
             self._end_orphans()

@@ -7,6 +7,7 @@ the supervisors' names. A child process creates the new supervisors, because onl
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
 from collections.abc import Callable
@@ -19,6 +20,8 @@ from ..processes.loop import SWEEP_S
 
 if TYPE_CHECKING:
     from ..node import Node
+
+_log = logging.getLogger(__name__)
 
 
 Restart = Callable[[list[str]], "subprocess.Popen[bytes]"]
@@ -79,11 +82,11 @@ class LostJobs:
 
     async def _restart(self, restart: Restart, lost: list[str]) -> bool:
         """Run the child process, and return whether it has succeeded."""
-        print(f"these jobs have lost their supervisors: {', '.join(lost)}", flush=True)
+        _log.warning(f"these jobs have lost their supervisors: {', '.join(lost)}")
         try:
             self._child = restart(lost)
         except (OSError, ValueError) as error:
-            print(f"the jobs can't be restarted now: {error}", flush=True)
+            _log.warning(f"the jobs can't be restarted now: {error}")
             return False
         while (status := self._child.poll()) is None:
             await self._node.loop.sleep(SWEEP_S)

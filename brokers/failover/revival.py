@@ -12,6 +12,7 @@ lost actor if its own copy is usable (revival_policy.py, journal_claims.py).
 from __future__ import annotations
 
 import contextlib
+import logging
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -39,6 +40,8 @@ from .revival_texts import delete_advice, why_away, why_foreign
 if TYPE_CHECKING:
     from ..cluster import Cluster
     from ..node import Node
+
+_log = logging.getLogger(__name__)
 
 _RETRY_S = 0.5
 _RETRY_MAX_S = 16.0
@@ -143,7 +146,7 @@ class Revival:
                 await self.catalog.update(key, actor, changes)
                 self._final_writes.discard(actor)
             except errors.ZrayError as error:
-                self._log(f"the end of actor {actor.hex()} is not recorded yet: {error}")
+                self._log_once(f"the end of actor {actor.hex()} is not recorded yet: {error}")
                 await self._node.loop.sleep(_RETRY_S)
 
     async def _write(self, actor: ActorId, changes: dict[str, Any]) -> None:
@@ -152,7 +155,7 @@ class Revival:
         except errors.ZrayError as error:
             is_committed, reason = False, str(error)
         if not is_committed and actor in self._keys:
-            self._log(f"actor {actor.hex()} cannot update its journal's record: {reason}")
+            self._log_once(f"actor {actor.hex()} cannot update its journal's record: {reason}")
         self._sets.on_written(actor, changes, is_committed=is_committed)
 
     async def _update_record(self, actor: ActorId, changes: dict[str, Any]) -> bool:
@@ -289,7 +292,7 @@ class Revival:
             if self._node.loop.now > attempts.next_at + 2 * _RETRY_MAX_S:
                 del self._attempts[key]
         for problem in self.problems():
-            self._log(problem)
+            self._log_once(problem)
         self.changed.notify_all()
 
     def close(self) -> None:
@@ -321,7 +324,7 @@ class Revival:
             ):
                 store.write_manifest(manifest)
         except OSError as error:
-            self._log(f"the manifest of {record.label} cannot be written: {error}")
+            self._log_once(f"the manifest of {record.label} cannot be written: {error}")
 
     def _check_record(self, store: JournalStore, record: JournalRecord) -> None:
         node = self._node
@@ -371,7 +374,7 @@ class Revival:
                 try:
                     store.remove(actor)
                 except OSError as error:
-                    self._log(f"a retained journal cannot be accessed: {error}")
+                    self._log_once(f"a retained journal cannot be accessed: {error}")
 
     # -- reviving --------------------------------------------------------------------------------
 
@@ -416,7 +419,7 @@ class Revival:
         except errors.ZrayError as error:
             attempts.problem = str(error)
         except OSError as error:
-            self._log(f"a retained journal cannot be accessed: {error}")
+            self._log_once(f"a retained journal cannot be accessed: {error}")
 
     async def _revive(
         self, store: JournalStore, attempts: _Attempts, key: bytes, seen: Snapshot
@@ -474,7 +477,7 @@ class Revival:
             journal_node=node.node_id,
             may_move=record.details.get("survives") == "node" or not fits or attempts.count > 2,
         )
-        print(f"{record.label} is revived from its journal as {record.actor.hex()}", flush=True)
+        _log.info(f"{record.label} is revived from its journal as {record.actor.hex()}")
         self.changed.notify_all()
 
     # -- reporting -------------------------------------------------------------------------------
@@ -505,12 +508,12 @@ class Revival:
         attempts = self._attempts.get(key)
         return "" if attempts is None else attempts.problem
 
-    def _log(self, line: str) -> None:
+    def _log_once(self, line: str) -> None:
         if line not in self._logged:
             if len(self._logged) > 10_000:
                 self._logged.clear()
             self._logged.add(line)
-            print(line, flush=True)
+            _log.warning(line)
 
 
 def _arguments_of(path: str) -> bytes:

@@ -14,6 +14,7 @@ and reads no clock.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -49,6 +50,8 @@ from .commands import Command
 from .leader import Leader
 from .snapshot import SnapshotReceiver, SnapshotSender
 from .watches import Send
+
+_log = logging.getLogger(__name__)
 
 READY_S = 1.0
 """A learner can be promoted only if it has responded within this time."""
@@ -209,9 +212,8 @@ class RaftNode:
         if message.sender not in self._foreign_members:
             self._foreign_members.add(message.sender)
             where = message.address.removeprefix("tcp://")
-            print(
-                f"ignoring the GCS process at {where}: {cluster_mismatch_text(theirs, ours)}",
-                flush=True,
+            _log.warning(
+                f"ignoring the GCS process at {where}: {cluster_mismatch_text(theirs, ours)}"
             )
         return False
 
@@ -305,7 +307,7 @@ class RaftNode:
             try:
                 self._store.replace(rows, chunk.revision, index=last_index, term=last_term)
             except GcsUnavailableError as error:
-                print(f"the leader's snapshot can't be written: {error}", flush=True)
+                _log.warning(f"the leader's snapshot can't be written: {error}")
                 return  # The leader retransmits the chunk.
             self.raft.on_snapshot_installed(stored_config(self._store))
         self._send_messages([Message(leader, self.raft.term, InstallSnapshotResponse(number))])
@@ -324,7 +326,7 @@ class RaftNode:
                 # Every message causes a retry, so log each error once.
                 if str(error) != self._write_error:
                     self._write_error = str(error)
-                    print(f"nothing can be written now: {error}", flush=True)
+                    _log.warning(f"nothing can be written now: {error}")
                 raft.discard_messages()
                 # A sole voter can lead without storing its vote.
                 if entries or not raft.is_sole_voter:

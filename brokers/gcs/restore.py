@@ -24,6 +24,7 @@ from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts
+from zray.host.log_stream import log_to_stdout
 from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.journal_records import CATALOG_ID_KEY
 
@@ -197,4 +198,5 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    log_to_stdout()
     sys.exit(main(sys.argv[1:]))

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import gc
 import json
+import logging
 import os
 import random
 import signal
@@ -49,6 +50,8 @@ from .proxied_clients import (
 )
 from .raft_node import RaftNode
 from .wire import is_renewal
+
+_log = logging.getLogger(__name__)
 
 _BATCH_MESSAGES = 4000
 _HISTORY_LEN = 100_000
@@ -305,7 +308,7 @@ class GcsServer:
     def _log(self, text: str) -> None:
         self._log_lines += 1
         if self._log_lines <= _LOG_LINES_MAX:
-            print(text)
+            _log.warning(text)
 
     def close(self) -> None:
         """Close the endpoint and the tables. Every acknowledged write is on disk."""
@@ -381,14 +384,14 @@ def serve(
     }
     _write_report(directory, report)
     _report(report, ready_fd)
-    print(f"the GCS serves {directory} at {link.endpoint}, pid {os.getpid()}")
+    _log.info(f"the GCS serves {directory} at {link.endpoint}, pid {os.getpid()}")
     gc.freeze()  # Modules and loaded data stay for good, so the garbage collector can skip them.
     try:
         server.run()
     except errors.GcsError as error:
-        print(f"the GCS has ended: {error}")
+        _log.warning(f"the GCS has ended: {error}")
         return 1
-    print(f"the GCS has ended: {server.stopping}")
+    _log.info(f"the GCS has ended: {server.stopping}")
     return 0
 
 
@@ -414,12 +417,12 @@ def _write_report(directory: str, report: dict[str, Any]) -> None:
         temporary.write_text(json.dumps(report))
         temporary.replace(path)
     except OSError as error:  # A full disk must not keep the GCS from serving reads.
-        print(f"{path} can't be written: {error}")
+        _log.warning(f"{path} can't be written: {error}")
 
 
 def _report(report: dict[str, Any], ready_fd: int) -> None:
     try:
         os.write(ready_fd, json.dumps(report).encode() + b"\n")
     except BrokenPipeError:
-        print("no process is waiting for the GCS's startup report")
+        _log.warning("no process is waiting for the GCS's startup report")
     os.close(ready_fd)

@@ -33,7 +33,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import traceback
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -547,5 +547,5 @@ def _error_reply(error: Exception) -> list[Any]:
         return [False, ["refused", str(error)]]
     # A command that hits a bug must not crash the GCS: the client would send it again to the next
     # GCS process.
-    traceback.print_exception(error)
+    logging.getLogger(__name__).error("a GCS command has failed", exc_info=error)
     return [False, ["internal", f"{type(error).__name__}: {error}"]]

@@ -7,6 +7,7 @@ node creates the row, and makes the voters' nodes authorities.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -19,6 +20,8 @@ from ..gcs import commands as gcs_commands
 from ..gcs.commands import KEYS_TABLE
 from .session import GcsSession
 from .watches import RangeUpdate
+
+_log = logging.getLogger(__name__)
 
 _KEY = b"list"
 
@@ -63,9 +66,9 @@ class AclSync:
             try:
                 self._agreed = parse_acl(unpack_plain(self._row))
             except (SecurityError, RemoteProtocolError) as error:
-                print(f"the cluster's list of keys is invalid: {error}", flush=True)
+                _log.warning(f"the cluster's list of keys is invalid: {error}")
         if self._agreed is not None and self._keys.apply_agreed(self._agreed):
-            print(f"version {self._agreed.version} of the list of keys is in force", flush=True)
+            _log.info(f"version {self._agreed.version} of the list of keys is in force")
         self.tick()
 
     def tick(self) -> None:

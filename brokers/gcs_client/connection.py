@@ -9,6 +9,7 @@ Updates of the GCS's node table go to brokers/peers/membership.py, which decides
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +34,8 @@ from .watches import RangeUpdate
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _TICK_S = 0.1
@@ -146,7 +149,7 @@ class GcsConnection:
         try:
             self.session.on_frame(frame, self._loop.now)
         except errors.RemoteProtocolError as error:
-            print(f"the GCS has sent a malformed message: {error}", flush=True)
+            _log.warning(f"the GCS has sent a malformed message: {error}")
         self._cluster.perform_membership()
 
     def on_leader_changed(self) -> None:
@@ -207,7 +210,7 @@ class GcsConnection:
             self.successor_registration.on_joined(incarnation)
             self.tables.on_joined(self._loop.now)
         elif not isinstance(error, (errors.GcsFencedError, errors.GcsSessionLostError)):
-            print(f"the GCS does not take this node in: {error}", flush=True)
+            _log.warning(f"the GCS does not take this node in: {error}")
 
     def _on_session_lost(self, error: errors.GcsError) -> None:
         if isinstance(error, errors.GcsFencedError):
@@ -216,7 +219,7 @@ class GcsConnection:
         self._membership.session_lost(self._loop.now)
         if self._membership.must_end:
             return
-        print(f"the session with the GCS has ended: {error}; joining again", flush=True)
+        _log.warning(f"the session with the GCS has ended: {error}; joining again")
         self._join()
 
     # -- the node table --------------------------------------------------------------------------

@@ -7,6 +7,7 @@ itself is stored in brokers/lineage/local_tables.py.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -20,6 +21,8 @@ from ..processes.loop import SWEEP_S
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _OWNER_TIMEOUT_S = 1.0
@@ -170,7 +173,7 @@ class RemoteFunctions:
         failure = errors.ClusterError(
             f"the code of function {function.hex()} of job {job} is not to be found: {reason}"
         )
-        print(failure, flush=True)
+        _log.warning(failure)
         waiting = self._processes.waiting_for_function.pop(function, [])
         for process in waiting:
             if self._node.job_of(process) == job:

@@ -8,6 +8,7 @@ the node by at most _TIMEOUT_S.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +18,8 @@ from ..gcs import commands as gcs_commands
 from ..gcs.commands import Command, VoterStatus
 from .leader_tracker import LeaderTracker
 from .session import Done
+
+_log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 1.0
 _RETRY_S = 0.1
@@ -111,7 +114,7 @@ class VoterHandover:
         self._is_done = True
 
     def _fail(self, error: GcsError) -> None:
-        print(f"the cluster's tables are not handed over: {error}", flush=True)
+        _log.warning(f"the cluster's tables are not handed over: {error}")
         self._removal_error = None
         self._finish()
 

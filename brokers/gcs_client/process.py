@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import socket
 import subprocess
@@ -28,6 +29,8 @@ from zray.protocol.limits import NODE_START_TIMEOUT_S
 
 from ..gcs.proxied_clients import START_BOOTSTRAP, START_JOIN
 from .watchdog import STOPPED, STOPPED_S, Watchdog
+
+_log = logging.getLogger(__name__)
 
 _FIRST_START_S = NODE_START_TIMEOUT_S - 5.0
 """The node reports a GCS that does not start just before its launcher gives up on the node."""
@@ -234,20 +237,20 @@ class GcsProcess:
         process.close_ready()
         report = json.loads(process.report or b'{"error": "it ended before it was ready"}')
         if report.get("error"):
-            print(f"the GCS did not start: {report['error']}", flush=True)
+            _log.warning(f"the GCS did not start: {report['error']}")
         else:
             self._is_serving = True
             self.voter = bytes.fromhex(report["voter"])
             self.cluster = report["cluster"]
             self._watchdog.on_activity(self._ticked_at)
             self._retry_s = _RETRY_S
-            print(f"the GCS process {report['pid']} runs", flush=True)
+            _log.info(f"the GCS process {report['pid']} runs")
 
     def _on_exit(self) -> None:
         """Handle the closing of the process's socket: the process is dead or exiting."""
         if self._current is not None and not self._stopping:
             pid = self._current.child.pid
-            print(f"the GCS process {pid} has ended; it is started again", flush=True)
+            _log.warning(f"the GCS process {pid} has ended; it is started again")
         self._drop_current()
         self._retry_at = 0.0
 
@@ -325,7 +328,7 @@ class GcsProcess:
             return
         pid = process.child.pid
         text = f"the GCS process {pid} has said nothing for {silent_s:.1f} s: it is replaced"
-        print(text, flush=True)
+        _log.warning(text)
         self._watchdog.on_replaced(now)
         self._drop_current()
         self._retry_at = now

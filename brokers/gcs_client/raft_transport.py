@@ -8,6 +8,7 @@ closes, the GCS process is notified at once, so that it can start an election ea
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
@@ -25,6 +26,8 @@ from .frames import FRAGMENT_BYTES, Reassembler, split_frame
 if TYPE_CHECKING:
     from zray.net.peer_dealers import PeerDealers
     from zray.net.peer_router import Sender
+
+_log = logging.getLogger(__name__)
 
 _UNCONNECTED_FRAMES_MAX = 16
 """The frames to queue for a voter that is not connected yet."""
@@ -120,7 +123,7 @@ class RaftTransport:
             self._links.connect(address.encode(), address, self._expected_at(address))
         except SecurityError as error:
             if self._refused.get(address) != str(error):
-                print(f"the GCS process at {address} is not dialled: {error}", flush=True)
+                _log.warning(f"the GCS process at {address} is not dialled: {error}")
             self._refused[address] = str(error)
             return False
         return True

@@ -12,6 +12,7 @@ is reachable. Every request gets exactly one reply, which may be an error.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -44,6 +45,8 @@ from .shared_tables import (
 if TYPE_CHECKING:
     from ..actor_manager.manager import Actor
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _RETRY_S = 0.1
@@ -105,7 +108,7 @@ class GcsTables:
             return  # After a lost session, on_joined() sends the current state again.
         self.failures += 1
         if self.failures < 20:
-            print(f"the GCS has refused an update: {error}", flush=True)
+            _log.warning(f"the GCS has refused an update: {error}")
 
     # -- named actors ----------------------------------------------------------------------------
 
@@ -358,7 +361,7 @@ class GcsTables:
                 await self._node.loop.sleep(_RETRY_S)
             elif self._registered.pop(actor, None) is not None:
                 cause = f"the GCS lost its tables, and gave the name to actor {holder.hex()}"
-                print(f"actor {actor.hex()} ends: {cause}", flush=True)
+                _log.warning(f"actor {actor.hex()} ends: {cause}")
                 self._node.actor_manager.kill(actor, cause, no_restart=True, lost=True)
 
 

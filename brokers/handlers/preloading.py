@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from ..node import Node
     from ..processes.registry import Process
     from ..processes.worker_pool import WorkerProcess
+
+_log = logging.getLogger(__name__)
 
 
 def start_for_node(node: Node, node_env: dict[str, Any] | None) -> None:
@@ -46,7 +49,7 @@ def worker_forked(node: Node, worker: WorkerProcess) -> None:
 
 def imports_ended(node: Node, job: str, warning: str) -> None:
     if warning:
-        print(warning, flush=True)
+        _log.warning(warning)
         node.log_forwarder.warn(job, warning)
     if not job:
         node.scheduler.replace_fresh_workers()

@@ -8,6 +8,7 @@ continues in memory, except that it refuses writes to the key-value table.
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -42,6 +43,8 @@ from ..telemetry.events import EventRing, packed_len
 from ..telemetry.metrics import Metrics
 from ..telemetry.task_stats import Failures, FunctionStats
 from .job_logs import FlushedRange, JobLogs
+
+_log = logging.getLogger(__name__)
 
 STATES = {
     "PENDING": "pending",
@@ -537,7 +540,7 @@ class LocalTables:
     def _log_write_failure(self, subject: str, error: GcsError) -> None:
         self.write_failures += 1
         if self.write_failures <= _LOGGED_FAILURES_MAX:
-            print(f"{subject} can't be written: {error}", flush=True)
+            _log.warning(f"{subject} can't be written: {error}")
 
     def statistics(self) -> dict[str, Any]:
         """Return sizes for status and metrics."""
@@ -555,24 +558,20 @@ class LocalTables:
     def close(self, now: float) -> None:
         """Flush and close. A node that is not durable skips the final write of its tables."""
         if self._fsync_thread is not None and not self._fsync_thread.close():
-            print(
-                "the disk hangs: the data that it has not written yet is lost with this node",
-                flush=True,
+            _log.warning(
+                "the disk hangs: the data that it has not written yet is lost with this node"
             )
             # LMDB must not be closed while a thread is inside it. The process is ending anyway.
             return
         if self.durable:
             self.write()
             if not self.store.flush():
-                print(
-                    f"{self.store.buffered_keys} keys are lost: the disk accepts no writes",
-                    flush=True,
+                _log.warning(
+                    f"{self.store.buffered_keys} keys are lost: the disk accepts no writes"
                 )
         self.lineage.close()
         for close in (partial(self.events.close, now), self.store.store.close):
             try:
                 close(sync=self.durable)
             except GcsError as error:
-                print(
-                    f"some data could not be written at the end of this node: {error}", flush=True
-                )
+                _log.warning(f"some data could not be written at the end of this node: {error}")

@@ -11,6 +11,7 @@ process's messages until the lineage of the references in them is replicated.
 
 from __future__ import annotations
 
+import logging
 import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -31,6 +32,8 @@ from .replication import SETTLE_S, EndLineage, LineageReplication, SendLineage
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _SUBMISSION_WAIT_S = 0.002
@@ -251,7 +254,7 @@ class LineageReplicas:
             stored_end = log.flush()
         except errors.GcsError as error:
             self.failures += 1
-            print(f"lineage of node {node.hex()} can't be kept: {error}", flush=True)
+            _log.warning(f"lineage of node {node.hex()} can't be kept: {error}")
             stored_end = positions[0]
         self._members.send(node, peer_messages.LineageAck(message.job, stored_end))
 
@@ -290,10 +293,9 @@ class LineageReplicas:
             ):
                 for job, replica in replicas.items():
                     replica.sealed = True
-                    print(
+                    _log.info(
                         f"the lineage of job {job or 'none'} on node {node.hex()}, incarnation"
-                        f" {incarnation}, ends at {replica.log.next_position}: its node is dead",
-                        flush=True,
+                        f" {incarnation}, ends at {replica.log.next_position}: its node is dead"
                     )
         sealed = [
             key

@@ -7,6 +7,7 @@ outgoing messages (borrow_barrier.py).
 
 from __future__ import annotations
 
+import logging
 import os
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -33,6 +34,8 @@ from .ownership_transfer import OwnershipTransfer
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _PRUNE_STEP = 500
@@ -188,9 +191,8 @@ class RemoteObjects:
             if now - early.since >= _CONNECT_TIMEOUT_S + self._membership.extra_wait_s
             or self._membership.is_dead(node)
         ]:
-            print(
-                f"node {node.hex()} did not connect: the messages that waited for it are dropped",
-                flush=True,
+            _log.warning(
+                f"node {node.hex()} did not connect: the messages that waited for it are dropped"
             )
             self.node_lost(node)
         for object_id in self._deferred_pulls.take_failed(now, self._is_connecting):

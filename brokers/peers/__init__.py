@@ -1,10 +1,11 @@
 """The other nodes: membership, validation of their messages, and relaying between processes.
 
 The peer links themselves, with their keys and sockets, are in zray/net/peer_dealers.py and
-zray/net/peer_router.py. Messages are dispatched in dispatch.py.
+zray/net/peer_router.py.
 
 Files (P = pure state machine, S = does I/O):
-    members.py            S  the linked nodes, and sending to them
+    members.py            S  the linked nodes, with messages, requests and their handlers
+    dispatch.py           S  passes each incoming message to its handler
     membership.py         P  follows the GCS node table and this node's own lease
     successors.py         P  resolves the owner node of an id across failovers
     deferred_messages.py  P  buffers a successor's messages until the GCS confirms the failover

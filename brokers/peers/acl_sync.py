@@ -10,6 +10,7 @@ key to expect when it dials.
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
@@ -25,6 +26,8 @@ from .validation import BreachError
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _ADDRESSES_MAX = 10_000
@@ -90,11 +93,9 @@ class KeyListSharing:
         if not is_authority:
             # This need not be a breach: the sender may have become an authority after these keys
             # were made, and all earlier authorities may be gone.
-            print(
-                f"the list of keys stays as it is: {sender.address} may not change it", flush=True
-            )
+            _log.warning(f"the list of keys stays as it is: {sender.address} may not change it")
         elif keys.apply_received(message.acl, sender.key):
-            print(f"version {keys.acl.version} of the list of keys is in force", flush=True)
+            _log.info(f"version {keys.acl.version} of the list of keys is in force")
 
     def is_authority(self, key: bytes) -> bool:
         """Return whether the holder of a key may change the list."""
@@ -109,7 +110,7 @@ class KeyListSharing:
             self._inbox.tick()
         except errors.SecurityError as error:
             if str(error) != self.error:
-                print(f"no new peer is let in: {error}", flush=True)
+                _log.warning(f"no new peer is let in: {error}")
             self.error = str(error)
         else:
             self.error = ""

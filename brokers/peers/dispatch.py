@@ -6,7 +6,7 @@ only the messages of Members.on_any_peer().
 
 from __future__ import annotations
 
-import traceback
+import logging
 from typing import TYPE_CHECKING
 
 from zray import errors
@@ -20,6 +20,8 @@ from .validation import DECODER, BreachError, ForeignError, RoleError, check_ids
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 _RELAYED = frozenset((Relay, GcsRaft))
 """The messages that only pass through this node and change none of its state."""
@@ -52,9 +54,8 @@ def handle(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Paylo
     except Exception as error:  # A broken peer must not take this node down.
         cluster.refused += 1
         if cluster.refused < 100:
-            print(f"refused a message of node {sender.peer.hex()}: {error!r}", flush=True)
-            if not isinstance(error, errors.ZrayError):
-                traceback.print_exception(error)
+            bug = None if isinstance(error, errors.ZrayError) else error
+            _log.warning(f"refused a message of node {sender.peer.hex()}: {error!r}", exc_info=bug)
 
 
 def _dispatch(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:

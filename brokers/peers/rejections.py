@@ -8,6 +8,7 @@ peer that has not presented a member's key.
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +31,8 @@ from .validation import RoleError
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
 
 
 _MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
@@ -68,7 +71,7 @@ class Rejections:
                 return
             self.by_address[self._members.joining[link]] = reason
         where = link.decode() if link.startswith(b"tcp:") else link.hex()
-        print(f"the link to {where} was refused: {reason}", flush=True)
+        _log.warning(f"the link to {where} was refused: {reason}")
 
     def accepted_by_peer(self, link: bytes) -> None:
         """Record that a dialled peer has accepted this node's key."""
@@ -141,7 +144,7 @@ class Rejections:
         self.count += 1
         peer = sender.peer, sender.key
         if peer not in self._banned:
-            print(f"{sender.peer.hex()} at {sender.address} is shut out: {reason}", flush=True)
+            _log.warning(f"{sender.peer.hex()} at {sender.address} is shut out: {reason}")
         self._banned[peer] = reason
         while len(self._banned) > _BANNED_MAX:
             self._banned.popitem(last=False)

@@ -10,6 +10,7 @@ decide anything. All durable state is in the table, so the next coordinator cont
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -26,6 +27,8 @@ from . import coordinator, transactions
 from .coordinator import Coordinator
 from .store import GroupStore
 from .table import GroupTable, Term
+
+_log = logging.getLogger(__name__)
 
 
 class CoordinatorElection:
@@ -146,7 +149,7 @@ class CoordinatorElection:
             self._spillback.table, epoch=term.epoch, records=self._table.records()
         )
         self._changed = dict.fromkeys(self._table.specs)
-        print(f"this node coordinates placement groups, in term {term.epoch}", flush=True)
+        _log.info(f"this node coordinates placement groups, in term {term.epoch}")
 
     def _step_down(self) -> None:
         """Step down, after another node has won the term or a write had an unknown result."""

@@ -4,7 +4,9 @@ Workers are forked from a zygote that has already imported everything, so a new 
 milliseconds.
 
 Files (P = pure state machine, S = does I/O):
-    loop.py            S  the event loop's poller, clock and wakeup
+    loop.py            S  the event loop's poller, clock, timers and coroutines
+    futures.py         P  the futures that those coroutines await
+    requests.py        S  matches replies to requests
     worker_pool.py     S  the zygote and the worker processes: fork, output, signals, exit
     hash_seed.py       S  one PYTHONHASHSEED for all workers of a cluster
     jobs.py            P  the job and the owner in a worker's environment
@@ -14,7 +16,6 @@ Files (P = pure state machine, S = does I/O):
     deferred_calls.py  S  defers RPCs that name an object or actor that is not known yet
     exit_status.py     S  reads the exit status of drivers
     handshake.py       S  accepts new connections and validates their HELLO
-    validation.py      P  validates the fields of a process's messages
     outcomes.py        S  serializes errors that arise in the node
     log_forwarding.py  S  forwards worker output to drivers, and folds repeated lines
     log_rotation.py    S  bounds the size of a long-running node's log files

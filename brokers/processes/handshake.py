@@ -8,6 +8,7 @@ bytes.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated
@@ -31,6 +32,8 @@ from zray.protocol.specs import ScriptModulesRow
 from .loop import Loop
 from .registry import Processes
 from .worker_pool import WorkerPool
+
+_log = logging.getLogger(__name__)
 
 _REPORTED_MAX = 5
 _REASONS_MAX = 20
@@ -205,7 +208,7 @@ class Handshakes:
         # A flood of connections must neither fill the disk nor hide the other reasons.
         if reported < _REPORTED_MAX and len(self._reported) < _REASONS_MAX:
             self._reported[summary] = reported + 1
-            print(f"refused {count} connections: {reason}", flush=True)
+            _log.warning(f"refused {count} connections: {reason}")
 
     def tick(self, now: float) -> None:
         """Retry waiting HELLOs and reject connections that have timed out. Called twice a

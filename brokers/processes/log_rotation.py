@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import shutil
 import time
 
 from zray.host.log_stream import TIME_FORMAT
 from zray.protocol.limits import LOG_BYTES_MAX
+
+_log = logging.getLogger(__name__)
 
 _TAIL_BYTES = 64 * 1024
 
@@ -38,7 +41,7 @@ class OutputLog:
             if self._file.tell() > self._max_bytes:
                 self._rotate()
         except OSError as error:
-            print(f"workers.log: {len(lines)} lines lost: {error}", flush=True)
+            _log.warning(f"workers.log: {len(lines)} lines lost: {error}")
 
     def _rotate(self) -> None:
         # An earlier rotation moved it and failed to create a new one.
@@ -76,4 +79,4 @@ def rotate_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
         with open(path, "ab") as log:
             log.write(last)
     except OSError as error:
-        print(f"{path} could not be bounded: {error}", flush=True)
+        _log.warning(f"{path} could not be bounded: {error}")

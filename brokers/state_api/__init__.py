@@ -8,7 +8,7 @@ Files (P = pure state machine, S = does I/O):
     local_handlers.py    S  Handlers for queries about this node alone.
     peer_queries.py      S  Paged queries between nodes.
     process_queries.py   S  Queries to this node's drivers and workers.
-    scatter_gather.py    P  Collects the replies of many sources, with timeouts.
+    scatter_gather.py    S  Collects the replies of many sources, with timeouts.
     incremental.py       S  Runs long computations in short time slices.
     filters.py           P  The filters, limit and columns of a query.
     state_rows.py        S  Builds the rows of the state API's tables.

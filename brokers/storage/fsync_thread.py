@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 
 from zray.errors import GcsError
+
+_log = logging.getLogger(__name__)
 
 _JOIN_TIMEOUT_S = 3.0
 
@@ -34,21 +37,15 @@ class FsyncThread:
                 except GcsError as error:
                     if self._failing.get(sync) != str(error):
                         self._failing[sync] = str(error)
-                        print(
-                            (
-                                "a power loss would now lose recent writes, because syncing fails:"
-                                f" {error}"
-                            ),
-                            flush=True,
+                        _log.warning(
+                            "a power loss would now lose recent writes, because syncing fails:"
+                            f" {error}"
                         )
                 else:
                     if self._failing.pop(sync, None) is not None:
-                        print(
-                            (
-                                "syncing works again: a power loss would lose at most a second of"
-                                " writes"
-                            ),
-                            flush=True,
+                        _log.warning(
+                            "syncing works again: a power loss would lose at most a second of"
+                            " writes"
                         )
 
     def close(self) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import logging
 import os
 import weakref
 from pathlib import Path
@@ -25,6 +26,8 @@ from zray.host.resources import mappable_bytes
 
 from .checkpoint import Checkpoint
 from .store import DamagedError
+
+_log = logging.getLogger(__name__)
 
 Durability = Literal["process", "disk"]
 
@@ -240,12 +243,9 @@ class LmdbEnvironment:
             raise damaged_error(
                 self.path, "the machine went down before its last changes were on disk"
             )
-        print(
-            (
-                f"{self.path} was rolled back to its checkpoint from up to a second before the"
-                " machine went down"
-            ),
-            flush=True,
+        _log.warning(
+            f"{self.path} was rolled back to its checkpoint from up to a second before the"
+            " machine went down"
         )
 
     def _renew_checkpoint(self) -> None:
@@ -256,7 +256,7 @@ class LmdbEnvironment:
             self.checkpoint()
         except GcsUnavailableError as error:
             self._checkpoint.delete()
-            print(f"{self.path} would not survive a power loss now: {error}", flush=True)
+            _log.warning(f"{self.path} would not survive a power loss now: {error}")
 
     def _reserve_lock_file(self) -> None:
         """Preallocate LMDB's reader table.

@@ -7,6 +7,7 @@ because reading a damaged LMDB file can crash the reader.
 from __future__ import annotations
 
 import itertools
+import logging
 import subprocess
 import sys
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from typing import TypeVar
 from zray.errors import GcsError
 
 from .store import DamagedError
+
+_log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 _SALVAGE_S = 60.0
@@ -54,7 +57,7 @@ def set_aside(path: Path, error: GcsError) -> Path:
         path.rename(aside)
     except OSError as why:
         raise DamagedError(f"{error}. It could not be renamed to {aside}: {why}") from error
-    print(f"set aside as {aside}, where nothing is changed: {error}", flush=True)
+    _log.warning(f"set aside as {aside}, where nothing is changed: {error}")
     return aside
 
 
@@ -72,4 +75,4 @@ def _salvage(damaged: Path, path: Path) -> None:
             # The original still has everything that this partial copy has.
             (path / name).unlink(missing_ok=True)
         output = f"nothing of {damaged} could be taken over ({output or f'status {status}'})"
-    print(output, flush=True)
+    _log.warning(output)

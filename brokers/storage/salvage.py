@@ -13,6 +13,7 @@ from pathlib import Path
 import lmdb
 
 from zray.errors import GcsError
+from zray.host.log_stream import log_to_stdout
 
 from .lmdb_env import MAP_BYTES, WAL_DIRECTORY
 from .lmdb_store import HEAD, HEAD_FIELDS, LmdbStore
@@ -97,4 +98,5 @@ def _copy_table(source: lmdb.Environment, target: lmdb.Environment, name: bytes)
 
 
 if __name__ == "__main__":
+    log_to_stdout()
     print(salvage(Path(sys.argv[1]), Path(sys.argv[2])))

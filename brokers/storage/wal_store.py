@@ -35,6 +35,7 @@ releases without a write-ahead log can open the directory. After a crash they re
 
 from __future__ import annotations
 
+import logging
 import threading
 from bisect import bisect_left
 from collections import deque
@@ -57,6 +58,8 @@ from .lmdb_store import LmdbStore
 from .store import Change, Entry, Reader, Row, ScanResult, Writable
 from .wal import DiskWalDirectory, LogPosition, WriteAheadLog
 from .watch_history import History, HistoryWatch
+
+_log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
@@ -228,7 +231,7 @@ class WalStore:
         try:
             self._open_log()
         except GcsUnavailableError as error:  # Reads still work, and each commit retries.
-            print(f"nothing can be written now: {error}", flush=True)
+            _log.warning(f"nothing can be written now: {error}")
 
     def _recover(self, history_len_max: int, history_bytes_max: int) -> None:
         """Recover the entries, the hard state and the watch history from the log."""
@@ -444,7 +447,7 @@ class WalStore:
                 self._is_log_open = True
             # The snapshot is installed, and each write retries.
             except GcsUnavailableError as error:
-                print(f"nothing can be written now: {error}", flush=True)
+                _log.warning(f"nothing can be written now: {error}")
 
     # -------------------------------------------------------------------------------------- reads
 
@@ -564,7 +567,7 @@ class WalStore:
                     self._store_hard_state()
             self._log.close(delete=sync and not self.keeps_log)
         except GcsError as error:  # The log is intact, and the next process replays it.
-            print(f"the last changes stay in the log: {error}", flush=True)
+            _log.warning(f"the last changes stay in the log: {error}")
         self._tables.close(sync=sync)
 
 

@@ -7,6 +7,7 @@ refuses commits, as the disk does. Data that must survive this process has to be
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -14,6 +15,8 @@ from zray.errors import GcsError, GcsUnavailableError
 
 from .lmdb_store import LmdbStore
 from .store import Change, Entry, ScanResult
+
+_log = logging.getLogger(__name__)
 
 BUFFER_BYTES_MAX = 256 << 20
 
@@ -61,7 +64,7 @@ class WriteBehind:
             except GcsUnavailableError as error:
                 self._check_capacity(changes, error)
                 self._base_revision = self.store.revision
-                print(f"kept in memory until it can be written: {error}", flush=True)
+                _log.warning(f"kept in memory until it can be written: {error}")
             else:
                 return
         else:
@@ -99,7 +102,7 @@ class WriteBehind:
             self.store.commit(self._renumbered())
         except GcsUnavailableError:
             return False
-        print(f"{len(self._buffer)} keys are written that had waited for the disk", flush=True)
+        _log.info(f"{len(self._buffer)} keys are written that had waited for the disk")
         self._buffer.clear()
         self._buffer_bytes = 0
         return True

@@ -9,6 +9,7 @@ The node must handle each event that events() returns, as commands.py describes.
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 import traceback
@@ -30,6 +31,8 @@ from zray.store.segment import Segment
 
 from .commands import Arrived, Failed, NodeCommand, Peer, Send, SendChunk, SendOnLink
 from .manager import TICK_S, TransferManager
+
+_log = logging.getLogger(__name__)
 
 _CLOSE_TIMEOUT_S = 5.0
 _RELEASE_TIMEOUT_S = 1.0
@@ -351,7 +354,7 @@ class _Loop:
         try:
             self.link.connect(peer, endpoint, server_key)
         except SecurityError as error:
-            print(f"no bulk connection to {endpoint}: {error}", flush=True)
+            _log.warning(f"no bulk connection to {endpoint}: {error}")
 
     def inject(self, peer: Peer, header: bytes, chunk: bytes | memoryview | None) -> None:
         self.link.inject(peer, header, chunk)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from zray.brokers.cluster import end_incarnation
 from zray.brokers.processes.loop import Loop
-from zray.brokers.restart import end_incarnation, settings_for_restart
+from zray.brokers.restart import settings_for_restart
 from zray.net.poller import new_poller
 from zray.net.wakeup_fd import WakeupFd
 
@@ -26,8 +27,8 @@ def test_a_restarted_node_dials_a_bounded_number_of_peers_and_counts_its_incarna
     assert again["cluster"] == {"join": known[:16], "life": 5}
 
 
-def test_a_fenced_node_stops_and_announces_its_restart(capsys: Any) -> None:
+def test_a_fenced_node_stops_and_announces_its_restart(caplog) -> None:
     loop = Loop(new_poller(), WakeupFd(), 0.0)
     end_incarnation(loop, "its lease is over", will_restart=True)
     assert loop.stopping == "fenced: its lease is over"
-    assert "restarts as a new node" in capsys.readouterr().out
+    assert "restarts as a new node" in caplog.text

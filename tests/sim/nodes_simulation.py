@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import logging
 import random
 
 from tests.sim.chains import ChainDriver
@@ -255,24 +256,27 @@ _EXPECTED_REJECTIONS = (
 """The expected rejections: a lost node keeps sending until it learns that it is lost."""
 
 
-class _TraceWriter:
-    """A stdout that appends the nodes' output to the trace."""
+@contextlib.contextmanager
+def _log_into_trace(world: NodesWorld):
+    """Append the nodes' log records to the trace, and collect the unexpected rejections."""
 
-    def __init__(self, world: NodesWorld) -> None:
-        self.world = world
-
-    def write(self, text: str) -> int:
-        for line in text.splitlines():
-            if line.strip():
-                self.world.log(f"    log: {line}")
-            if line.startswith("refused") and not any(
-                each in line for each in _EXPECTED_REJECTIONS
+    class Handler(logging.Handler):
+        def emit(self, record):
+            text = self.format(record)
+            world.log(f"    log: {text}")
+            if text.startswith("refused") and not any(
+                each in record.msg for each in _EXPECTED_REJECTIONS
             ):
-                self.world.rejections.append(line)
-        return len(text)
+                world.rejections.append(text)
 
-    def flush(self) -> None:
-        return
+    logger = logging.getLogger("zray.brokers")
+    logger.setLevel(logging.INFO)
+    logger.handlers, logger.propagate = [Handler()], False
+    try:
+        yield
+    finally:
+        logger.setLevel(logging.NOTSET)
+        logger.handlers, logger.propagate = [], True
 
 
 def simulate_nodes(
@@ -309,9 +313,8 @@ def run_case(
     try:
         simulation = kind(case)
         world = simulation.world
-        trace = _TraceWriter(world)
         try:
-            with contextlib.redirect_stdout(trace), system(world):
+            with _log_into_trace(world), system(world):
                 simulation.run()
         except Exception as error:
             failure = error

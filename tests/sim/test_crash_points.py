@@ -6,7 +6,6 @@ and injects no random faults. The test fails if no seed reaches the crash point.
 
 from __future__ import annotations
 
-import contextlib
 import random
 
 import pytest
@@ -57,7 +56,7 @@ def test_a_crash_at_any_step_neither_loses_nor_repeats_a_call(point: str) -> Non
     is_restore, deaths = point.startswith("give"), 0
     for seed in range(RESTORE_SEEDS if is_restore else SEEDS):
         simulation = CrashPointSimulation(seed, point)
-        with system(simulation.world), contextlib.redirect_stdout(None):
+        with system(simulation.world):
             simulation.run()
         deaths += not simulation.world.crash_points
         if deaths == (RESTORE_DEATHS if is_restore else DEATHS):

@@ -65,3 +65,12 @@ class LogStream(io.TextIOBase):
 def install() -> None:
     """Replace sys.stdout and sys.stderr with log streams."""
     sys.stdout, sys.stderr = LogStream(1), LogStream(2)
+
+
+def log_to_stdout() -> None:
+    """Print the log records of zray.brokers as bare lines, to which a LogStream adds the time."""
+    import logging  # The zygote has no use for this module, and a node first starts its zygote.
+
+    logger = logging.getLogger("zray.brokers")
+    logger.addHandler(logging.StreamHandler(sys.stdout))
+    logger.setLevel(logging.INFO)

@@ -62,7 +62,7 @@ def test_two_voters_of_the_old_cluster_rejoin_together_and_receive_the_new_table
 
 
 def test_tables_of_another_cluster_are_neither_merged_nor_replaced(
-    capsys: pytest.CaptureFixture[str],
+    caplog,
 ) -> None:
     """A wiped head has started a new cluster, and a follower of the old cluster returns."""
     world = World(2)
@@ -83,7 +83,7 @@ def test_tables_of_another_cluster_are_neither_merged_nor_replaced(
     world.add(follower)
     put(world, emptied, b"newer")
     assert keys(follower) == before
-    said = capsys.readouterr().out
+    said = caplog.text
     assert said.count("ignoring the GCS process") == 1, "the warning is logged once"
     assert f"the tables here are those of cluster {HEAD.hex()}" in said
     assert "begin in a new directory" in said

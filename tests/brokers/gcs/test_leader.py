@@ -154,7 +154,7 @@ def test_a_failed_commit_sends_no_result_and_has_no_effect(world, monkeypatch):
 
 
 def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
-    world, monkeypatch, capsys
+    world, monkeypatch, caplog
 ):
     def broken(state, fields, now):
         raise ZeroDivisionError("a bug")
@@ -167,7 +167,7 @@ def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
     assert isinstance(bad[0][1], GcsError)
     assert "ZeroDivisionError" in str(bad[0][1])
     assert good == [(True, None)]
-    assert "a bug" in capsys.readouterr().err
+    assert "a bug" in caplog.text
 
 
 def test_the_reply_cache_is_bounded_and_excess_commands_run_later(world, monkeypatch):

@@ -234,7 +234,7 @@ def test_a_sole_voter_stays_leader_if_its_disk_is_too_full_to_add_a_voter(
 
 
 def test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, caplog
 ) -> None:
     world = World(3)
     first, second, _third = world.voters
@@ -246,7 +246,7 @@ def test_a_follower_with_a_full_disk_keeps_entries_until_it_can_write_them(
     for command in (LARGE, put(b"one")):
         first.hear(command)
         world.passes(0.5)
-    assert capsys.readouterr().out.count("nothing can be written now") == 1
+    assert caplog.text.count("nothing can be written now") == 1
     assert not second.voter.raft.take_messages_after_sync(), (
         "messages accumulate while the disk is full"
     )

@@ -73,7 +73,7 @@ def test_a_permanently_leaving_voter_is_removed_if_a_learner_can_replace_it() ->
 
 
 def test_a_rejected_removal_is_retried_until_the_deadline(
-    capsys: pytest.CaptureFixture[str],
+    caplog,
 ) -> None:
     world = World(a=("voter", 0.1), b=("voter", 0.1), c=("learner", 0.1))
     world.leads("tcp://1:1")
@@ -83,7 +83,7 @@ def test_a_rejected_removal_is_retried_until_the_deadline(
     assert world.stays(1.2, for_good=True)
     assert world.answer(error=GcsError("no quorum")) == gcs_commands.VoterRemove(OWN)
     assert not world.stays(2.0, for_good=True)
-    assert capsys.readouterr().out.count("no quorum") == 1
+    assert caplog.text.count("no quorum") == 1
 
 
 def test_a_permanently_leaving_voter_keeps_its_vote_if_no_learner_is_available() -> None:

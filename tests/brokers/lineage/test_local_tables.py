@@ -29,7 +29,7 @@ def opened(folder: Path, *, durable: bool = True) -> LocalTables:
 
 
 def test_a_failed_lineage_flush_is_retried_and_does_not_stop_the_node(
-    tmp_path, monkeypatch, capsys
+    tmp_path, monkeypatch, caplog
 ):
     catalog = opened(tmp_path)
     failing = [True]
@@ -44,7 +44,7 @@ def test_a_failed_lineage_flush_is_retried_and_does_not_stop_the_node(
     for _ in range(3 * _LOGGED_FAILURES_MAX):
         catalog.flush(time.time())
     assert catalog.statistics()["write_failures"] == 3 * _LOGGED_FAILURES_MAX
-    told = capsys.readouterr().out
+    told = caplog.text
     assert told.count("no space left on device") == _LOGGED_FAILURES_MAX, (
         "the number of log lines is bounded"
     )

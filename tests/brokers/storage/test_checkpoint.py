@@ -90,7 +90,7 @@ def opened(folder: Path) -> LocalTables:
 
 
 def test_a_node_sets_aside_untrusted_tables_and_salvages_the_readable_rows(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    tmp_path: Path, caplog
 ) -> None:
     """A release without checkpoints wrote the tables, and then the machine lost power."""
     folder = tmp_path / "gcs"
@@ -111,14 +111,12 @@ def test_a_node_sets_aside_untrusted_tables_and_salvages_the_readable_rows(
     again.close(0.0)
     aside = tmp_path / "gcs.damaged-1"
     assert (aside / "data.mdb").read_bytes() == data, "the corrupt file is preserved unchanged"
-    said = capfd.readouterr().out
+    said = caplog.text
     assert str(aside) in said
     assert "lost are 1 of table kv" in said
 
 
-def test_a_node_starts_even_if_its_data_file_is_garbage(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_a_node_starts_even_if_its_data_file_is_garbage(tmp_path: Path, caplog) -> None:
     folder = tmp_path / "gcs"
     opened(folder).close(0.0)
     (folder / "data.mdb").write_bytes(b"\xff" * 50_000)
@@ -126,7 +124,7 @@ def test_a_node_starts_even_if_its_data_file_is_garbage(
     assert again.kv("put", ["", b"new", b"1", True])
     again.close(0.0)
     assert (tmp_path / "gcs.damaged-1" / "data.mdb").read_bytes() == b"\xff" * 50_000
-    assert "nothing of" in capfd.readouterr().out
+    assert "nothing of" in caplog.text
 
 
 OPENS_TABLES = """

@@ -397,16 +397,14 @@ def test_salvaging_damaged_tables_also_replays_the_log(crashed: Path) -> None:
     store.close()
 
 
-def test_salvaging_a_damaged_log_keeps_the_entries_before_the_damage(
-    crashed: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_salvaging_a_damaged_log_keeps_the_entries_before_the_damage(crashed: Path, caplog) -> None:
     (file,) = (
         file for file in (crashed / WAL_DIRECTORY).iterdir() if b"value 7" in file.read_bytes()
     )
     replaced(file, b"value 7", b"VALUE 7")
     store = open_with_recovery(crashed, lambda: open_wal_store(crashed))
     assert [key for key, _entry in store.scan("kv").entries] == [b"%d" % key for key in range(7)]
-    said = capfd.readouterr().out
+    said = caplog.text
     assert "record 8 of the log is damaged" in said
     assert f"set aside as {crashed}.damaged-1" in said
     assert b"VALUE 7" in (Path(f"{crashed}.damaged-1") / WAL_DIRECTORY / file.name).read_bytes()
