@@ -6,6 +6,7 @@ With `worker`, it resumes a worker that had to exec() a new interpreter. Only zr
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 
 
@@ -20,6 +21,7 @@ def main() -> int:
         from .process.after_exec import resume
 
         return resume(arguments.fd)
+    gc.disable()  # Until serve() has finished the imports, which collections would slow down.
     from zray.host import log_stream
 
     from .process.zygote import serve

@@ -305,7 +305,7 @@ def _merge_consecutive(
     A range is claimed in steps that start with a single item, and each would otherwise be a
     message.
     """
-    last: _Results | None = None
+    last: tuple[TaskRange, int, int, list[bytes], bool, int] | None = None
     for row in gathered:
         if len(row) == 6:
             next_work, next_low, more, more_values, more_special, more_us = row
@@ -317,7 +317,7 @@ def _merge_consecutive(
                         last = (work, low, count + more, values, special, busy_us + more_us)
                         continue
                     yield last
-                last = row
+                last = (next_work, next_low, more, more_values, more_special, more_us)
                 continue
         if last is not None:
             yield last

@@ -284,7 +284,7 @@ class WorkerLoop(Worker):
                 self.actors.span = None
                 self.queue.items.appendleft(start)  # _serve_shared() will take it.
                 return
-            if self.dispatcher.switcher is None and start.details["recovery"] in JOURNALED:
+            if self.dispatcher.switcher is None and start.details.get("recovery") in JOURNALED:
                 self.dispatcher.switcher = ContextSwitcher(self.context, self.idempotent_calls)
         elif start.details["async"] and not (start.details["groups"] or self.actors.loop):
             # The actor's event loop becomes the worker's main loop, and runs __init__ too.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import faulthandler
+import gc
 import json
 import os
 import signal
@@ -59,8 +60,9 @@ def main() -> int:
             bootstrap=arguments.begin or not arguments.address,
         )
     unblock_signals()
+    gc.disable()  # Imports leave little garbage, and collections would slow them down.
     from .processes.hash_seed import zygote_environment
-    from .processes.worker_pool import NoZygote, Zygote
+    from .processes.zygote_process import NoZygote, Zygote
 
     cluster = arguments.settings.get("cluster") or {}
     runs_work = cluster.get("role", "node") == "node"
@@ -78,6 +80,8 @@ def main() -> int:
     from .node_process import serve
 
     log_stream.log_to_stdout()
+    gc.freeze()
+    gc.enable()
     status, restart_settings = serve(arguments.dir, arguments.settings, arguments.ready_fd, zygote)
     sys.stdout.flush()
     sys.stderr.flush()

@@ -42,7 +42,8 @@ from .objects.spill import SpillStore
 from .objects.spill_thread import SpillThread
 from .processes.log_rotation import OutputLog
 from .processes.loop import Loop
-from .processes.worker_pool import NoZygote, WorkerPool, Zygote
+from .processes.worker_pool import WorkerPool
+from .processes.zygote_process import NoZygote, Zygote
 from .restart import ENDING_SIGNALS, settings_for_restart
 
 if TYPE_CHECKING:

@@ -50,6 +50,7 @@ def serve(descriptor: int, directory: str, started_fd: int) -> int:
     zygote = _Zygote(channel, WorkerStart(directory, started_fd))
     gc.collect()
     gc.freeze()  # Otherwise the children's collections would copy these pages.
+    gc.enable()
     zygote.run()
     return 0
 

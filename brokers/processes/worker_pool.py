@@ -10,9 +10,7 @@ import errno
 import math
 import os
 import signal
-import socket
 import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -20,14 +18,15 @@ from functools import partial
 
 from zray.net.fds import FORK_RESERVE, WORKER_DESCRIPTORS, is_scarce
 from zray.net.poller import is_readable
-from zray.net.unix_stream import Channel
 from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.codec import Decoder, encode, kinds_of
 from zray.protocol.ids import worker_id
 from zray.protocol.log_lines import split
 from zray.store.lease_table import LeaseTable
-from zray.store.started_calls import StartedCalls, StartedCallsFile
+from zray.store.started_calls import StartedCalls
+
+from .zygote_process import NoProcess, NoZygote, Zygote
 
 _FROM_ZYGOTE = Decoder(kinds_of(messages.FromZygote))
 _LINE_BYTES_MAX = 64 * 1024
@@ -82,55 +81,6 @@ class WorkerProcess:
         """The error text if the fork failed."""
         self.last_line = ""
         """The last line on stderr. A worker that exits by itself usually explains why there."""
-
-
-class Zygote:
-    """The process that forks workers. It starts before the node's own imports, to overlap with
-    them.
-
-    Args:
-        directory: the node's directory, which is passed on to the workers.
-        environment: the complete environment of the zygote, which its workers inherit.
-    """
-
-    def __init__(self, directory: str, environment: dict[str, str]) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.started_calls = StartedCallsFile()
-        self.process = subprocess.Popen(
-            [
-                # -P keeps a module in the current directory from shadowing one of Python's.
-                *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
-                *("--fd", str(theirs.fileno()), "--dir", directory),
-                *("--begun-fd", str(self.started_calls.descriptor)),
-            ],
-            env=environment,
-            pass_fds=(theirs.fileno(), self.started_calls.descriptor),
-            stdin=subprocess.DEVNULL,
-        )
-        theirs.close()
-        ours.setblocking(False)
-        self.channel = Channel(ours)
-
-
-class NoProcess:
-    """A stand-in for a process that was never started."""
-
-    def wait(self, timeout: float | None = None) -> int:
-        return 0
-
-    def kill(self) -> None:
-        pass
-
-
-class NoZygote:
-    """A stand-in for the zygote on a node that runs no work."""
-
-    def __init__(self) -> None:
-        ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        ours.setblocking(False)
-        self.started_calls = StartedCallsFile()
-        self.process = NoProcess()
-        self.channel = Channel(ours)
 
 
 class WorkerPool:

@@ -6,10 +6,12 @@ No module of this package opens a socket, reads a clock or draws a random number
     at_most_once.py       A dead worker's record of tasks that must not run twice.
     autoscaling.py        The records that the nodes and the autoscaler exchange.
     cancelled.py          The error of a cancelled task or call.
+    codec.py              The encoding, decoding and validation of messages.
     end_reasons.py        The reasons for which an actor ends.
     deadlines.py          The deadline of a task or call, between processes.
     detached_jobs.py      The record of a detached job.
     events.py             The field names of events, and the decoding of event batches.
+    fields.py             The constrained types of message fields.
     ids.py                The ids of nodes, processes, tasks, objects and actors.
     journal_records.py    The records from which lost actors are revived.
     labels.py             Label selectors for nodes.
@@ -18,7 +20,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     link_packets.py       The packets that carry peer messages.
     link_streams.py       The two ends of a resumable stream of such packets.
     log_lines.py          The prefixes of the lines that workers print.
-    messages.py           The table of messages within a node.
+    messages.py           The messages within a node.
     method_names.py       The wire format of actor method names.
     metrics.py            The wire format of user-defined metrics.
     outcome.py            The encoding of a result: a value, an error or a location.
@@ -29,6 +31,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     replicas.py           The names under which the replicas of a served name are registered.
     roles.py              The roles of cluster members.
     routing_keys.py       The keys of keyed actors and groups, and consistent hashing.
+    rows.py               The records inside messages.
     runtime_env.py        The encoding of a runtime_env as environment variables.
     sizes.py              The size check for values that users supply.
     specs.py              The specs of remote functions, actors and methods.

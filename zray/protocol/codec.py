@@ -33,7 +33,6 @@ class Message(Struct, array_like=True, tag_field="_kind"):
 
 
 M_co = TypeVar("M_co", bound=Message, covariant=True)
-T = TypeVar("T")
 
 _MALFORMED = (msgspec.DecodeError, RecursionError)
 
@@ -124,7 +123,7 @@ class Decoder(Generic[M_co]):
         return f"{name_of(message_type)} with a malformed field {field!r}: {error}"
 
 
-def convert(value: object, expected: type[T]) -> T:
+def convert(value: object, expected: Any) -> Any:
     """Validate a value that was decoded without a type. Raise ValueError if it does not match."""
     return msgspec.convert(value, expected, builtin_types=(bytes,))
 

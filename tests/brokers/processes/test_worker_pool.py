@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from zray.brokers.processes.worker_pool import NoZygote, WorkerPool, describe_exit
+from zray.brokers.processes.worker_pool import WorkerPool, describe_exit
+from zray.brokers.processes.zygote_process import NoZygote
 from zray.net.unix_stream import Channel
 from zray.protocol import messages
 from zray.protocol.codec import encode

@@ -1,5 +1,6 @@
 """The tests of tests/compat/test_startup.py that need zray's internals."""
 
+import gc
 import io
 import sys
 
@@ -31,3 +32,7 @@ def test_a_worker_that_retires_during_task_cleanup_keeps_its_pending_results(tmp
 
     (ref,) = ray.get(outer.remote(), timeout=20)
     assert ray.get(ref, timeout=20) == "done"
+
+
+def test_a_worker_collects_cycles_although_its_zygote_started_without_the_collector():
+    assert ray.get(ray.remote(lambda: gc.isenabled()).remote(), timeout=20)

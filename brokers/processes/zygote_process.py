@@ -1,0 +1,57 @@
+"""Starts the zygote. This module imports little, because init() waits for the zygote's imports."""
+
+import socket
+import subprocess
+import sys
+
+from zray.net.unix_stream import Channel
+from zray.store.started_calls import StartedCallsFile
+
+
+class Zygote:
+    """The process that forks workers. It starts before the node's own imports, to overlap with
+    them.
+
+    Args:
+        directory: the node's directory, which is passed on to the workers.
+        environment: the complete environment of the zygote, which its workers inherit.
+    """
+
+    def __init__(self, directory: str, environment: dict[str, str]) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.started_calls = StartedCallsFile()
+        self.process = subprocess.Popen(
+            [
+                # -P keeps a module in the current directory from shadowing one of Python's.
+                *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
+                *("--fd", str(theirs.fileno()), "--dir", directory),
+                *("--begun-fd", str(self.started_calls.descriptor)),
+            ],
+            env=environment,
+            pass_fds=(theirs.fileno(), self.started_calls.descriptor),
+            stdin=subprocess.DEVNULL,
+        )
+        theirs.close()
+        ours.setblocking(False)
+        self.channel = Channel(ours)
+
+
+class NoProcess:
+    """A stand-in for a process that was never started."""
+
+    def wait(self, timeout: float | None = None) -> int:
+        return 0
+
+    def kill(self) -> None:
+        pass
+
+
+class NoZygote:
+    """A stand-in for the zygote on a node that runs no work."""
+
+    def __init__(self) -> None:
+        ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        ours.setblocking(False)
+        self.started_calls = StartedCallsFile()
+        self.process = NoProcess()
+        self.channel = Channel(ours)
