@@ -3,54 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import groupby
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from zray.protocol.rows import MethodCall
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
-_actor_of = attrgetter("actor")
 
+class ActorCall(Struct, eq=False):
+    """A received actor call. The fields from `actor` to `deadline` are those of MethodCall."""
 
-class ActorCall:
-    """A received actor call."""
-
-    __slots__ = (
-        *("actor", "arguments", "client", "incarnation", "method", "number", "oldest", "returns"),
-        *("deadline", "execution", "is_answered", "is_cancelled", "members", "retries", "since"),
-    )
+    client: bytes
+    incarnation: int
+    """The incarnation that the caller addressed, which may not have started here yet."""
     actor: bytes
     number: int
     method: str | bytes
     returns: int
     arguments: bytes
-
-    def __init__(
-        self, client: bytes, row: MethodCall, incarnation: int, since: float | None = None
-    ) -> None:
-        self.client = client
-        self.since = since
-        """The time.monotonic() at which its message arrived, if known."""
-        self.incarnation = incarnation
-        """The incarnation that the caller addressed, which may not have started here yet."""
-        self.oldest = row.oldest
-        """For a call that later ones have overtaken: the lowest number that may still arrive."""
-        self.deadline: Sequence[Any] | None = row.deadline
-        """A Deadline (zray/protocol/deadlines.py)."""
-        self.members: list[ActorCall] | None = None
-        """The calls of a batch (methods/batches.py)."""
-        self.is_cancelled = False
-        self.is_answered = False
-        """Whether the caller has got the error of a cancellation ahead of the call's turn."""
-        self.execution: Execution | None = None
-        """Set when the method starts."""
-        self.retries = 0
-        """The number of retries for retry_exceptions so far."""
-        self.actor, self.number, self.method = row.actor, row.number, row.method
-        self.returns, self.arguments = row.returns, row.arguments
+    oldest: int | None = None
+    """For a call that later ones have overtaken: the lowest number that may still arrive."""
+    deadline: Sequence[Any] | None = None
+    since: float | None = None
+    """The time.monotonic() at which its message arrived, if known."""
+    members: list[ActorCall] | None = None
+    """The calls of a batch (methods/batches.py)."""
+    is_cancelled: bool = False
+    is_answered: bool = False
+    """Whether the caller has got the error of a cancellation ahead of the call's turn."""
+    execution: Execution | None = None
+    """Set when the method starts."""
+    retries: int = 0
+    """The number of retries for retry_exceptions so far."""
 
 
 Delivery = list[ActorCall]
@@ -61,7 +48,24 @@ def deliveries_of(
     client: bytes, rows: Sequence[MethodCall], incarnation: int, now: float
 ) -> list[Delivery]:
     """Return the calls of a message, grouped by actor."""
-    if len(rows) == 1:
-        return [[ActorCall(client, rows[0], incarnation, now)]]
-    calls = [ActorCall(client, row, incarnation, now) for row in rows]
-    return [[*delivery] for _actor, delivery in groupby(calls, _actor_of)]
+    deliveries: list[Delivery] = []
+    actor, delivery = None, []
+    for row in rows:
+        call = ActorCall(
+            client,
+            incarnation,
+            row.actor,
+            row.number,
+            row.method,
+            row.returns,
+            row.arguments,
+            row.oldest,
+            row.deadline,
+            now,
+        )
+        if row.actor == actor:
+            delivery.append(call)
+        else:
+            actor, delivery = row.actor, [call]
+            deliveries.append(delivery)
+    return deliveries

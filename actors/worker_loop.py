@@ -304,8 +304,9 @@ class WorkerLoop(Worker):
         def is_awaited() -> bool:
             return self._has_work() or (substitute and self._servers > 1)
 
+        unread = runtime.connection.transport.unsent_bytes
         while context.exiting is None:
-            if context.is_congested:
+            if unread and context.is_congested:
                 context.wait_for_readers()
                 continue
             if substitute and self._retire_substitute():

@@ -14,7 +14,6 @@ from typing import Any
 
 from zray.protocol.arguments import ArgumentRecord, stored_inputs, unpack_record
 from zray.protocol.ids import return_number
-from zray.protocol.rows import MethodCall
 
 from ..actor_call import ActorCall
 
@@ -30,10 +29,8 @@ def batch_of(members: list[ActorCall], method: str | bytes, *, is_logged: bool) 
     if is_logged:  # A journal pins the stored objects among the entries of a record.
         stored = {key: at for m in members for key, at in stored_inputs(m.arguments).items()}
         arguments = ArgumentRecord(arguments, dict(enumerate(stored.items())), {}).pack()
-    row = MethodCall(first.actor, return_number(first.number, 1), method, BATCHED, arguments)
-    batch = ActorCall(first.client, row, first.incarnation, first.since)
-    batch.members = members
-    return batch
+    row = first.actor, return_number(first.number, 1), method, BATCHED, arguments
+    return ActorCall(first.client, first.incarnation, *row, since=first.since, members=members)
 
 
 def members_of(call: ActorCall) -> list[ActorCall]:
@@ -44,7 +41,7 @@ def members_of(call: ActorCall) -> list[ActorCall]:
         rows = unpack_record(call.arguments).values
         assert isinstance(rows, bytes)
         call.members = [
-            ActorCall(client, MethodCall(call.actor, *row), call.incarnation)
+            ActorCall(client, call.incarnation, call.actor, *row)
             for client, *row in pickle.loads(rows)
         ]
     return call.members

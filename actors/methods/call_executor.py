@@ -115,7 +115,7 @@ class CallExecutor:
                 else:  # Inlines _load().
                     args, kwargs = self.values.load_arguments(call.arguments, method.writable)
                 try:
-                    value = method.function(*args, **kwargs)
+                    value = method.function(*args, **kwargs) if kwargs else method.function(*args)
                     if running.cancelled == number:
                         self._refuse_value(running, label)
                     if call.returns == 1:

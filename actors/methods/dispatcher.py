@@ -50,6 +50,7 @@ class Dispatcher:
         self.calls, self._incarnations, self._on_stopped = calls, incarnations, on_stopped
         self.context = context = calls.context
         self._items, self._started_calls = context.queue.items, context.started_calls
+        self._transport = context.runtime.connection.transport
         self._reply_cache = context.outbound.reply_cache
         self.callers = Callers(context.runtime.connection.node, self._reply_cache.running)
         self.switcher: ContextSwitcher | None = None
@@ -69,10 +70,9 @@ class Dispatcher:
         instance, items = self._incarnations.lookup(calls), self._items
         if instance is None or instance.error is not None:
             return None  # After a failed __init__, the node notifies all callers.
-        knows = self.context.runtime.connection.transport.knows
         while True:
             first = calls[0]
-            is_known = first.client in instance.slots and knows(first.client)
+            is_known = first.client in instance.slots and self._transport.knows(first.client)
             if not is_known or first.returns == BATCHED:
                 for each in members_of(first):
                     self._add_caller(instance, each)
@@ -117,7 +117,7 @@ class Dispatcher:
         with lock:
             if instance.busy:
                 return
-            taken = mailbox.take(group, _now())
+            taken = mailbox.advance(_now())
             instance.busy, running.thread = taken is not None, thread
         if is_main := thread == context.main_thread:
             current_task.main = running
@@ -129,25 +129,28 @@ class Dispatcher:
                 if instance.recovery is not None:
                     self._run_journaled(instance, taken, span)
                 elif isinstance(taken, ActorCall):
-                    for each in taken.members or (taken,):
-                        started[instance.slots[each.client]] = each.number
+                    if taken.members is None:  # Inlines _record_start().
+                        started[instance.slots[taken.client]] = taken.number
+                    else:
+                        self._record_start(instance, taken)
                     self.calls.execute(instance, taken, running, span)
                 else:
                     self._skip(instance, taken)
                 if not has_slice and (mailbox.inbox or group.waiting):
                     has_slice = True
                     context.start_slice(span)
-                with lock:
-                    if isinstance(taken, ActorCall):
-                        mailbox.finish(group, taken)
-                    if not (mailbox.inbox or group.waiting):
-                        taken = None
-                    elif has_slice and (now := _now()) < context.slice_end:
-                        taken = mailbox.take(group, now)
+                try:
+                    lock.acquire()  # This is cheaper than `with`, and every call comes here.
+                    if has_slice and (now := _now()) < context.slice_end:
+                        taken = mailbox.advance(now)
                     else:
-                        taken, has_more = None, True
+                        if isinstance(taken, ActorCall):
+                            mailbox.finish(group, taken)
+                        taken, has_more = None, bool(mailbox.inbox or group.waiting)
                     if taken is None:
                         instance.busy = False
+                finally:
+                    lock.release()
         except BaseException:  # A signal handler of an embedding program may raise anywhere.
             with lock:
                 for call in mailbox.running():
@@ -188,7 +191,7 @@ class Dispatcher:
         self, instance: Instance, group: Group | None, finished: ActorCall | None = None
     ) -> ActorCall | None:
         """Finish a call of the group, if one is given, and start the next one if there is one."""
-        mailbox, started = instance.mailbox, self._started_calls.numbers
+        mailbox = instance.mailbox
         while True:
             with instance.lock:
                 if finished is not None and group is not None:
@@ -196,10 +199,7 @@ class Dispatcher:
                     finished = None
                 taken = mailbox.take(group, _now())
                 if isinstance(taken, ActorCall):
-                    # After a crash, callers resend the calls above these numbers without a retry.
-                    for each in taken.members or (taken,):
-                        if started[slot := instance.slots[each.client]] < each.number:
-                            started[slot] = each.number
+                    self._record_start(instance, taken)
                     return taken
                 is_drained = mailbox.is_draining and mailbox.is_drained
             if taken is None:
@@ -207,6 +207,16 @@ class Dispatcher:
                     self._on_stopped(instance)
                 return None
             self._skip(instance, taken)
+
+    def _record_start(self, instance: Instance, call: ActorCall) -> None:
+        """Record that a call starts, so that a crash does not resend it without using a retry."""
+        if call.members is not None:
+            for each in call.members:
+                self._record_start(instance, each)
+            return
+        numbers, slot = self._started_calls.numbers, instance.slots[call.client]
+        if numbers[slot] < call.number:  # The calls of different groups start in any order.
+            numbers[slot] = call.number
 
     def pause(self, instance: Instance, group: Group, finished: ActorCall | None) -> None:
         """Do as take() does, but start no call."""
@@ -329,10 +339,11 @@ class Dispatcher:
     def cancel_own(self, actor: bytes, number: int) -> bool:
         """Cancel a call of this process to its own actor. Return True if it will never start."""
         process = self.context.runtime.connection.process
-        # First, because admission records a call's number before it looks for a cancellation.
         self.callers.cancel_early(process, number)
-        instance = self._incarnations.current.get(actor)
-        return instance is not None and number > instance.mailbox.last_numbers.get(process, 0)
+        if (instance := self._incarnations.current.get(actor)) is None:
+            return False
+        with instance.lock:
+            return number > instance.mailbox.last_numbers.get(process, 0)
 
     def waiting_calls(self) -> list[ActorCall]:
         """Return the calls that have arrived and have not started (any thread)."""

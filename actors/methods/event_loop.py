@@ -274,7 +274,8 @@ class EventLoop:
     ) -> None:
         """Start calls until the mailbox has none for this group, or callers are too far behind."""
         context, take = self._context, self._dispatcher.take
-        while context.exiting is None and not context.is_congested:
+        unread = context.runtime.connection.transport.unsent_bytes
+        while context.exiting is None and not (unread and context.is_congested):
             call, finished = take(instance, group, finished), None
             if call is None:
                 break

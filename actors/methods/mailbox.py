@@ -215,6 +215,25 @@ class Mailbox:
             for each in members or (call,):
                 self._admitted.pop((each.client, each.number), None)
 
+    def advance(self, now: float) -> ActorCall | Skip | None:
+        """Finish a serial actor's running call, if there is one, and do as take() does.
+
+        A call that needs no decision skips take(), which would cost a quick method a tenth more.
+        """
+        running, inbox, callers = self.default.running, self.inbox, self._callers
+        running.clear()
+        if inbox and self.policy_of is None:
+            call = inbox[0]
+            client, number = call.client, call.number
+            is_plain = call.oldest is None and not (call.is_cancelled or call.deadline)
+            if is_plain and number > self.last_numbers.get(client, 0) and not callers.early_cancels:
+                self.last_numbers[client] = number
+                if client in callers.unanswered:
+                    callers.unanswered[client][number] = None
+                running[inbox.popleft()] = ()
+                return call
+        return self.take(self.default, now)
+
     def recheck(self, call: ActorCall, now: float) -> Skip | None:
         """Return the Skip of an admitted call, or remove one member of a batch and return its Skip.
 

@@ -16,7 +16,6 @@ from zray import errors
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.packing import packb
-from zray.protocol.rows import MethodCall
 from zray.refs import ObjectRef, restore
 from zray.store.journal import Journal
 
@@ -133,7 +132,7 @@ class Deduplicator:
         """Do as record() does for a fast-path call whose outcome turns out to refer to objects."""
         client, call_number, result, _special = reply
         self.hold_nested(result)
-        call = ActorCall(client, MethodCall(self._actor, call_number, self.table.method, 1, b""), 0)
+        call = ActorCall(client, 0, self._actor, call_number, self.table.method, 1, b"")
         self.record(call, [reply], number)
 
     def record_replayed(self, method: str | bytes, result: bytes, number: int) -> None:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.method_names import name_of
-from zray.protocol.rows import MethodCall
 from zray.serialization import blob
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, FATAL, FATAL_COUNT, RUNNING, SENT
 from zray.store.journal_reader import JournalContents, JournaledCall
@@ -120,7 +119,7 @@ class Replayer:
         client, number, *rest = logged.row
         if logged.is_cancelled and number <= instance.mailbox.last_numbers.get(client, 0):
             return False  # It was a duplicate.
-        call = ActorCall(client, MethodCall(instance.actor, number, *rest), instance.incarnation)
+        call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
         for each in members_of(call):
             instance.mailbox.last_numbers[each.client] = each.number
         duplicate = deduplicator.enter_replayed(call)

@@ -26,7 +26,7 @@ from zray import errors
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
-from zray.protocol.rows import ActorStart, MethodCall
+from zray.protocol.rows import ActorStart
 from zray.serialization import functions, sources, stored_code
 from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, Origin
@@ -293,9 +293,7 @@ class Restorer:
         for attempt in attempts:
             client, number, *rest = attempt.row
             if task_number_of(number) > instance.mailbox.last_numbers.get(client, 0):
-                call = ActorCall(
-                    client, MethodCall(instance.actor, number, *rest), instance.incarnation
-                )
+                call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
 

@@ -15,7 +15,6 @@ from msgspec import Struct
 
 from zray import errors
 from zray.protocol.method_names import name_of
-from zray.protocol.rows import MethodCall
 from zray.serialization import blob, stored_code
 from zray.serialization.instance_state import run_start_hook
 from zray.store.journal_reader import JournalContents, JournaledCall
@@ -156,7 +155,7 @@ class Stepper:
     def _step(self, step: ReplayStep, call: JournaledCall, *, is_legacy: bool) -> None:
         client, *row = call.row
         logged, method = (
-            ActorCall(client, MethodCall(b"", *row), 0),
+            ActorCall(client, 0, b"", *row),
             getattr(self.value, step.method),
         )
         loaded = [self._values.load_arguments(each.arguments) for each in members_of(logged)]

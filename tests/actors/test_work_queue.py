@@ -22,7 +22,7 @@ def queue() -> WorkQueue:
 
 
 def call(number: int, client: bytes = CALLER) -> ActorCall:
-    return ActorCall(client, MethodCall(b"actor", number, "m", 1, b"arguments"), 0)
+    return ActorCall(client, 0, b"actor", number, "m", 1, b"arguments")
 
 
 def claimed(queue: WorkQueue, work: TaskRange) -> list[int]:

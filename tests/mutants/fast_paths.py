@@ -27,7 +27,7 @@ SHORT_WAYS = (
     Fault(
         "mailbox: a call is not recorded as started",
         "actors/methods/dispatcher.py",
-        "started[instance.slots[each.client]] = each.number",
+        "started[instance.slots[taken.client]] = taken.number",
         "pass",
         "tests/actors/methods/test_dispatcher.py",
     ),

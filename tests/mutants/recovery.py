@@ -59,8 +59,8 @@ RECOVERY = (
     Fault(
         "mailbox: a checkpoint lacks the numbers of the calls that have run",
         "actors/methods/mailbox.py",
-        "self.last_numbers[client] = number",
-        "self.last_numbers.setdefault(client, number)",
+        "                self.last_numbers[client] = number",
+        "                self.last_numbers.setdefault(client, number)",
         _CRASH + "::test_pipelined_calls_run_once_across_a_checkpoint",
     ),
     Fault(

@@ -10,24 +10,30 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from zray.actors.actor_call import ActorCall
 from zray.actors.methods.batches import members_of
 from zray.actors.methods.mailbox import Callers, Mailbox, Reason, Skip
-from zray.protocol.rows import MethodCall
 
 NODE, LOCAL, REMOTE = b"node", b"local", b"remote"
 BATCH_SIZE = 3
 
 
 class MailboxMachine(RuleBasedStateMachine):
-    @initialize(kind=st.sampled_from(["serial", "journaled", "concurrent"]))
-    def create(self, kind):
+    @initialize(
+        kind=st.sampled_from(["serial", "journaled", "concurrent"]), has_batches=st.booleans()
+    )
+    def create(self, kind, has_batches):
         limits = {"": 2, "side": 1} if kind == "concurrent" else {"": 1}
         self.callers = Callers(NODE, {REMOTE: {}})
         self.mailbox = Mailbox(self.callers, limits, is_serial=kind != "concurrent")
-        methods = (("plain", "", 0), ("batched", "", BATCH_SIZE), ("side", max(limits), 0))
+        methods = (
+            ("plain", "", 0),
+            ("batched", "", BATCH_SIZE * has_batches),
+            ("side", max(limits), 0),
+        )
         self.policies = {
             name: SimpleNamespace(wire_name=name, group=group, batch_size=size, batch_wait_s=1.0)
             for name, group, size in methods
         }
-        self.mailbox.policy_of = lambda call: self.policies[call.method]
+        if has_batches or len(limits) > 1:
+            self.mailbox.policy_of = lambda call: self.policies[call.method]
         if kind == "journaled":
             self.mailbox.is_repeat = lambda _call, _keys: False
         self.now, self.timers = 1.0, []
@@ -35,8 +41,8 @@ class MailboxMachine(RuleBasedStateMachine):
         self.duplicates, self.cancelled = set(), set()
 
     def _put(self, client, number, method, deadline):
-        row = MethodCall(b"actor", number, method, 1, pickle.dumps((), 5), None, deadline)
-        self.mailbox.put([call := ActorCall(client, row, 0, self.now)])
+        row = (b"actor", number, method, 1, pickle.dumps((), 5), None, deadline)
+        self.mailbox.put([call := ActorCall(client, 0, *row, self.now)])
         return call
 
     @rule(
@@ -84,8 +90,18 @@ class MailboxMachine(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(["", "", "side", None]))
     def take(self, name):
-        mailbox, group = self.mailbox, self.mailbox.groups.get(name)
-        taken = mailbox.take(group, self.now)
+        group = self.mailbox.groups.get(name)
+        self._handle(group, self.mailbox.take(group, self.now))
+
+    @precondition(lambda self: self.mailbox.is_serial)
+    @rule(count=st.integers(1, 8))
+    def advance(self, count):
+        for _ in range(count):
+            self.running.clear()
+            self._handle(self.mailbox.default, self.mailbox.advance(self.now))
+
+    def _handle(self, group, taken):
+        mailbox = self.mailbox
         if mailbox.timer is not None:
             self.timers.append(mailbox.timer)
             mailbox.timer = None
@@ -110,7 +126,7 @@ class MailboxMachine(RuleBasedStateMachine):
 
     def _started(self, group, taken):
         members = members_of(taken)
-        assert (taken.members is not None) == (taken.method == "batched")
+        assert (taken.members is not None) == bool(self.policies[taken.method].batch_size)
         assert 0 < len(members) <= BATCH_SIZE
         ahead = [each for each in self.waiting if self.policies[each.method].group == group.name]
         assert members == ahead[: len(members)]

@@ -15,7 +15,6 @@ from zray.actors.embedded.argument_wait import ArgumentWaiter
 from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
-from zray.protocol.rows import MethodCall
 
 ONE, OTHER = b"actor-1", b"actor-2"
 NEIGHBOUR = ME[:4] + b"abcd"
@@ -57,7 +56,7 @@ def call(
     found = place or outcome.REMOTE_OUTCOME
     filled = {at: (object_id(CALLER, each), found) for at, each in enumerate(objects)}
     arguments = record(entries=filled).pack()
-    return ActorCall(client, MethodCall(actor, number, "m", 1, arguments), 0)
+    return ActorCall(client, 0, actor, number, "m", 1, arguments)
 
 
 def test_a_call_waits_for_all_its_arguments_and_blocks_later_calls(runtime, absent, woken):

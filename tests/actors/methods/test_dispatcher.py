@@ -13,7 +13,7 @@ from zray.actors.methods import dispatcher, thread_pool
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
 from zray.protocol import outcome
-from zray.protocol.rows import ActorStart, MethodCall
+from zray.protocol.rows import ActorStart
 
 ACTOR = b"a" * 16
 DETAILS = {
@@ -61,7 +61,7 @@ class Log:
     def send(self, *methods, client=CALLER):
         first = self.instance.mailbox.last_numbers.get(client, 0) + 1
         calls = [
-            ActorCall(client, MethodCall(ACTOR, number, method, 1, pickle.dumps((), 5)), 0)
+            ActorCall(client, 0, ACTOR, number, method, 1, pickle.dumps((), 5))
             for number, method in enumerate(methods, first)
         ]
         self.actors.dispatcher.dispatch(self.actors.dispatcher.deliver(calls))

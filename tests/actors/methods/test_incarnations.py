@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from zray.actors.actor_call import ActorCall
 from zray.actors.methods.incarnations import Incarnations
 from zray.actors.work_queue import ActorEnd
-from zray.protocol.rows import ActorStart, MethodCall
+from zray.protocol.rows import ActorStart
 
 ACTOR = b"a" * 16
 CALLER = b"c" * 8
@@ -28,7 +28,7 @@ class Actor:
 
 
 def call(number: int, incarnation: int) -> ActorCall:
-    return ActorCall(CALLER, MethodCall(ACTOR, number, "m", 1, b""), incarnation)
+    return ActorCall(CALLER, incarnation, ACTOR, number, "m", 1, b"")
 
 
 def start(incarnation: int) -> ActorStart:
