@@ -340,13 +340,14 @@ class WorkerLoop(Worker):
 
     def _perform_shared(self, span: CoalescedSpan | None) -> None:
         # Dequeuing and delivering calls must be atomic, because two threads may serve.
-        with self.context.dequeue_lock:
-            try:
-                item = self.queue.items.popleft()
-            except IndexError:
-                return
+        lock, items = self.context.dequeue_lock, self.queue.items
+        lock.acquire()
+        try:
+            item = items.popleft() if items else None
             if type(item) is list:
                 item = self.dispatcher.deliver(item)
+        finally:
+            lock.release()
         if type(item) is Instance:
             self.dispatcher.dispatch(item, span)
         elif item is not None:

@@ -2,7 +2,7 @@
 
 A serial actor's calls run here, in the thread that dequeued them. A threaded or async actor has an
 Executor, which gets each call from take(). `Instance.lock` guards the mailbox, and is never held
-while a method runs.
+while a method runs. The path of every call uses acquire(), which is cheaper than `with`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Dispatcher:
 
     # -- Delivery --------------------------------------------------------------------------------
 
-    def deliver(self, calls: Delivery, *, with_following: bool = True) -> Instance | None:
+    def deliver(self, calls: Delivery, with_following: bool = True) -> Instance | None:
         """Put dequeued calls into their mailbox, and return the actor to pass to dispatch().
 
         In a shared worker, the caller holds the dequeue lock.
@@ -76,8 +76,11 @@ class Dispatcher:
             if not is_known or first.returns == BATCHED:
                 for each in members_of(first):
                     self._add_caller(instance, each)
-            with instance.lock:
+            try:
+                instance.lock.acquire()
                 instance.mailbox.put(calls)
+            finally:
+                instance.lock.release()
             if not (items and with_following) or type(following := items[0]) is not list:
                 return instance
             if following[0].actor != first.actor or following[0].incarnation != first.incarnation:
@@ -114,17 +117,21 @@ class Dispatcher:
         """Run calls for one time slice, unless another thread is blocked in one of them."""
         context, mailbox, lock = self.context, instance.mailbox, instance.lock
         group, running, thread = mailbox.default, instance.running, get_ident()
-        with lock:
-            if instance.busy:
-                return
-            taken = mailbox.advance(_now())
-            instance.busy, running.thread = taken is not None, thread
-        if is_main := thread == context.main_thread:
-            current_task.main = running
-        else:
-            current_task.local.set(running)
+        is_main, outer = thread == context.main_thread, current_task.main
         started, has_slice, has_more = self._started_calls.numbers, False, False
         try:
+            try:
+                lock.acquire()
+                if instance.busy:
+                    return
+                taken = mailbox.advance(_now())
+                instance.busy, running.thread = taken is not None, thread
+            finally:
+                lock.release()
+            if is_main:
+                current_task.main = running
+            else:
+                current_task.local.set(running)
             while taken is not None:
                 if instance.recovery is not None:
                     self._run_journaled(instance, taken, span)
@@ -140,7 +147,7 @@ class Dispatcher:
                     has_slice = True
                     context.start_slice(span)
                 try:
-                    lock.acquire()  # This is cheaper than `with`, and every call comes here.
+                    lock.acquire()
                     if has_slice and (now := _now()) < context.slice_end:
                         taken = mailbox.advance(now)
                     else:
@@ -160,7 +167,7 @@ class Dispatcher:
             raise
         finally:
             if is_main:
-                current_task.main = None
+                current_task.main = outer
             else:
                 current_task.local.set(None)
         if has_more:

@@ -14,14 +14,14 @@ TOOLKIT = (
         "actors/replay/checkpointer.py",
         "and policy.batch_size:",
         "and False:",
-        "tests/behaviour --every-combination -k local-batches-serial-state",
+        "tests/behaviour/test_combinations.py --every-combination -k local-batches-serial-state",
     ),
     Fault(
         "retries: a served generator is not retried",
         "actors/embedded/service.py",
         "if use_retry(instance.method(call.method), call, running, error):",
         "if False:",
-        "tests/behaviour -k retries-served",
+        "tests/behaviour/test_combinations.py -k retries-served",
     ),
     Fault(
         "deadlines: a worker starts an expired call",
