@@ -95,5 +95,6 @@ class ReplyLog:
         if not waits and self._context.has_sent_all:
             retained = _TRIM_INTERVAL if self.outbound.reply_cache.running else 0
             del self.unconfirmed[: len(self.unconfirmed) - retained]
-            self._journal.cells[SENT] = completed - retained
+            # A batch has several replies, so there may be fewer calls than retained replies.
+            self._journal.cells[SENT] = max(0, completed - retained)
             self.trim_at = _TRIM_INTERVAL + retained

@@ -17,6 +17,7 @@ class Feature:
     check: Callable
     options: dict = field(default_factory=dict)
     has_batches: bool = False
+    ends_incarnation: bool = False
     attach: Callable | None = None
     """Applies the feature to an existing actor. The check finds its result in `case.attached`."""
     refused_by: tuple = ()
@@ -203,7 +204,12 @@ def topics(case, _actor):
     assert sorted(case.rows()) == [("a1", 0), ("a2", 2)]
 
 
-@feature("`watch` and `kill`", attach=lambda case: zray.watch(case.actor), refused_by=("keyed",))
+@feature(
+    "`watch` and `kill`",
+    ends_incarnation=True,
+    attach=lambda case: zray.watch(case.actor),
+    refused_by=("keyed",),
+)
 def watch(case, actor):
     assert case.rows() == []
     assert not zray.wait([case.attached], timeout=0)[0]
@@ -213,7 +219,7 @@ def watch(case, actor):
     fails(pending, errors.ActorDiedError)
 
 
-@feature("`exit_actor`", limits={"keyed": "its shard"})
+@feature("`exit_actor`", ends_incarnation=True, limits={"keyed": "its shard"})
 def exits(_case, actor):
     assert get(actor.add.remote("last")) == "last"
     fails(actor.leave.remote(), errors.ActorDiedError)
@@ -221,6 +227,7 @@ def exits(_case, actor):
 
 @feature(
     "`max_restarts`",
+    ends_incarnation=True,
     options={"max_restarts": 1, "max_task_retries": 1},
     refused_by=(*SERVED, "none"),
 )
@@ -232,6 +239,7 @@ def restarts(case, actor):
 
 @feature(
     "`restart_policy`",
+    ends_incarnation=True,
     options={"restart_policy": zray.RestartPolicy(on=(ConnectionError,))},
     refused_by=(*SERVED, "none"),
 )

@@ -66,6 +66,9 @@ class Plain:
     def leave(self):
         zray.actor.exit_actor()
 
+    def was_restarted(self):
+        return zray.get_runtime_context().was_current_actor_reconstructed
+
     def is_current(self, handle):
         return zray.get_runtime_context().current_actor == handle
 

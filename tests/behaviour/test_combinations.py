@@ -8,7 +8,7 @@ import pytest
 
 from tests.behaviour.combinations import all_pairs, product
 from tests.behaviour.features import FEATURES
-from tests.behaviour.kinds import SERVED, Case
+from tests.behaviour.kinds import SERVED, Case, get
 from zray import errors
 
 pytestmark = pytest.mark.cluster
@@ -37,6 +37,8 @@ def test_it_works_or_is_refused(combination, connect, tmp_path):
         if not combination.conflicts():
             _set_up(case, feature)
             feature.check(case, case.actor)
+            # Recovery would hide a crash of the worker from the check.
+            assert feature.ends_incarnation or not get(case.actor.was_restarted.remote())
         elif case.kind in SERVED:  # serve() has no parameters for the options of actors.
             refusal = "unexpected keyword argument|runs in an embedding program"
             with pytest.raises((TypeError, errors.SecurityError), match=refusal):
