@@ -9,9 +9,10 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
+
+from msgspec import Struct
 
 from zray.net.unix_stream import Channel
 from zray.protocol.ids import WORKER_VARIABLE
@@ -29,8 +30,7 @@ IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals sent to a whole group or by name. The node handles them, and the zygote sees its EOF."""
 
 
-@dataclass(slots=True)
-class _TemplateProcess:
+class _TemplateProcess(Struct):
     pid: int
     """The pid, or 0 once the process has been reaped."""
     channel: Channel

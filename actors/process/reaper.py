@@ -15,7 +15,8 @@ import signal
 import sys
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from zray.host.stdlib_patches import patch
 from zray.host.syscalls import set_child_subreaper
@@ -27,8 +28,7 @@ _POLL_S = 0.02
 _KILL_TIMEOUT_S = 5.0
 
 
-@dataclass(slots=True)
-class _Family:
+class _Family(Struct):
     """The traits that identify the descendants of one worker.
 
     Args:

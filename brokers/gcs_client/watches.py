@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import Struct
+
 from zray.errors import GcsError
 
 from ..gcs import commands as gcs_commands
@@ -23,8 +25,7 @@ RANGES_MAX = WATCHES_MAX - 1
 """The limit on one session's ranges. The load table takes one more watch."""
 
 
-@dataclass(frozen=True, slots=True)
-class RangeUpdate:
+class RangeUpdate(Struct, frozen=True):
     """An update from a watch: the whole range if `reset` is set, else its changes.
 
     The watcher is now up to date with the GCS as of `revision`.

@@ -18,10 +18,12 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import Any
+
+from msgspec import Struct
 
 from zray.errors import ObjectLostError, ObjectStoreFullError, OutOfDiskError
 from zray.protocol.limits import STORE_FULL_WAIT_S
@@ -58,8 +60,7 @@ _RECLAIM_WAIT_S = 0.05
 """The time that an allocation waits for clients to release memory."""
 
 
-@dataclass(slots=True)
-class AllocationRequest:
+class AllocationRequest(Struct):
     """An allocation that is waiting for free space."""
 
     process: bytes
@@ -68,8 +69,7 @@ class AllocationRequest:
     done: Callable[[Extent | None, Exception | None], None]
 
 
-@dataclass(slots=True)
-class _Retained:
+class _Retained(Struct):
     """The extents that are pinned for a disconnected client which still maps the store."""
 
     offsets: set[int]

@@ -19,6 +19,8 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from msgspec import Struct
+
 from zray.errors import OptionError
 from zray.protocol.peer_messages import GroupOperation
 
@@ -78,16 +80,14 @@ class GroupRecord:
             raise OptionError("a placement group needs at least one bundle", option="bundles")
 
 
-@dataclass(frozen=True, slots=True)
-class Save:
+class Save(Struct, frozen=True):
     """Write a record, then call saved() with the version."""
 
     record: GroupRecord
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteRecord:
+class DeleteRecord(Struct, frozen=True):
     """Delete the record of a group that all nodes have released."""
 
     group: bytes
@@ -109,8 +109,7 @@ class NodeRequest:
     bundles: Mapping[int, Mapping[str, int]] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class Changed:
+class Changed(Struct, frozen=True):
     """Announce a group's new state."""
 
     group: bytes

@@ -15,7 +15,9 @@ All knowledge of other nodes comes from the load table. See section 4.2.2 of the
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
+
+from msgspec import Struct
 
 from zray.protocol.limits import BATCH_TASKS
 from zray.protocol.runtime_env import preload_of
@@ -82,15 +84,13 @@ _REQUESTS_MAX = 64
 """The limit on outstanding worker requests for one scheduling key."""
 
 
-@dataclass(slots=True)
-class _RemoteRequest:
+class _RemoteRequest(Struct):
     node: bytes
     demand: _Demand
     is_waiting: bool
 
 
-@dataclass(slots=True)
-class _Demand:
+class _Demand(Struct):
     """The demand of a scheduling key or of an actor for remote workers."""
 
     key: SchedulingKey

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from zray.protocol import peer_messages
 from zray.protocol.autoscaling import Shape
@@ -25,8 +26,7 @@ if TYPE_CHECKING:
     from ..node import Node
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _QueuedWork:
+class _QueuedWork(Struct, frozen=True, eq=False):
     """A group of queued items with the same requirements."""
 
     job: str

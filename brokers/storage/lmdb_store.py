@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Self
 
 import lmdb
+from msgspec import Struct
 
 from zray.errors import GcsError, InternalError
 
@@ -72,8 +73,7 @@ class StoreStatistics:
     entries: dict[str, int]
 
 
-@dataclass(frozen=True, slots=True)
-class _Range:
+class _Range(Struct, frozen=True):
     """The keys that a scan selects."""
 
     prefix: bytes
