@@ -173,7 +173,8 @@ def _check_outcome(result: bytes | None) -> None:
     """Reject an outcome from another node that points into this node's shared memory."""
     if result is not None and result[:1] == _WITH_REFS:
         try:
-            _refs, result = convert(outcome.split_refs(result), tuple[list[ObjectId], bytes])
+            _refs, inner = convert(outcome.split_refs(result), tuple[list[ObjectId], bytes])
+            result = bytes(inner)
         except Exception as error:  # msgpack raises a dozen types for malformed input.
             raise ValueError(f"an outcome is malformed: {error}") from None
         if result[:1] in (b"", _WITH_REFS):
