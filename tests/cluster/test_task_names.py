@@ -116,7 +116,7 @@ def test_waiting_tasks_are_listed_explained_and_cancelled_by_name(tmp_path: Path
 
     try:
         wait_until(lambda: listed() >= {"held", *(f"waits {i}" for i in range(8))})
-        assert "waits 7" in str(state.why(refs[7]))
+        wait_until(lambda: "waits 7" in str(state.why(refs[7])))  # It may be between two queues.
         for ref, name in ((held, "held"), (refs[6], "waits 6")):
             zray.cancel(ref)
             with pytest.raises(errors.TaskCancelledError, match=name):

@@ -138,7 +138,7 @@ def test_a_thousand_connections_with_random_bytes_do_no_harm(
                     made.enter_context(one)
                     # Half of them send nothing, which is the slowest possible handshake.
                     one.sendall(os.urandom(number % 2 * number))
-            assert vitals.more_descriptors < 400
+            wait_until(lambda: vitals.more_descriptors < 400, 4)  # Before handshakes time out.
             _assert_all_is_well(besieged)
     found = _security(target)
     for each in ("refused_connections", "refused_bulk_connections"):
