@@ -61,6 +61,13 @@ def _actor_started(
         node.actor_manager.started(process.process_id, actor_id, incarnation, error)
 
 
+def _submit_barrier(
+    node: Node, process: Process, _: list[bytes], message: messages.SubmitBarrier
+) -> None:
+    last, sender = node.local_tables.last_tasks, process.process_id
+    last[sender] = max(last.get(sender, 0), message.number)
+
+
 def _reconcile(node: Node, process: Process, _: list[bytes], message: messages.Reconcile) -> None:
     def answer() -> None:
         node.scheduler.reconcile(process.process_id, message.tasks)
@@ -73,6 +80,7 @@ def _reconcile(node: Node, process: Process, _: list[bytes], message: messages.R
 
 MESSAGE_HANDLERS: dict[type[Message], Callable[[Node, Process, list[bytes], Any], None]] = {
     messages.Submit: _submit,
+    messages.SubmitBarrier: _submit_barrier,
     messages.Finished: _finished,
     messages.Reconstructed: _reconstructed,
     messages.ActorStarted: _actor_started,

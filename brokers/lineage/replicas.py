@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-_SUBMISSION_WAIT_S = 0.002
+_SUBMISSION_WAIT_S = 1.0
+"""The longest time for which a stalled or dead process delays the messages of the others."""
 _BARRIER_POLL_S = 0.05
 """The polling interval while messages wait at the barrier."""
 SEALED_MAX = 16
@@ -73,7 +74,7 @@ class LineageReplicas:
         self._is_urgent = False
         self._awaited_submissions: dict[ProcessId, tuple[int, float]] = {}
         """By process: a task whose reference arrived before its submission, which takes another
-        route, and the deadline for that submission. An actor call never has one."""
+        route, and the deadline for its SUBMIT or SUBMIT_BARRIER."""
         self._barrier_positions: dict[str, int] = {}
         """By job, the position that must be replicated before the barrier opens."""
         self._first_backup: NodeId = b""

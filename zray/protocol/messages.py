@@ -86,6 +86,15 @@ class Submit(ToNode, tag=1):
     batches: list[Batch]
 
 
+class SubmitBarrier(ToNode, tag=110):
+    """Follows the SUBMIT, if there is one, of each pending result that the sender has shared.
+    SHARE takes another connection. The number is the highest among their tasks and calls.
+    """
+
+    sender = "worker"
+    number: Count
+
+
 class Finished(ToNode, tag=5):
     """Reports finished items."""
 

@@ -16,6 +16,7 @@ from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.end_reasons import CRASHED, NODE_LOST
 from zray.protocol.ids import (
     ProcessId,
+    is_external_process,
     node_of,
     number_of,
     return_number,
@@ -130,6 +131,10 @@ class Session:
             self.tasks.close_ready()
         if self.actors.dirty:
             self.actors.flush()
+        if number := self.references.last_shared_pending:
+            if not is_external_process(self.process):  # A driver's job ends with its node.
+                self.outbox.message(self.node, messages.SubmitBarrier(number))
+            self.references.last_shared_pending = 0
         if self.references.arrivals:
             self.after_arrival()  # The thread that received them was interrupted.
 
