@@ -101,11 +101,7 @@ def on_refs_shared(
             outcome.REMOTE,
         ):
             node.local_tables.value_shared(job, object_id, packed_outcome)
-        is_pending = (
-            packed_outcome is None and owner_of(object_id) == process if object_id else False
-        )
-        number = task_number_of(number_of(object_id)) if is_pending else 0
-        node.cluster.lineage.on_ref_shared(process, number)
+        node.cluster.lineage.on_ref_shared(process)
 
 
 def is_redundant_result(node: Node, object_id: ObjectId, peer: bytes = b"") -> bool:

@@ -249,7 +249,6 @@ def announce_death(
         node.objects.process_died(process_id)
     node.store.process_died(process_id)
     node.processes.drop_function_waits(process_id)
-    node.local_tables.last_tasks.pop(process_id, None)
     node.local_tables.metrics.process_died(process_id)
     if process is not None and process.role == "driver":
         _driver_ended(node, process)

@@ -62,10 +62,14 @@ def _actor_started(
 
 
 def _submit_barrier(
-    node: Node, process: Process, _: list[bytes], message: messages.SubmitBarrier
+    node: Node, process: Process, payloads: list[bytes], message: messages.SubmitBarrier
 ) -> None:
-    last, sender = node.local_tables.last_tasks, process.process_id
-    last[sender] = max(last.get(sender, 0), message.number)
+    if len(message.batches) != len(payloads):
+        raise RemoteProtocolError("SUBMIT_BARRIER needs one payload for each batch")
+    process.shares_without_lineage -= message.shares
+    if message.batches and node.cluster is not None:
+        job = node.job_of(process)
+        node.local_tables.tasks_submitted(job, process.process_id, message.batches, payloads)
 
 
 def _reconcile(node: Node, process: Process, _: list[bytes], message: messages.Reconcile) -> None:

@@ -176,6 +176,7 @@ def _register(node: Node, caller: Process, rpc: messages.Register) -> None:
 @_handles(messages.Share)
 def _share(node: Node, caller: Process, rpc: messages.Share) -> None:
     node.objects.share(caller.process_id, rpc.object, rpc.outcome, rpc.contained, first=rpc.first)
+    caller.shares_without_lineage += rpc.outcome is None
     object_recovery.on_refs_shared(node, caller.process_id, rpc.object, rpc.outcome)
 
 

@@ -96,8 +96,6 @@ class LocalTables:
         on_disk = open_with_recovery(Path(path), lambda: LmdbStore(path, history_len_max=0))
         self.store = WriteBehind(on_disk)
         self.lineage = JobLogs(path + "/ledger", job_bytes_max=lineage_bytes_max)
-        self.last_tasks: dict[bytes, int] = {}
-        """The last task number that each client has submitted."""
         self.flushed_lineage: list[FlushedRange] = []
         """The range of each job's lineage that was on disk after the last flush."""
         ring = path + "/events"
@@ -390,8 +388,6 @@ class LocalTables:
             is_alone: whether there are no other nodes. No result can be lost then, so only the refs
                 of large arguments are stored.
         """
-        last = rows[-1].first + rows[-1].count - 1
-        self.last_tasks[client] = max(self.last_tasks.get(client, 0), last)
         records: list[bytes] = []
         for batch, payload in zip(rows, payloads, strict=True):
             row = batch.stored()

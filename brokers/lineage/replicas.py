@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 _SUBMISSION_WAIT_S = 1.0
-"""The longest time for which a stalled or dead process delays the messages of the others."""
+"""The longest time for which a stalled process delays the messages of the others."""
 _BARRIER_POLL_S = 0.05
 """The polling interval while messages wait at the barrier."""
 SEALED_MAX = 16
@@ -72,9 +72,8 @@ class LineageReplicas:
         self.failures = 0
         """The number of failed writes to replicas."""
         self._is_urgent = False
-        self._awaited_submissions: dict[ProcessId, tuple[int, float]] = {}
-        """By process: a task whose reference arrived before its submission, which takes another
-        route, and the deadline for its SUBMIT or SUBMIT_BARRIER."""
+        self._awaited_submissions: dict[ProcessId, float] = {}
+        """The processes that have shared a reference, and the deadline for their SUBMIT_BARRIER."""
         self._barrier_positions: dict[str, int] = {}
         """By job, the position that must be replicated before the barrier opens."""
         self._first_backup: NodeId = b""
@@ -111,31 +110,22 @@ class LineageReplicas:
         self.replication.on_all_linked(self._loop.now)
         self._perform()
 
-    def on_ref_shared(self, process: ProcessId, number: int = 0) -> None:
-        """Hold back a process's messages until the lineage of its shared ref is replicated.
-
-        Args:
-            number: the ref's task number if its task has no result yet, else 0.
-        """
+    def on_ref_shared(self, process: ProcessId) -> None:
+        """Hold back a process's messages until the lineage of its shared ref is replicated."""
         if self.replication.has_candidates:
             self._is_urgent = True
             self._relays.lineage_barrier.reference_shared(process)
-            if number > self._local_tables.last_tasks.get(process, 0):
-                self._awaited_submissions[process] = number, self._loop.now + _SUBMISSION_WAIT_S
+            self._awaited_submissions[process] = self._loop.now + _SUBMISSION_WAIT_S
 
     def _submission_wait_s(self) -> float:
         """Return how long to wait for submissions whose references arrived first."""
-        if self._awaited_submissions:
-            now, last = self._loop.now, self._local_tables.last_tasks
-            self._awaited_submissions = {
-                process: (number, until)
-                for process, (number, until) in self._awaited_submissions.items()
-                if number > last.get(process, 0) and until > now
-            }
-            return max(
-                (until - now for _number, until in self._awaited_submissions.values()), default=0.0
-            )
-        return 0.0
+        now, alive = self._loop.now, self._cluster.node.processes.by_id
+        self._awaited_submissions = {
+            process: until
+            for process, until in self._awaited_submissions.items()
+            if until > now and process in alive and alive[process].shares_without_lineage > 0
+        }
+        return max(self._awaited_submissions.values(), default=now) - now
 
     @property
     def due_s(self) -> float:

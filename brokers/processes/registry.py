@@ -27,6 +27,7 @@ class Process:
         "role",
         "rpc_stream",
         "sent_goodbye",
+        "shares_without_lineage",
     )
 
     def __init__(
@@ -41,6 +42,8 @@ class Process:
         self.role = role
         self.pid = pid
         self.control_channel = control_channel
+        self.shares_without_lineage = 0
+        """The pending results that a worker has shared, less those that a SUBMIT_BARRIER counts."""
         self.rpc_stream: Channel | None = None
         self.details = details
         self.death_subscribers: set[bytes] = set()

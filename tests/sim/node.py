@@ -276,12 +276,10 @@ class SimLocalTables:
         self.function_stats, self.failures, self.metrics = FunctionStats(), Failures(), Metrics()
         self.lineage = SimLineage()
         self.flushed_lineage: list[Any] = []
-        self.last_tasks: dict[bytes, int] = {}
 
     def tasks_submitted(
         self, job: str, client: bytes, rows: list[Batch], payloads: list[bytes], **_how: bool
     ) -> int:
-        self.last_tasks[client] = rows[-1].first + rows[-1].count - 1
         pairs = zip(rows, payloads, strict=True)
         records = [
             msgpack.packb(("tasks", client, row.stored(), payload)) for row, payload in pairs

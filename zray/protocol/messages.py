@@ -87,12 +87,15 @@ class Submit(ToNode, tag=1):
 
 
 class SubmitBarrier(ToNode, tag=110):
-    """Follows the SUBMIT, if there is one, of each pending result that the sender has shared.
-    SHARE takes another connection. The number is the highest among their tasks and calls.
+    """Completes the lineage of `shares` pending results that the sender has shared. SHARE takes
+    another connection, but any SUBMIT of them precedes this message. The batches are those that
+    run on leased workers, which the node has not seen.
     """
 
     sender = "worker"
-    number: Count
+    payload = "one frame per batch"
+    shares: Count
+    batches: list[Batch]
 
 
 class Finished(ToNode, tag=5):

@@ -97,8 +97,8 @@ class ReferenceCounter:
         self._closed_views: deque[Key] = deque()
         """Views that any thread has closed, and that collect() has yet to subtract."""
         self.dropped_pending: set[Key] = set()
-        self.last_shared_pending = 0
-        """The highest task whose pending result was shared since the last flush."""
+        self.shared_pending: list[int] = []
+        """The results that were shared since the last flush, before they had arrived."""
         self.unpublished: set[int] = set()
         """Objects that were shared while pending. The node gets their outcomes on arrival."""
         self.locating: dict[Key, int] = {}
@@ -400,8 +400,8 @@ class ReferenceCounter:
             return
         counted = partial(self.units.__setitem__, key, 1)
         if result is None:
-            self.last_shared_pending = max(self.last_shared_pending, task_number_of(key))
-            awaited = (counted, partial(self.unpublished.add, key))
+            listed = partial(self.shared_pending.append, key)
+            awaited = (counted, partial(self.unpublished.add, key), listed)
             self.outbox.call(messages.Share(self.id_of(key), None, [], True), then=awaited)
             return
         self._publish(key, result, first=True, then=counted)

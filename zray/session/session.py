@@ -131,10 +131,11 @@ class Session:
             self.tasks.close_ready()
         if self.actors.dirty:
             self.actors.flush()
-        if number := self.references.last_shared_pending:
-            if not is_external_process(self.process):  # A driver's job ends with its node.
-                self.outbox.message(self.node, messages.SubmitBarrier(number))
-            self.references.last_shared_pending = 0
+        if self.references.shared_pending:
+            if is_external_process(self.process):  # A driver's job ends with its node.
+                self.references.shared_pending.clear()
+            else:
+                self.tasks.send_barrier()
         if self.references.arrivals:
             self.after_arrival()  # The thread that received them was interrupted.
 

@@ -15,7 +15,7 @@ import msgpack
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically
 from zray.protocol import messages
-from zray.protocol.ids import ObjectId, ProcessId, return_number
+from zray.protocol.ids import ObjectId, ProcessId, return_number, task_number_of
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORKER_WAKEUP_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Batch
@@ -233,7 +233,6 @@ class TaskSubmitter:
         """Send the unfinished items of a range to the node; `times` counts earlier attempts."""
         retries = batch.task_class.max_retries
         retries_left = retries if retries < 0 else max(0, retries - times)
-        number, inputs = batch.task_class.number, list(batch.inputs)
         steps: list[Callable[[], object]] = [*then, partial(setattr, batch, "sent", True)]
         steps.append(partial(setattr, batch, "target", None))
         if times:
@@ -241,13 +240,24 @@ class TaskSubmitter:
         spans = [(low, high)]
         if batch.done.find(1, low, high) >= 0:  # One message, so that no exception splits them.
             spans = [(max(start, low), min(end, high)) for start, end in batch.missing()]
-        rows = [
-            Batch(number, batch.first, batch.count, start, end, batch.mode, retries_left, inputs)
-            for start, end in spans
-            if start < end
-        ]
+        rows = [_row(batch, start, end, retries_left) for start, end in spans if start < end]
         payloads = (batch.payload,) * len(rows)
         self.outbox.message(self.node, messages.Submit(rows), payloads=payloads, then=steps)
+
+    def send_barrier(self) -> None:
+        """Give the node all the lineage of the pending results that were shared."""
+        shared, leases = self.references.shared_pending, self.leases
+        numbers = {*map(task_number_of, shared)}
+        leased = [
+            batch
+            for batch in (self.batches.values() if leases.held or leases.waiting else ())
+            if batch.target is not None or batch.first in leases.waiting
+            if not numbers.isdisjoint(range(batch.first, batch.first + batch.count))
+        ]
+        rows = [_row(batch, 0, batch.count, batch.task_class.max_retries) for batch in leased]
+        barrier = messages.SubmitBarrier(len(shared), rows)
+        payloads = tuple(batch.payload for batch in leased)
+        self.outbox.message(self.node, barrier, payloads=payloads, then=(shared.clear,))
 
     # -- outcomes ----------------------------------------------------------------------------
 
@@ -513,3 +523,8 @@ class TaskSubmitter:
         for task_class in self.classes:
             assert bool(task_class.open_calls) == (task_class.number in self.open)
         self.leases.check()
+
+
+def _row(batch: TaskBatch, low: int, high: int, retries_left: int) -> Batch:
+    number, inputs = batch.task_class.number, list(batch.inputs)
+    return Batch(number, batch.first, batch.count, low, high, batch.mode, retries_left, inputs)

@@ -1,17 +1,20 @@
-"""A reference leaves its node only with its lineage, even if the submission is slow."""
+"""A reference leaves its node only with its lineage, also that of a late or leased task."""
 
 import os
 import signal
 import time
 
+import pytest
+
 import zray
 from tests.multinode.test_reconstruction import on
 
 
-def test_a_reference_waits_for_a_submission_that_arrives_after_it(cluster, tmp_path):
+@pytest.mark.parametrize("is_leased", [False, True])
+def test_a_reference_waits_for_the_lineage_of_its_task(cluster, tmp_path, is_leased):
     @zray.remote(num_cpus=0.1)
-    def child():
-        while not (tmp_path / "killed").exists():
+    def child(waits=True):
+        while waits and not (tmp_path / "killed").exists():
             time.sleep(0.01)
         return 7
 
@@ -19,6 +22,8 @@ def test_a_reference_waits_for_a_submission_that_arrives_after_it(cluster, tmp_p
     def parent():
         from zray.client.global_state import runtime
 
+        while is_leased and not runtime().session.tasks.leases.held:
+            zray.get(child.remote(False))
         sender = runtime().sender
         send_calls = sender._send_calls
         # The worker is preempted between its RPCs, which share the reference, and its SUBMIT.
