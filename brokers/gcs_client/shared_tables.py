@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from ..node import Node
 
 
+_RETRY_S = 0.005
+
 AddRef = Callable[[ActorId], None]
 """Adds a reference to an actor for the process that looks it up, before the actor is confirmed
 alive."""
@@ -111,7 +113,7 @@ class StandaloneTables:
         while holder := node.local_tables.actor_created(actor, class_id, job, details):
             if await node.actor_terminations.settled(holder, node.loop.now):
                 return False
-            await node.loop.sleep(0)  # The node records the holder's death after this iteration.
+            await node.loop.sleep(_RETRY_S)  # The holder may still be claiming its journal.
         return True
 
     def actor_changed(

@@ -326,6 +326,7 @@ async def _why(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
         raise errors.UserError(f"{arguments['id']} is a node: see `zray-node status`")
     walk = WaitGraphWalk(WaitTarget(node_of(target_id), target_id), steps_max=WHY_STEPS_MAX)
     await _advance(node, walk)
+    assert walk.is_complete
     return {"steps": walk.result()}
 
 
