@@ -25,13 +25,20 @@ class Combination(NamedTuple):
         return self.conflicts() or set(itertools.combinations(self, 2))
 
 
+REGRESSIONS = (
+    Combination("another node", "`batch_size`", "shared", "state"),
+    Combination("remote driver", "large values, references and handles", "serial", "replicated"),
+)
+"""The combinations whose bugs needed more than a pair."""
+
+
 def product():
     return [Combination(*each) for each in itertools.product(CALLERS, FEATURES, KINDS, MODES)]
 
 
 def all_pairs():
     """Return a greedy covering array. A conflict is tested without others where it can be."""
-    chosen, covered = set(), set()
+    chosen, covered = set(REGRESSIONS), set()
     candidates = [(each, len(each.conflicts()), each.pairs()) for each in product()]
     random.Random(0).shuffle(candidates)  # Otherwise the first caller would get most tests.
     for conflicts, gain in itertools.product(range(4), range(6, 0, -1)):

@@ -830,6 +830,7 @@ class Replicate(PeerMessage, tag=141):
 class ReplicateAck(PeerMessage, tag=142):
     """The sender now has replicas of these objects."""
 
+    senders = _NODES_AND_CLIENTS  # A client is the owner node of its calls' results.
     objects: list[ObjectId]
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
