@@ -61,6 +61,8 @@ _REFUSAL_BACKOFF_S = 0.02
 _IDLE_S, _IDLE_CONTENDED_S = 0.2, 0.005
 """An idle remote worker is returned after this time. The shorter time applies if any node has
 queued tasks."""
+_WORKER_START_S = 5.0
+"""The time that a preferred node with room may take to start a worker, apart from `preload`."""
 _STARVED_S = 0.25
 """Work that has waited this long for a preferred node may run on any node. Work that has waited
 this long here no longer prefers this node."""
@@ -439,7 +441,7 @@ class Spillback:
             if (
                 now - since > _STARVED_S
                 and required is not worker_request.where
-                and not self._awaits_preload(worker_request.where, worker_request.env)
+                and not self._awaits_worker(worker_request.where, worker_request.env, now - since)
             ):
                 worker_request.where, dropped_preferences = required, True
             demand = self._demand_of(worker_request)
@@ -478,12 +480,12 @@ class Spillback:
             and waited_s > _STARVED_S
             # Work assigned by SPREAD keeps its node for as long as that node makes progress.
             and (where.for_locality or not self._state.running.get(key))
-            and not self._awaits_preload(where, key.env)
+            and not self._awaits_worker(where, key.env, waited_s)
         )
 
-    def _awaits_preload(self, where: NodeConstraints, env: Environment) -> bool:
-        """Return whether the preferred node has room, and is only importing the job's modules."""
-        if not preload_of(dict(env)):
+    def _awaits_worker(self, where: NodeConstraints, env: Environment, waited_s: float) -> bool:
+        """Return whether the preferred node has room, and is only starting a worker."""
+        if not preload_of(dict(env)) and (where.for_locality or waited_s > _WORKER_START_S):
             return False
         if self._state.forking.get(env) and where.node == self.table.own:
             return True
