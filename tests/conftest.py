@@ -18,7 +18,7 @@ from typing import TextIO
 import pytest
 
 from tests.leaks import Snapshot
-from tests.slow import is_slow
+from tests.slow import is_long, is_slow
 from tests.watchdog import time_limit
 
 STDERR = pytest.StashKey[TextIO]()
@@ -60,6 +60,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         is_machine or is_slow(str(item.path.relative_to(tests)))
     ):
         item.add_marker(pytest.mark.slow)
+    if is_long(item.nodeid):
+        item.add_marker(pytest.mark.long)
     if is_machine:
         item.add_marker(pytest.mark.sweep)
         if not item.config.getoption("--long"):

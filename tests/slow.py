@@ -41,6 +41,20 @@ FAST = tuple(
 )
 """The exceptions from SLOW."""
 
+LONG = (
+    # CI runs the same program or scenario on three nodes.
+    "multinode/test_examples.py::*one node-*",
+    "compat/test_runtime_env.py::*one node*",
+    "demo/*::*_with_one_worker_and_with_two",
+    # CI kills the PPO example once, and compares its weights.
+    "cluster/test_durable_training.py::*",
+)
+"""The expensive repetitions of other tests, which only `--long` runs."""
+
+
+def is_long(test: str) -> bool:
+    return any(fnmatch(test, f"tests/{pattern}") for pattern in LONG)
+
 
 def is_slow(path: str) -> bool:
     """Return whether every test of a file is slow; `path` is relative to tests/."""

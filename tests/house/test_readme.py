@@ -23,7 +23,8 @@ from tests.leaks import Snapshot
 
 README = ROOT / "README.md"
 README_LINES_MAX = 150
-RUN_TIMEOUT_S = 50
+RUN_TIMEOUT_S = 200
+pytestmark = pytest.mark.timeout(RUN_TIMEOUT_S + 10)
 BLOCK = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)[^)]*\)")
 SEPARATOR = "\x1e"

@@ -96,15 +96,17 @@ class Forwarder:
 
     def close(self) -> None:
         """Close all connections, and stop the thread."""
-        self._do(self._server.close)
-        self._do(self._passes.set)
-        self._do(self._abort)
         asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(10)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(10)
         self._loop.close()
 
     async def _end(self) -> None:
+        self._loop.remove_reader(self._server.sockets[0].fileno())
+        for _ in range(5):  # An accepted socket takes a few iterations to reach _connected().
+            await asyncio.sleep(0)
+        self._server.close()
+        self._abort()
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()

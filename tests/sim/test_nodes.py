@@ -16,10 +16,11 @@ import pytest
 
 from tests.sim import nodes_simulation
 from tests.sim.nodes_simulation import simulate_nodes
+from tests.slow import sweep
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 90
-GROUPS = 6
+GROUPS = 9
 REGRESSIONS = ((40107, 0), (51448, 0), (52908, 0), (1158, 3))
 """Regression cases as (seed, nodes), where 0 lets the seed choose. Their bugs were: a resent call
 dropped with the actor's previous incarnation, a value forwarded before its creator's registration
@@ -37,7 +38,7 @@ def small_heap() -> Iterator[None]:
     gc.unfreeze()
 
 
-@pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=len(REGRESSIONS)))
 def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> None:
     if seed is not None:
         seeds = [(seed, 0)] if group == 0 else []

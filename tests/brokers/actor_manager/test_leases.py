@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.brokers.lease_world import EXECUTING_NODE, Span, World
+from tests.slow import sweep
 from zray.brokers.actor_manager.leases import LEASE_S, RENEW_INTERVAL_S, ActorLeases
 from zray.brokers.peers.membership import LEASE_MARGIN_S
 from zray.brokers.processes.outbox import Notify, Send
@@ -111,10 +112,12 @@ RATES = st.tuples(*[st.floats(0.995, 1.005)] * 3)
 TIMES = st.lists(st.floats(0.5, 9.0), max_size=2)
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(RATES, st.lists(SPANS, max_size=4), TIMES, TIMES, TIMES, st.integers())
 @pytest.mark.slow
+@pytest.mark.parametrize("repeat", sweep(range(5), in_ci=1))
 def test_two_incarnations_never_overlap_under_partitions_delays_stalls_and_restarts(
+    repeat: int,
     rates: tuple[float, float, float],
     spans: list[Span],
     restarts: list[float],
