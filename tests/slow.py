@@ -46,6 +46,8 @@ LONG = (
     "multinode/test_examples.py::*one node-*",
     "compat/test_runtime_env.py::*one node*",
     "demo/*::*_with_one_worker_and_with_two",
+    # CI runs these on each platform.
+    "smoke/test_programs.py::test_a_smoke_program_succeeds*",
     # CI kills the PPO example once, and compares its weights.
     "cluster/test_durable_training.py::*",
 )

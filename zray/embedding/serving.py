@@ -58,7 +58,8 @@ class ServedObject:
             namespace=namespace,
             env=env_vars,
         )
-        return spec | {"name": name, "isolation": "service", "data_only": self.data_only}
+        spec["name"], spec["isolation"], spec["data_only"] = name, "service", self.data_only
+        return spec
 
 
 class ServedObjects:

@@ -612,7 +612,7 @@ class ActorOptions(_PlacedOptions):
     ) -> ActorSpec:
         """Return the spec of an actor with these options. `namespace` is the job's."""
         unchanged = {row.spec_key: getattr(self, row.field) for row in _ROWS if row.spec_key}
-        return cast("ActorSpec", unchanged) | {
+        derived = {
             "class": class_name,
             "methods": methods,
             "async": is_async,
@@ -627,6 +627,7 @@ class ActorOptions(_PlacedOptions):
             "groups": dict(self.concurrency_groups or {}),
             "detached": self.lifetime == "detached",
         }
+        return cast("ActorSpec", unchanged | derived)
 
     def resource_request(self) -> dict[str, int]:
         """Return the nonzero amounts that the actor reserves for its lifetime, in units of 1/10000.
