@@ -140,7 +140,7 @@ class ExecutionContext(ABC):
         """Make the CPUs and GPUs that a task or actor holds visible to user code."""
 
     @abstractmethod
-    def start_slice(self, span: CoalescedSpan | None) -> None:
+    def start_slice(self, span: CoalescedSpan | None, /) -> None:
         """Set `slice_end`, because a serial actor has finished a call and has more."""
 
     @abstractmethod

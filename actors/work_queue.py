@@ -281,12 +281,12 @@ class WorkQueue:
 
     def calls(self) -> list[ActorCall]:
         """Return the actor calls that have not reached their mailboxes."""
-        return [call for item in list(self.items) if type(item) is list for call in item]
+        return [call for item in list(self.items) if isinstance(item, list) for call in item]
 
     def find_call(self, client: bytes, number: int) -> ActorCall | None:
         """Return a queued actor call, or None."""
         for item in list(self.items):
-            if type(item) is list and item[0].client == client:
+            if isinstance(item, list) and item[0].client == client:
                 for call in item:
                     if call.number == number:
                         return call

@@ -237,7 +237,7 @@ class WorkerLoop(Worker):
                 calls += islice(instance.mailbox.inbox, _NEXT_MAX)
         items = self.queue.items  # Other threads only append.
         for at in range(min(len(items), _NEXT_MAX)):
-            if type(item := items[at]) is list:
+            if isinstance(item := items[at], list):
                 calls += item[: _NEXT_MAX - len(calls)]
         return [call.arguments for call in calls]
 
@@ -344,11 +344,11 @@ class WorkerLoop(Worker):
         lock.acquire()
         try:
             item = items.popleft() if items else None
-            if type(item) is list:
+            if isinstance(item, list):
                 item = self.dispatcher.deliver(item)
         finally:
             lock.release()
-        if type(item) is Instance:
+        if isinstance(item, Instance):
             self.dispatcher.dispatch(item, span)
         elif item is not None:
             if span is not None:

@@ -81,7 +81,7 @@ class Dispatcher:
                 instance.mailbox.put(calls)
             finally:
                 instance.lock.release()
-            if not (items and with_following) or type(following := items[0]) is not list:
+            if not (items and with_following) or not isinstance(following := items[0], list):
                 return instance
             if following[0].actor != first.actor or following[0].incarnation != first.incarnation:
                 return instance

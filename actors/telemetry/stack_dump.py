@@ -89,12 +89,12 @@ class WorkerInspector:
         rows: list[dict[str, Any]] = []
         queue = self._context.queue
         for item in (queue.running, *list(queue.items)):
-            if type(item) is TaskRange and item.direct:
+            if isinstance(item, TaskRange) and item.direct:
                 low, high = item.next, item.high
                 if low < high:
                     row = {"task": object_id(item.client, item.first + low), "actor": b""}
                     rows.append({**row, "name": item.name_of(low), "count": high - low})
-            elif type(item) is ActorStart:
+            elif isinstance(item, ActorStart):
                 name = f"{item.details['class']}.__init__"
                 rows.append({"task": item.actor, "name": name, "actor": item.actor, "count": 1})
         calls = actors.dispatcher.waiting_calls()

@@ -14,7 +14,7 @@ TOOLKIT = (
         "actors/replay/checkpointer.py",
         "and policy.batch_size:",
         "and False:",
-        "tests/behaviour/test_combinations.py --every-combination -k local-batches-serial-state",
+        "tests/actors/replay/test_checkpoint_policy.py",
     ),
     Fault(
         "retries: a served generator is not retried",
