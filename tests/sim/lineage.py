@@ -16,14 +16,12 @@ from zray.brokers.storage.lineage_log import pack_blob
 class SimLineageLog:
     """One lineage log: records by position, possibly with gaps."""
 
-    first_position = 0
-
-    def __init__(self) -> None:
+    def __init__(self, first_position: int = 0) -> None:
         self.records: dict[int, bytes] = {}
-        self.next_position = 0
+        self.first_position = self.next_position = first_position
         self._blobs: list[tuple[int, int]] = []
         """The (start, end) positions of each flushed blob."""
-        self._unflushed = 0
+        self._unflushed = first_position
 
     def append(self, records: list[bytes]) -> int:
         first = self.next_position
@@ -67,12 +65,17 @@ class SimLineage:
 
     def __init__(self) -> None:
         self.by_job: dict[str, SimLineageLog] = {}
+        self._base = 0
+        """The first position of a new log. As in JobLogs, a job's positions never go back, because
+        the lineage barrier may still wait for a position of the job's dropped log."""
 
     def append(self, job: str, records: list[bytes]) -> int:
-        return self.by_job.setdefault(job, SimLineageLog()).append(records)
+        return self.by_job.setdefault(job, SimLineageLog(self._base)).append(records)
 
     def flush(self) -> list[FlushedRange]:
-        return [FlushedRange(job, 0, log.flush()) for job, log in self.by_job.items()]
+        return [
+            FlushedRange(job, log.first_position, log.flush()) for job, log in self.by_job.items()
+        ]
 
     def read(self, job: str, position: int) -> list[tuple[int, bytes]]:
         log = self.by_job.get(job)
@@ -83,4 +86,6 @@ class SimLineage:
         return None if log is None else log.records.get(position)
 
     def drop(self, job: str) -> None:
-        self.by_job.pop(job, None)
+        log = self.by_job.pop(job, None)
+        if log is not None:
+            self._base = max(self._base, log.next_position)
