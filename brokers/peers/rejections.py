@@ -145,7 +145,7 @@ class Rejections:
         peer = sender.peer, sender.key
         if peer not in self._banned:
             _log.warning(f"{sender.peer.hex()} at {sender.address} is shut out: {reason}")
-        self._banned[peer] = reason
+            self._banned[peer] = reason
         while len(self._banned) > _BANNED_MAX:
             self._banned.popitem(last=False)
         self._cluster.node_lost(sender.peer, f"it was shut out: {reason}")

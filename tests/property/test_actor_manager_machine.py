@@ -58,12 +58,15 @@ class ActorManagerMachine(RuleBasedStateMachine):
         super().__init__()
         self.held: set[bytes] = set()
         """Actors that have a handle, according to the object directory."""
-        self.manager = ActorManager(shared_workers_max=2, is_referenced=self.held.__contains__)
+        self.now = 0.0
+        self.manager = ActorManager(
+            shared_workers_max=2, is_referenced=self.held.__contains__, clock=lambda: self.now
+        )
         self.worker_requests: list[WorkerRequest] = []
         self.workers: dict[bytes, set[tuple[bytes, int]]] = {}
         self.doomed: set[bytes] = set()
         self.ending: list[tuple[bytes, bytes, int, bool]] = []
-        """Pending messages.EndActor messages: (worker, actor, incarnation, killed)."""
+        """Pending END_ACTOR messages: (worker, actor, incarnation, killed)."""
         self.shares: dict[int, Grant] = {}
         """Grants of shared actors, which the actor manager must release."""
         self.restarts: dict[bytes, int] = {}
@@ -137,6 +140,13 @@ class ActorManagerMachine(RuleBasedStateMachine):
             details(shared=shared, restarts=restarts, seats=seats, recovery=recovery),
             arguments,
         )
+        self.perform()
+
+    @precondition(lambda self: self.manager.backing_off())
+    @rule()
+    def backoff_ends(self) -> None:
+        self.now = self.manager.due
+        self.manager.tick()
         self.perform()
 
     @rule()
@@ -359,6 +369,8 @@ class ActorManagerMachine(RuleBasedStateMachine):
                 assert actor.is_journaled, (
                     "only a journaled actor waits for its previous incarnation to end"
                 )
+            elif actor in self.manager.backing_off():
+                assert identity not in asked, "the actor is placed during its backoff"
             elif actor.worker is None and identity not in asked:
                 assert identity in self.manager.shared_workers.waiting, (
                     "the actor is not queued for placement"
