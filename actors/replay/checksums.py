@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
+from zray.errors import ClusterError
 from zray.protocol import outcome
 from zray.serialization import blob
 
@@ -39,6 +40,8 @@ class ChecksummedValues:
         self._make_error, self._encode = values.make_error, encode
         self.digest = 0
         """The reader resets it after each call."""
+        self.cluster_error = ""
+        """The text of the last ClusterError, such as the loss of an argument."""
 
     def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
         if type(value) in ATOMS:  # Inlines the fast path of ValueIO.
@@ -51,6 +54,8 @@ class ChecksummedValues:
     def make_error(self, error: BaseException, where: str) -> bytes:
         # A result that could not be stored counts as that result, because a replay stores none.
         self.digest = self.digest or checksum_of_error(error)
+        if isinstance(error, ClusterError):
+            self.cluster_error = f"{type(error).__name__}: {error}"
         return self._make_error(error, where)
 
 

@@ -98,14 +98,16 @@ class Replayer:
                 if logged.digest is None:  # The next record of calls will have the checksum.
                     logged.digest = cells[DIGESTS + sequence % DIGESTS_MAX]
                     log.digests.append(logged.digest)
-                values.digest = 0
+                values.digest, values.cluster_error = 0, ""
                 if instance.crashes is not None:
                     instance.crashes.replay_error = None
                 has_run = self._replay_call(executor, instance, logged, sequence)
                 if has_run and logged.digest != values.digest:
                     # An exception that the restart_policy lists may be gone at the next attempt.
                     listed = instance.crashes and instance.crashes.replay_error
-                    raise listed or self._divergence(instance, logged, sequence)
+                    raise listed or self._divergence(
+                        instance, logged, sequence, values.cluster_error
+                    )
                 log.completed = sequence
         cells[RUNNING] = 0
         parts.recorder.answered = set()
@@ -139,9 +141,12 @@ class Replayer:
         return True
 
     def _divergence(
-        self, instance: Instance, logged: JournaledCall, sequence: int
+        self, instance: Instance, logged: JournaledCall, sequence: int, failure: str
     ) -> errors.ReplayError:
         label = f"{instance.class_name}.{name_of(logged.method)}"
+        if failure:
+            reason = f"call {sequence}, of {label}, failed during replay with {failure}"
+            return self._error(f"can't be recovered: {reason}", reason)
         reason = f"call {sequence}, of {label}, returned a different result during replay"
         return self._error(
             f"can't be recovered: {reason}. Its state depends on something that is not"

@@ -209,17 +209,19 @@ class Checker:
             teller.command("run")
 
     def _pause_tellers(self) -> None:
+        deadline = time.monotonic() + self._bound_s
+
         def are_paused() -> bool:
             self._read_logs()
-            return not any(teller.is_running for teller in self._tellers.values())
+            running = [teller for teller in self._tellers.values() if teller.is_running]
+            assert not running or time.monotonic() < deadline, "\n".join(
+                ["calls have no outcome", *(teller.explain() for teller in running)]
+            )
+            return not running
 
         for teller in self._tellers.values():
             teller.command("pause")
-        try:
-            wait_until(are_paused, self._bound_s)
-        except AssertionError as error:
-            stuck = [each.explain() for each in self._tellers.values() if each.is_running]
-            raise AssertionError("\n".join(["calls have no outcome", *stuck])) from error
+        wait_until(are_paused, 2 * self._bound_s)
 
     def _audit(self) -> None:
         """Read statements until no transfer is in flight, and have the oracle check them."""
