@@ -157,7 +157,8 @@ class GcsConnection:
         self._incoming = Reassembler()
         self._fragments.clear()
         self._resolve_head()
-        self._dial_at = self._loop.now
+        # A dial may have just begun. Its peer would take a restart for the loss of this node.
+        self._dial_at, self._awaited_address = self._loop.now, ""
         self._connect_to_head(self._loop.now)
         self.session.on_rerouted()
 
