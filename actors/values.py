@@ -23,6 +23,7 @@ from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
+from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
@@ -366,6 +367,19 @@ class ValueIO:
                         keys[stored_id] = key
         runtime.waiter.locate(list(keys.values()), Purpose.ARGUMENT)
         return keys
+
+    def find_lost(self, object_ids: list[bytes]) -> tuple[BaseException | None, object]:
+        """Fetch objects. Return the error if one is lost, and references that keep the others."""
+        runtime, keys = self.runtime, self.acquire(object_ids)
+        refs: list[ObjectRef[Any]] = [ObjectRef(runtime, key) for key in keys.values()]
+        if len(keys) < len(object_ids):
+            return errors.ObjectLostError("an argument is gone, because its owner has ended"), refs
+        runtime.waiter.await_keys([*keys.values()], None, Purpose.ARGUMENT)
+        for key in filter(runtime.waiter.has_error, keys.values()):
+            error = runtime.objects.error(key, runtime.results[key])
+            if isinstance(error, errors.ObjectLostError):
+                return error, refs
+        return None, refs
 
     # -- results ---------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ Files (P = pure state machine, S = does I/O):
     pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint
     timer_table.py         S  the timers of the actor, as a part of its state
     sent_calls.py          P  the outgoing calls that must take effect exactly once
+    orphan_calls.py        S  refuses the calls whose arguments have died with their sender
     outgoing_calls.py      S  journals those calls and their answers
     idempotency_keys.py    P  assigns keys that stay the same when a caller is retried
     idempotent_calls.py    S  attaches those keys to this worker's outgoing calls

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from sys import modules
 
+from zray.protocol.outcome import RECORD
 from zray.serialization.stored_code import used as used_code
 from zray.store.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
 
@@ -25,6 +26,7 @@ from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
 from .checksums import ChecksummedValues
 from .deduplication import PLAIN, Deduplicator, Reply
 from .interaction_log import InteractionLog
+from .orphan_calls import OrphanCalls
 from .outgoing_calls import OutgoingCalls
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
@@ -53,6 +55,8 @@ class JournaledExecutor:
         self._values = values = ChecksummedValues(context.values, context.values.make_outcome)
         self._execute = CallExecutor(context, exits, values=values, reply=self._commit).execute
         self._buffering = CallExecutor(context, exits, values=values, reply=self._buffer)
+        self._orphans = OrphanCalls(context.values, log.interactions)
+        self._reply_unlogged = CallExecutor(context, exits).reply_all
         self._buffered: list[Reply] = []
         self._has_key = False
         """Whether the running call may have an idempotency key."""
@@ -63,6 +67,12 @@ class JournaledExecutor:
         if log.interrupted and log.interrupted[0].call is call:
             self._rerun(span)
             return
+        if type(call.method) is bytes and (call.arguments[0] == RECORD or self._orphans.attempts):
+            refusal, _held = (None, None) if log.is_rerun else self._orphans.check(call)
+            if refusal is not None:
+                self.skip(call, cancelled=True)
+                self._reply_unlogged(call, refusal)
+                return
         pending = log.pending
         if pending and pending[0] is call:
             pending.popleft()

@@ -49,6 +49,8 @@ class OutputCommit:
         self._send = send
         self.waiting: deque[tuple[int, int, Reply]] = deque()
         """Each reply, with its call's sequence number and the last request id that it waits for."""
+        self._superseded: deque[tuple[int, object]] = deque()
+        """The arguments of keep_for_replica(), oldest first."""
         self._is_in_flight = False
         self.replicated_start = 0
         """The last call whose start the replica has."""
@@ -68,6 +70,10 @@ class OutputCommit:
     def require_objects(self, objects: Iterable[ObjectId]) -> None:
         """Withhold all later replies until these objects are replicated."""
         self._unrequested.update(dict.fromkeys(objects))
+
+    def keep_for_replica(self, refs: object, done: int) -> None:
+        """Hold references until the replica has more than `done` finished calls."""
+        self._superseded.append((done, refs))
 
     def withhold(self, call: int, reply: Reply) -> None:
         """Withhold the reply of a call that has been committed to the local journal."""
@@ -110,6 +116,8 @@ class OutputCommit:
     def on_ack(self, done: int, started: int, acknowledged: int) -> None:
         """Handle JOURNAL_ACK, and release the replies that it covers (I/O thread)."""
         self._acknowledged = max(self._acknowledged, acknowledged)
+        while self._superseded and self._superseded[0][0] < done:
+            self._superseded.popleft()
         waiting = self.waiting
         while waiting:
             call, request_id, reply = waiting[0]

@@ -25,7 +25,7 @@ from zray.protocol.packing import packb
 from zray.refs import ObjectRef
 from zray.session.reference_counter import Key
 from zray.store import journal_reader
-from zray.store.journal import Journal
+from zray.store.journal import DONE, Journal
 
 from ..execution_context import ExecutionContext
 from .object_archive import ObjectArchive, Ref
@@ -172,6 +172,10 @@ class ReferencePins:
 
     def commit_checkpoint(self, state_refs: Sequence[Ref]) -> None:
         """Pin the references of a new checkpoint, and release everything else."""
+        if self._output_commit is not None and (self._state_refs or self._pinned):
+            # A failover starts from the previous checkpoint until the replica has this one.
+            earlier = (self._state_refs, self._pinned)
+            self._output_commit.keep_for_replica(earlier, self._journal.cells[DONE])
         self._state_refs, self._later_returns = list(state_refs), {}
         for ref in state_refs:
             if type(ref.key) is int and task_number_of(ref.key) != ref.key:

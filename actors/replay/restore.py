@@ -23,7 +23,8 @@ from itertools import chain
 from typing import Any
 
 from zray import errors
-from zray.protocol.ids import task_number_of
+from zray.protocol.arguments import copied_inputs
+from zray.protocol.ids import ObjectId, task_number_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
@@ -33,6 +34,7 @@ from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, 
 
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
+from ..methods.batches import BATCHED
 from ..methods.instance import SYSTEM_METHODS, Instance
 from ..methods.versions import ClassVersion
 from ..telemetry import log_prefix
@@ -168,6 +170,9 @@ class Restorer:
         version = self._journaled_version(origin)
         self._check_code(version, origin)
         log.archive.written.update(contents.objects)
+        # The replica of a journal may have a call whose arguments were still on the lost node.
+        copied = self._copied_arguments() if contents.objects else ()
+        log.pins.recreate({each: contents.objects[each] for each in copied})
         self._recover(version, construct, is_resumed=False)
         self._queue_interrupted(self._replayer.running_call())
         if contents.checkpoint is None and not contents.calls:
@@ -175,6 +180,17 @@ class Restorer:
         elif self._parts.outgoing.calls.has_resubmitted:
             log.busy_s += REPLAY_S_MAX  # If interrupted calls delay the checkpoint, it stays due.
             self._parts.checkpointer.write_optional(may_postpone=False)
+
+    def _copied_arguments(self) -> set[ObjectId]:
+        """Return the archived objects with the large arguments of logged and of pending calls."""
+        contents = self._contents
+        rows = [call.row for call in (*contents.calls, *contents.sending_calls())]
+        packed = [arguments for *_fields, returns, arguments in rows if returns != BATCHED]
+        pending = (
+            [Row(*each) for each in contents.checkpoint.pending] if contents.checkpoint else []
+        )
+        packed += [row.arguments for row in pending if row.call is not None and row.arguments]
+        return contents.objects.keys() & {each for data in packed for each in copied_inputs(data)}
 
     def _finish_creation_again(self) -> None:
         """Checkpoint after __init__, because the first incarnation may have died in it."""

@@ -89,6 +89,13 @@ def stored_inputs(data: bytes) -> dict[ObjectId, bytes]:
     return {} if not data or data[0] in outcome.VALUES else unpack_record(data).stored()
 
 
+def copied_inputs(data: bytes) -> list[ObjectId]:
+    """Return the objects with the large values of a call. No program has a reference to them."""
+    record = unpack_record(data)
+    passed = {object_id for object_id, _data in record.entries.values()}
+    return [each for each in record.stored() if each not in passed]
+
+
 def dependencies(data: bytes) -> tuple[ObjectId, ...]:
     """Return the objects that must exist for a task with these arguments to run again."""
     record = unpack_record(data)
