@@ -21,7 +21,6 @@ Files (P = pure state machine, S = does I/O):
     snapshot.py          P  sends and receives Raft snapshots in chunks
     backup.py            P  reads a consistent backup in parts
     restore.py           S  founds a new cluster from a backup or from one voter's directory
-    restore_journals.py  S  writes the journals of a backup into the new head's directory
     raft_node.py         S  connects Raft to the store and to the leader's logic
     server.py            S  the GCS process and its event loop
     heartbeat_thread.py  S  answers heartbeats while a commit waits for the disk

@@ -15,7 +15,6 @@ Files (P = pure state machine, S = does I/O):
     task_rows.py         S  Builds the rows for tasks and events.
     actor_activity.py    S  The calls, timers and output of one actor.
     gcs_rows.py          S  Reads the rows that only the GCS has.
-    detached_job_rows.py S  Reads the rows of detached jobs.
     demand.py            S  This node's report for the autoscaler.
     autoscaler_status.py P  The autoscaler's last status.
     lineage_rows.py      S  Handlers for queries about lineage.

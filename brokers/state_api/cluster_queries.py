@@ -25,8 +25,8 @@ from zray.protocol.roles import Role
 
 from ..processes.futures import gather
 from . import gcs_rows, node_status, state_rows
-from .detached_job_rows import read_detached_jobs
 from .filters import StateQuery, parse_query
+from .gcs_rows import read_detached_jobs
 from .incremental import Steps, in_steps
 from .local_handlers import MATCHES_MAX
 from .peer_queries import GCS

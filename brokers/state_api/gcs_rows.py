@@ -1,14 +1,23 @@
-"""Reads the rows of the state API that only the GCS has: dead nodes, and their jobs and actors."""
+"""Reads the state API's rows that only the GCS has: detached jobs, and what dead nodes had."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol.detached_jobs import (
+    NAMESPACE,
+    RECORD_PREFIX,
+    RETRY_PREFIX,
+    DetachedJob,
+    default_namespace,
+)
 from zray.protocol.limits import QUERY_REPLY_S
 
 from ..gcs import commands as gcs_commands
 from ..gcs.records import ActorRecord, JobRecord, NodeRecord
+from ..gcs_client.shared_tables import SharedTables
+from ..processes.futures import gather
 from . import state_rows
 
 if TYPE_CHECKING:
@@ -62,3 +71,40 @@ async def read_table(gcs: GcsConnection, table: str) -> list[dict[str, Any]]:
         records, cursor = await gcs.session.call(command(after=cursor), timeout_s=QUERY_REPLY_S)
         rows.extend(map(row_of, records))
     return rows
+
+
+async def read_detached_jobs(tables: SharedTables) -> list[dict[str, Any]]:
+    """Return the rows of all records.
+
+    A record that says "running" and has neither a retry entry nor a supervisor is that of a lost
+    job. DetachedJob.unpack() explains the order of the reads.
+    """
+    keys = sorted(await tables.kv("keys", [NAMESPACE, RECORD_PREFIX]))
+    if not keys:
+        return []
+    retries = await tables.kv("keys", [NAMESPACE, RETRY_PREFIX])
+    active = {key.removeprefix(RETRY_PREFIX) for key in retries}
+    active |= {name.encode() for _namespace, name in await tables.actor_names(NAMESPACE)}
+    records = await gather(*(tables.kv("get", [NAMESPACE, key]) for key in keys))
+    return [
+        _row(DetachedJob.unpack(packed, is_active=key.removeprefix(RECORD_PREFIX) in active))
+        for key, packed in zip(keys, records, strict=True)
+        if packed is not None
+    ]
+
+
+def _row(job: DetachedJob) -> dict[str, Any]:
+    return {
+        "job_id": job.job_id,
+        "status": job.state.upper(),
+        "exit_code": job.exit_code,
+        "entrypoint": job.entrypoint,
+        "start_time": int(job.started_at * 1000),
+        "end_time": 0 if job.state == "running" else int(job.updated_at * 1000),
+        "node_id": job.node_id,
+        "driver_pid": job.driver_pid,
+        "namespace": default_namespace(job.job_id),
+        "message": job.message,
+        "is_detached": True,
+        "parent_job_id": "",
+    }
