@@ -5,6 +5,8 @@ node even if the sender is killed at once, descriptors can be passed, and EOF re
 a millisecond.
 """
 
+from __future__ import annotations
+
 import array
 import contextlib
 import os
