@@ -113,7 +113,7 @@ def install(platform: Platform, folder: Path, wheel: Path) -> Path:
         base = folder / "conda/bin/python"
         create = ["micromamba", "create", "--yes", "--override-channels", "-c", "conda-forge"]
         run([*create, "--prefix", folder / "conda", *platform.conda_packages])
-    run([base, "-m", "venv", "--without-pip", folder / "venv"])
+    run([base, "-m", "venv", folder / "venv"])
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     constraints = ROOT / "scripts/lib/versions.txt"
     if platform.has_oldest_releases:
@@ -122,8 +122,8 @@ def install(platform: Platform, folder: Path, wheel: Path) -> Path:
     extras = ",".join(project["project"]["optional-dependencies"].keys() - _DEVELOPMENT_EXTRAS)
     python = folder / "venv/bin/python"
     # Compiling all of the libraries would take most of the time, so Python does it on import.
-    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile"]
-    run([*pip, "--constraint", constraints, "pip", f"{wheel}[{extras}]"])
+    pip = [str(python), "-m", "pip", "install", "--no-compile"]
+    run([*pip, "--constraint", constraints, f"{wheel}[{extras}]"])
     if platform.is_unprivileged:  # That user cannot write bytecode.
         run([python, "-m", "compileall", "-q", *folder.glob("venv/lib/*/site-packages/zray")])
         run([python, "-c", "import numpy.random, rich.table, typer, zmq, psutil, cloudpickle"])
