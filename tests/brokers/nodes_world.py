@@ -300,7 +300,7 @@ class NodesWorld:
 
     def join(self, node: Node, other: bytes) -> None:
         """Create a link, as the handshake does."""
-        node.cluster.members[other] = Member(other, "", {}, other)
+        node.cluster.members[other] = Member(other, "", SimpleNamespace(hostname=""), other)
         node.cluster.remote_objects.node_joined(other, BulkPort("", other + b"12345678"), b"")
 
     def process(self, identity: bytes) -> Process:
