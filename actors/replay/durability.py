@@ -99,6 +99,13 @@ class Durability:
         text = f"{self._instance.description} can't run: {reason}. To go on, {advice}"
         return errors.DurabilityError(text, actor_id=self._instance.actor.hex(), reason=reason)
 
+    def salvage_advice(self, *, last_checkpoint: bool = False) -> str:
+        """Return the clause of an error that says how to go on with the last good state."""
+        directory = os.path.dirname(self.journal.path)
+        return durable_directory.salvage_advice(
+            directory, last_checkpoint_of=self._spec.name if last_checkpoint else ""
+        )
+
     def activate(self) -> None:
         """Make the gate sync this journal, which is about to be written."""
         self._gate.active = self

@@ -15,6 +15,7 @@ import fcntl
 import hashlib
 import os
 import re
+import shlex
 import socket
 import stat
 import time
@@ -43,6 +44,13 @@ def _stem(spec: DurableSpec) -> str:
 
 def journal_path_of(spec: DurableSpec) -> str:
     return f"{_stem(spec)}.journal"
+
+
+def salvage_advice(directory: str, *, last_checkpoint_of: str = "") -> str:
+    """Return the clause of an error that says how to go on with the last good state."""
+    words = ["zray-node", "state", directory, "--salvage", "NEW_DIR"]
+    words += ["--last-checkpoint", last_checkpoint_of] if last_checkpoint_of else []
+    return f'run `{shlex.join(words)}`, which reports what is lost, and use durable="NEW_DIR"'
 
 
 def prepare(directory: str, namespace: str, name: str) -> DurableSpec:
