@@ -21,10 +21,9 @@ from typing import Any, ClassVar, NamedTuple
 from zray import errors
 from zray.client import global_state
 from zray.protocol.packing import unpackb
-from zray.serialization import stored_code
-from zray.serialization.instance_state import run_start_hook
+from zray.serialization import bindings, stored_code
+from zray.serialization.instance_state import StateCodec, run_start_hook
 
-from ..methods.versions import ClassVersion
 from .database import StateDatabase
 
 _CACHED_MAX, _CACHED_BYTES_MAX = 2048, 32 << 20
@@ -63,7 +62,7 @@ class Shard:
         assert execution is not None
         path, is_durable = f"{execution.info.journal_path}.keys", execution.info.durable is not None
         self._database = StateDatabase(path, is_durable=is_durable, must_exist=self._has_database)
-        self._codec = ClassVersion(self.instance_class, b"", {}).codec
+        self._codec = StateCodec(self.instance_class, bindings.active)
         self._cache: OrderedDict[bytes, _Cached] = OrderedDict()
         self._stored_code = self._database.code()
         stored_code.provide(self._stored_code)

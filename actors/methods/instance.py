@@ -22,7 +22,7 @@ from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
-from zray.serialization import stored_code
+from zray.serialization import bindings
 from zray.serialization.instance_state import START_HOOK, run_start_hook
 
 from ..actor_call import ActorCall
@@ -184,7 +184,8 @@ class Instance:
         self.version, self.value, self.transient = version, value, {}
         self.methods.clear()
         self.set_policies(version.cls)
-        stored_code.main_classes.update(version.main_classes)
+        if self.recovery is not None:
+            bindings.activate(version.codec.table)
 
     def set_policies(self, cls: type) -> None:
         """Have the mailbox look up the method of each call, if the actor has groups or batches."""

@@ -17,7 +17,7 @@ from functools import partial
 from zray import errors
 from zray.protocol import messages
 from zray.protocol.specs import ActorSpec, UpgradeSpec
-from zray.serialization import functions
+from zray.serialization import bindings, functions
 from zray.serialization.instance_state import run_start_hook
 
 from ..execution_context import ExecutionContext
@@ -68,14 +68,15 @@ def upgrade(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) ->
 
 
 def _replace_instance(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) -> None:
-    old = instance.version or ClassVersion(type(instance.value), b"", {})
+    old = instance.version or ClassVersion(type(instance.value), b"")
     state = old.codec.encode(instance.value, instance.transient)
     with (
+        bindings.using(None),
         context.newer_modules(spec.script_modules) as are_replaced,
         _fresh_modules({*old.code.modules, *spec.modules}, are_replaced=are_replaced),
     ):
         cls = functions.load(context.runtime.functions.fetch(spec.class_id))
-        new = ClassVersion(cls, spec.class_id, spec.main_classes)
+        new = ClassVersion(cls, spec.class_id)
         value = new.decode(b"".join(state.parts))
         transient = run_start_hook(value)
         if instance.recovery is not None:

@@ -6,27 +6,22 @@ import importlib
 from functools import cache, reduce
 from typing import Any
 
-from zray.serialization import stored_code
+from zray.serialization.bindings import Bindings
 from zray.serialization.fingerprint import inspect_code
 from zray.serialization.instance_state import StateCodec
 from zray.store.journal_reader import Origin
 
 
 class ClassVersion:
-    """One version of an actor's class. Create it before any method can change a global.
+    """One version of an actor's class. Create it before any method can change a global."""
 
-    Args:
-        main_classes: the ids under which the creator pickles the classes of its __main__.
-    """
-
-    def __init__(self, cls: type, class_id: bytes, main_classes: dict[str, str]) -> None:
-        self.cls, self.class_id, self.main_classes = cls, class_id, main_classes
+    def __init__(self, cls: type, class_id: bytes) -> None:
+        self.cls, self.class_id = cls, class_id
         self.code = _inspect(cls, class_id)
-        self.codec = StateCodec(cls, self.code.classes)
+        self.codec = StateCodec(cls, _bindings_of(cls, class_id))
 
     def decode(self, state: bytes | memoryview) -> Any:
         """Return an instance of this class with a state that any version has saved."""
-        stored_code.main_classes.update(self.main_classes)
         return self.codec.decode(state)
 
     def origin(self, identity: bytes, actor: bytes) -> Origin:
@@ -34,7 +29,7 @@ class ClassVersion:
         fingerprints = {"": self.code.fingerprint}
         for cls in self.codec.imported:
             fingerprints[f"{cls.__module__}:{cls.__qualname__}"] = _inspect(cls, b"").fingerprint
-        return Origin(identity, actor, self.class_id, fingerprints, self.main_classes)
+        return Origin(identity, actor, self.class_id, fingerprints, {})
 
     def changed_since(self, origin: Origin) -> str:
         """Return the name of a class whose code differs from a journal's, or "" if none does."""
@@ -45,6 +40,12 @@ class ClassVersion:
             elif _fingerprint_of(name) != fingerprint:
                 return name.replace(":", ".")
         return ""
+
+
+@cache
+def _bindings_of(cls: type, _class_id: bytes) -> Bindings:
+    """Return the symbol table that the actors of one version share in this worker."""
+    return Bindings(cls)
 
 
 @cache

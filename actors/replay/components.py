@@ -12,6 +12,7 @@ from threading import get_ident
 from zray import errors
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
 from zray.protocol.specs import DurableSpec
+from zray.serialization import earlier_run
 from zray.store.journal import Journal, is_partial, journal_exists, journal_path
 
 from .. import current_task
@@ -117,7 +118,7 @@ class Components:
         self.outgoing.has_keys = False
         self.log.interactions.suspend()
         try:
-            with self.recorder.paused():
+            with self.recorder.paused(), earlier_run.loading(is_earlier=False):
                 yield
         finally:
             self.outgoing.has_keys = True

@@ -21,7 +21,7 @@ from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
-from zray.serialization import blob, stored_code
+from zray.serialization import bindings, blob, stored_code
 from zray.serialization.exceptions import encode_exception
 from zray.store import journal_reader
 from zray.store.journal import Journal
@@ -137,8 +137,10 @@ class ObjectArchive:
         runtime = self._runtime
         if data[0] != outcome.ERROR:
             try:
+                with bindings.using(bindings.active, bindings.STORED):
+                    value = blob.decode(data)
                 # Pickling the value again gives its references their new ids.
-                return runtime.objects.put(blob.decode(data), lambda key: ObjectRef(runtime, key))
+                return runtime.objects.put(value, lambda key: ObjectRef(runtime, key))
             except errors.SerializationError as error:
                 data = outcome.error(encode_exception(error, where="a durable actor's journal"))
         with runtime.lock:

@@ -41,6 +41,7 @@ from typing import Any
 from zray import errors
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
+from zray.serialization import bindings
 from zray.store.journal import RUNNING
 from zray.store.journal_reader import ABORTED
 
@@ -90,7 +91,9 @@ class Recovery:
 
     def restore(self, construct: Construct, start: ActorStart) -> None:
         """Create the actor's instance, or restore it from the journal."""
-        Restorer(self._context, self._instance, self.parts, start).run(construct)
+        restorer = Restorer(self._context, self._instance, self.parts, start)
+        with restorer.loading():
+            restorer.run(construct)
         self.is_restored = True
         self.timers.start()
 
@@ -137,6 +140,8 @@ class Recovery:
         """Direct what this worker's user code does to this actor's journal."""
         hooks, parts = self._context.runtime.hooks, self.parts
         self._context.journaled = parts.outgoing
+        version = self._instance.version
+        bindings.activate(None if version is None else version.codec.table)
         hooks.recorder, hooks.on_unreplayable = parts.recorder, self.mark_unreplayable
         hooks.before_passing = parts.log.pins.await_replicas if parts.output_commit else None
 

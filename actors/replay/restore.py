@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from typing import Any
 
@@ -28,7 +28,7 @@ from zray.protocol.ids import ObjectId, task_number_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
-from zray.serialization import functions, sources, stored_code
+from zray.serialization import bindings, earlier_run, functions, sources, stored_code
 from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, Origin
 
@@ -65,8 +65,13 @@ class Restorer:
                 raise parts.durability.error(str(error), DAMAGE_ADVICE) from None
             raise self._error(f"can't be recovered: {error}", str(error)) from None
         self._replayer = Replayer(self._error, self._contents, parts)
-        self._arguments: object = None
-        """Keeps the classes of the arguments of __init__ loaded."""
+
+    def loading(self) -> AbstractContextManager[None]:
+        """Return the context in which the values of this journal are unpickled."""
+        origin, instance = self._contents.origin, self._instance
+        is_revived = bool(instance.details.get("is_revived"))
+        is_earlier = origin is not None and origin.actor != instance.actor
+        return earlier_run.loading(is_earlier=is_earlier, has_new_job=not is_revived)
 
     def _error(self, text: str, reason: str) -> errors.ReplayError:
         text = f"{self._instance.description} {text}"
@@ -98,15 +103,15 @@ class Restorer:
     # -- Classes ---------------------------------------------------------------------------------
 
     def _requested_version(self) -> ClassVersion:
-        class_id, details = self._start.class_id, self._instance.details
+        class_id = self._start.class_id
         cls = self._context.load_code(class_id)
-        return ClassVersion(cls, class_id, details.get("main_classes", {}))
+        return ClassVersion(cls, class_id)
 
     def _journaled_version(self, origin: Origin) -> ClassVersion:
         is_old = self._parts.durability or self._instance.details.get("is_revived")
         with sources.without_fetch() if is_old else nullcontext():
             cls = self._context.load_code(origin.class_id)
-        return ClassVersion(cls, origin.class_id, origin.main_classes)
+        return ClassVersion(cls, origin.class_id)
 
     def _check_code(self, version: ClassVersion, origin: Origin) -> bool:
         """Return whether the code is the journal's. Raise if it is not and must replay calls."""
@@ -211,11 +216,10 @@ class Restorer:
         if uses_old_class:
             with sources.without_fetch():
                 old = functions.load(contents.code[origin.class_id])
-            interim = ClassVersion(old, origin.class_id, origin.main_classes)
+            interim = ClassVersion(old, origin.class_id)
             parts.checkpointer.actor = origin.actor  # After a crash, the actor resumes again.
-        elif has_new_class:
-            self._load_argument_classes()
         with sources.without_fetch():
+            instance.adopt(interim if uses_old_class else version, None)
             self._log.pins.recreate(contents.objects)
             self._recover(interim if uses_old_class else version, construct, is_resumed=True)
         parts.deduplicator.rebind_objects()
@@ -227,18 +231,14 @@ class Restorer:
                 self._move_to(version)
             parts.checkpointer.write_optional(may_postpone=False)
 
-    def _load_argument_classes(self) -> None:
-        """Load the new versions of classes that the state has only through __init__'s arguments."""
-        self._arguments = self._context.values.load_arguments(self._start.arguments)
-
     def _move_to(self, version: ClassVersion) -> None:
         instance, checkpointer = self._instance, self._parts.checkpointer
         encoded = checkpointer.encode()
         if encoded is None:
             return  # The old pickle of the class has the same code, and stays in use.
         # Loading the old pickle may have overwritten the attributes of the same class object.
+        bindings.activate(None)
         functions.load(self._context.runtime.functions.fetch(version.class_id))
-        self._load_argument_classes()
         rng = rng_state.dump_rng_state()
         with self._parts.outside_journal():
             instance.stop_started()

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from zray import errors
 from zray.protocol.method_names import name_of
-from zray.serialization import blob, stored_code
+from zray.serialization import bindings, blob, stored_code
 from zray.serialization.instance_state import run_start_hook
 from zray.store.journal_reader import JournalContents, JournaledCall
 
@@ -95,8 +95,9 @@ class Stepper:
         origin = segment.origin
         class_id = segment.class_id if origin is None else origin.class_id
         if class_id not in self._versions:
-            main_classes = {} if origin is None else origin.main_classes
-            self._versions[class_id] = ClassVersion(self._load(class_id), class_id, main_classes)
+            bindings.activate(None)
+            self._versions[class_id] = ClassVersion(self._load(class_id), class_id)
+        bindings.activate(self._versions[class_id].codec.table)
         return self._versions[class_id]
 
     def _load_checkpoint(self, segment: JournalContents) -> None:

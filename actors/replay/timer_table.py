@@ -20,7 +20,7 @@ from zray import errors
 from zray.client.call_timers import Timer
 from zray.protocol.ids import ObjectId
 from zray.refs import restore
-from zray.serialization import blob
+from zray.serialization.instance_state import StateCodec
 from zray.session.routes import ActorRoute
 from zray.supervision import watch_route
 
@@ -65,8 +65,8 @@ class _JournaledTimer(Timer):
 
     def set_payload(self, payload: Payload) -> None:
         method, _args, _kwargs, watched = payload
-        encoded = blob.encode(payload)
-        self.payload, self.inputs = blob.to_bytes(encoded), [*encoded.refs]
+        encoded = self.table.codec.dumps(payload)
+        self.payload, self.inputs = b"".join(encoded.parts), [*encoded.refs]
         self.route, self.method_name = method._route, method._name
         self.watched = None if watched is None else watched._route
 
@@ -103,6 +103,11 @@ class TimerTable:
         self._outgoing, self._is_in_call = outgoing, is_in_call
         self._timers: dict[ObjectId, _JournaledTimer] = {}
         self._is_started = False
+
+    @property
+    def codec(self) -> StateCodec:
+        assert self._instance.version is not None
+        return self._instance.version.codec
 
     def owns(self, timer: Timer) -> bool:
         return isinstance(timer, _JournaledTimer) and timer.table is self
@@ -152,7 +157,7 @@ class TimerTable:
         timer = self._timers.get(timer_id)
         if timer is None or timer.result is not None or timer.due != due:
             return
-        method, args, kwargs, _watched = blob.decode(timer.payload)
+        method, args, kwargs, _watched = self.codec.loads(timer.payload)
         try:
             result = method._call_now((*ends, *args), kwargs)
         except errors.PendingCallsLimitError:
@@ -246,7 +251,7 @@ class TimerTable:
         """Complete the reserved timers. Pickling a payload again gives it the current ids."""
         for each in map(TimerRecord._make, rows):
             if each.result is None:
-                self._timers[each.id].set_payload(blob.decode(each.payload))
+                self._timers[each.id].set_payload(self.codec.loads(each.payload))
             else:
                 self._runtime.call_timers.on_sent(self._timers[each.id], restore(each.result))
 

@@ -38,7 +38,7 @@ from zray.client.task_context import Execution, ExecutionInfo
 from zray.host import journal_store
 from zray.protocol import outcome
 from zray.protocol.rows import ActorStart
-from zray.serialization import blob, stored_code
+from zray.serialization import bindings, blob, stored_code
 from zray.session.routes import ActorCall, ActorRoute
 from zray.store import journal, journal_reader
 
@@ -91,6 +91,7 @@ def system(world: World) -> Iterator[None]:
         ):
             changed.enter_context(patch.object(owner, name, value))
         # Journals would otherwise store the code that earlier tests of this process have pickled.
+        changed.enter_context(bindings.using(None))
         changed.enter_context(patch.dict(stored_code.used, clear=True))
         try:
             yield

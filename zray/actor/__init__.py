@@ -43,6 +43,7 @@ from zray.remote_function import (
     positional,
     returns_of,
 )
+from zray.serialization import script_catalog
 from zray.serialization.annotations import signature_of
 from zray.serialization.reducers import copy_function
 
@@ -66,11 +67,13 @@ ActorClassInheritanceException = TypeError
 class ClassInfo:
     """The results of inspecting an actor class, shared by all its .options() variants."""
 
-    __slots__ = ("args_max", "args_min", "asynchronous", "exported", "methods")
+    __slots__ = ("args_max", "args_min", "asynchronous", "exported", "has_catalog", "methods")
 
     def __init__(self, cls: type) -> None:
         self.args_min, self.args_max = positional(cls)
         self.exported: tuple[CoreWorker, bytes, list[Any]] | None = None
+        self.has_catalog = False
+        """Whether the exported class has its script's catalog, which a durable actor needs."""
         self.asynchronous = False
         self.methods: dict[str, MethodSpec] = {}
         for name, member in inspect.getmembers(cls, callable):
@@ -308,8 +311,11 @@ class ActorClass(CalledWithOptions):
         where = None if options.isolation == "shared" else placement_of(options, runtime)
         check_request(runtime, where, options.placement_request(), self.__name__, actor=True)
         facts = self._facts
-        if facts.exported is None or facts.exported[0] is not runtime:
-            facts.exported = (runtime, *runtime.functions.export(self._cls))
+        lacks_catalog = bool(options.durable) and not facts.has_catalog
+        if facts.exported is None or facts.exported[0] is not runtime or lacks_catalog:
+            code = script_catalog.attach(self._cls) if options.durable else self._cls
+            facts.exported = (runtime, *runtime.functions.export(code))
+            facts.has_catalog = bool(options.durable)
         detached = options.lifetime == "detached"
         self._details = options.spec(
             self.__name__,
@@ -330,7 +336,8 @@ class ActorClass(CalledWithOptions):
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = portable_options(global_state.runtime_if_ready(), self._options)
-        return ActorClass, (self._cls, options)
+        cls = script_catalog.attach(self._cls, refresh=False) if options.durable else self._cls
+        return ActorClass, (cls, options)
 
     def __repr__(self) -> str:
         return f"<actor class {self.__name__}>"

@@ -11,7 +11,6 @@ from zray.host.durable_placement import ClusterDirectory
 from zray.options.table import ActorOptions
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef
-from zray.serialization.stored_code import main_class_ids
 from zray.session.routes import ActorRoute
 
 
@@ -34,7 +33,7 @@ def create(
             details["where"] = ["DEFAULT", node, True, {}]
     else:
         spec = DurableSpec("", namespace, name, "")
-    details["durable"], details["main_classes"] = spec, main_class_ids()
+    details["durable"] = spec
     if options.recovery == "replay":
         details["env"] = {"PYTHONHASHSEED": spec.hash_seed, **details["env"]}
     ref, created = runtime.actors.create(class_id, details, *rest)

@@ -10,8 +10,8 @@ from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.client import global_state
 from zray.options.table import ActorOptions
 from zray.protocol.specs import MethodSpec, UpgradeSpec
+from zray.serialization import script_catalog
 from zray.serialization.fingerprint import inspect_code
-from zray.serialization.stored_code import main_class_ids
 
 
 def upgrade_actor(actor: Any, cls: Any) -> None:
@@ -30,8 +30,8 @@ def upgrade_actor(actor: Any, cls: Any) -> None:
     retries = [MethodSpec(*spec).max_retries for spec in actor._specs.values()] or [0]
     default = ActorOptions.parse({"max_task_retries": max(retries, key=retries.count)})
     methods = info.method_specs(default)
-    class_id, captured = runtime.functions.export(cls)
-    spec = UpgradeSpec(class_id, cls.__name__, methods, main_class_ids(), inspect_code(cls).modules)
+    class_id, captured = runtime.functions.export(script_catalog.attach(cls))
+    spec = UpgradeSpec(class_id, cls.__name__, methods, inspect_code(cls).modules)
     options = global_state.session_options
     if options is not None and (packed := options.pack_modules(runtime.connection.directory)):
         runtime.functions.put(packed.modules.code_id, packed.data)

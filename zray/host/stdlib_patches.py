@@ -80,6 +80,11 @@ PATCHES = (
         "A checkpoint follows a call that has read the pid, which a replay could not repeat.",
     ),
     Patch(
+        ("cloudpickle.cloudpickle._lookup_class_or_track",),
+        _JOURNALED,
+        "A value that an earlier release has stored gets the actor's current classes.",
+    ),
+    Patch(
         ("random.Random.seed", "numpy.random.bit_generator.randbits"),
         "a template, while it imports the modules of `preload`",
         "Each worker reseeds the unseeded generators that those modules have created.",

@@ -59,6 +59,11 @@ class MethodSpec(NamedTuple):
     timeout_s: float | None = None
 
 
+def is_anonymous(namespace: str) -> bool:
+    """Return whether a namespace is that of a job which named none. Each run has a new one."""
+    return re.fullmatch(r"job-[0-9a-f]{16}", namespace) is not None
+
+
 class DurableSpec(NamedTuple):
     """The identity of a durable actor, which outlives its id, and the place of its files."""
 
@@ -72,8 +77,7 @@ class DurableSpec(NamedTuple):
     @property
     def stable_namespace(self) -> str:
         """The namespace, or "" for that of a job which named none. Each run has a new one."""
-        is_anonymous = re.fullmatch(r"job-[0-9a-f]{16}", self.namespace) is not None
-        return "" if is_anonymous and self.directory else self.namespace
+        return "" if is_anonymous(self.namespace) and self.directory else self.namespace
 
     @property
     def identity(self) -> bytes:
@@ -93,7 +97,6 @@ class UpgradeSpec(NamedTuple):
     class_name: str
     methods: Any
     """The rows of MethodSpec by name."""
-    main_classes: dict[str, str]
     modules: list[str]
     """The user's importable modules that the class needs."""
     script_modules: Sequence[str] | None = None
@@ -145,7 +148,6 @@ class ActorSpec(HandleSpec):
     writable: bool
     checkpoint_every: NotRequired[int | None]
     survives: NotRequired[str | None]
-    main_classes: NotRequired[dict[str, str]]  # See serialization/stored_code.py.
     script_modules: NotRequired[Sequence[str]]  # As UpgradeSpec has it, after an upgrade.
     learns: NotRequired[Sequence[str]]  # As TaskSpec.auto_resources.
     keeps_references: NotRequired[bool]  # Across a restart, as if it had a journal.

@@ -28,7 +28,11 @@ Code that is pickled by value:
     stored_code.py        the code that values name by digest, for journals
 
 The state of an actor:
-    instance_state.py     encodes an instance for a checkpoint, and restores it into any class
+    instance_state.py     the codec of states and timer arguments, for any version of a class
+    stored_names.py       stores classes, functions, methods and enum members by name
+    bindings.py           the symbol table in which an actor binds those names
+    script_catalog.py     sends a script's definitions along with a durable actor's class
+    earlier_run.py        marks the handles and topics that an earlier run has stored
     aliasing.py           keeps the views and gradients of arrays and tensors
     fingerprint.py        hashes the code that a class can run
 

@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from zray.errors import SerializationError
 
-from . import class_state, functions, sources, stored_code
+from . import bindings, class_state, functions, sources, stored_code
 from .reducers import by_value_pickler
 from .snapshots import NotCacheableError, Snapshot, modules_by_value
 
@@ -141,7 +141,8 @@ class Definitions(list[Definition]):
 
 def _definition_of(cls: type[Any]) -> Definition:
     # A result usually has the class of an argument, whose definition the GCS has already.
-    loaded = _last_installed.get(cls)
+    # A journaled actor writes its own, because it marks the labels.
+    loaded = _last_installed.get(cls) if bindings.active is None else None
     if loaded and loaded.is_exact and loaded.is_installed() and loaded.definition.is_current():
         return loaded.definition
     versions = _sent.get(cls, {})
@@ -163,7 +164,7 @@ def _definition_of(cls: type[Any]) -> Definition:
     # The newest version comes first. Other threads may be iterating over the old dict.
     newest = {definition.digest: definition}
     cache_put(_sent, cls, newest | versions | newest)
-    cache_put(_sent_by_digest, definition.digest, definition)
+    cache_put(_sent_by_digest, _cache_key(definition.digest), definition)
     return definition
 
 
@@ -296,31 +297,39 @@ class _Loaded:
         return True
 
 
+def _cache_key(digest: bytes) -> bytes:
+    """Return the key of a definition, whose classes depend on the running actor's symbol table."""
+    table = bindings.active
+    return digest if table is None else digest + table.scope + bindings.load.kind
+
+
 def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
     """Return a class in the state of one definition. Stored pickles name this function."""
-    sent = _sent_by_digest.get(digest)
+    key = _cache_key(digest)
+    sent = _sent_by_digest.get(key)
     if sent is not None:
         cls, snapshot = sent.snapshot.classes[0], sent.snapshot
         if class_state.is_local(cls) or (not snapshot.mutables and snapshot.is_unchanged()):
             return cls
         data = sent.data
-    loaded = _loaded.get(digest)
+    loaded = _loaded.get(key)
     if loaded is None or not (loaded.is_local or loaded.reuse()):
         loaded = _Loaded(
             digest, loaded.definition.data if loaded else data or stored_code.fetch(digest)
         )
         loaded.install()
         loaded.reference_counts = loaded.count_references()
-        cache_put(_loaded, digest, loaded)
+        cache_put(_loaded, key, loaded)
     return loaded.pairs[0][0]
 
 
 def included_class(digest: bytes, index: int) -> type[Any]:
     """Return another class of a definition that this pickle has loaded. Stored pickles name it."""
-    sent = _sent_by_digest.get(digest)
+    key = _cache_key(digest)
+    sent = _sent_by_digest.get(key)
     if sent is not None:
         return sent.snapshot.classes[index]
-    return (_loaded.get(digest) or _Loaded(digest, stored_code.fetch(digest))).pairs[index][0]
+    return (_loaded.get(key) or _Loaded(digest, stored_code.fetch(digest))).pairs[index][0]
 
 
 # An extension code spares the reader an import per pickle. Stored pickles contain these codes.

@@ -1,13 +1,14 @@
 """Sets the attributes of a class that was pickled by value.
 
 cloudpickle keeps one class object per process for all versions of a class, and assigns its
-attributes at every load. zray differs from that in three ways:
+attributes at every load. zray differs from that in four ways:
 
 - A load never modifies a class in the process that defined it. Otherwise a returning instance would
   revert the attributes of its class and detach the methods from the program's globals.
 - A load removes the attributes that the sender has deleted.
 - A load removes the attributes that a task has added, unless a remote function or an actor class
   refers to the class: their globals persist in a worker.
+- A journaled actor identifies a class by its name, and keeps its own code (bindings.py).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from . import main_module
+from . import bindings, main_module
 from .annotations import annotations_of
 
 REDUCTION_LEN = 6
@@ -35,6 +36,8 @@ class _History:
         """The attributes that Python and pickle add themselves."""
         self.declared: set[str] = set()
         """The attributes of all versions so far."""
+        self.version: str | None = None
+        """cloudpickle's id of the class whose attributes were installed last."""
 
 
 _histories: WeakKeyDictionary[type[Any], _History] = WeakKeyDictionary()
@@ -44,6 +47,12 @@ def is_local(cls: type[Any]) -> bool:
     """Return whether this process has defined and sent the class."""
     history = _histories.get(cls)
     return history is not None and history.is_local
+
+
+def version_of(definition: Any) -> str | None:
+    """Return a value that changes if a class gets the attributes of another run."""
+    history = _histories.get(definition)
+    return None if history is None else history.version
 
 
 def has_only(cls: type[Any], attributes: Iterable[str]) -> bool:
@@ -72,18 +81,27 @@ def amend_reduction(cls: type[Any], reduced: Any, *, persistent: bool) -> Any:
     deleted = sorted(history.declared - attributes.keys())
     if history.is_local:
         history.declared.update(attributes)
-    state = attributes, slots, setter, deleted, persistent
+    state: tuple[Any, ...] = attributes, slots, setter, deleted, persistent
+    *_fields, class_id, _extra = arguments
+    make, arguments = bindings.label_reduction(cls, make, arguments, is_local=history.is_local)
+    if make is bindings.make_class:
+        state += class_id, bindings.active is not None
     return make, arguments, state, items, pairs, set_class_state
 
 
 def set_class_state(cls: type[Any], state: tuple[Any, ...]) -> None:
     """Install one version of a class. Stored pickles name this function."""
-    attributes, slots, setter, deleted, persistent = state
+    attributes, slots, setter, deleted, persistent, *sender = state
+    class_id, is_from_actor = sender or (None, False)
     history = _histories.get(cls)
     if history is None:
-        history = _histories.setdefault(cls, _History(is_local=False, skeleton=vars(cls)))
+        history = _History(is_local=cls in bindings.rebound, skeleton=vars(cls))
+        history = _histories.setdefault(cls, history)
+    elif history.is_local or not bindings.may_update(cls, class_id, is_from_actor=is_from_actor):
+        return
     if history.is_local:
         return
+    history.version = class_id
     history.is_persistent |= persistent
     history.declared.update(attributes)
     present = vars(cls).keys() - history.skeleton

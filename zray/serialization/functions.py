@@ -46,10 +46,10 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
     except Exception as error:
         if succeeds_on_retry(partial(reducers.dump_by_value, code)):
             raise  # An asynchronous exception, such as the program's own timeout.
-        raise _pickling_error(code, error) from error
+        raise _pickling_error(_unwrapped(code), error) from error
     finally:
         refs = contained_refs.stop(collected)
-    _check_size(code, len(data))
+    _check_size(_unwrapped(code), len(data))
     return hashlib.blake2b(data, digest_size=FUNCTION_ID_BYTES).digest(), data, refs
 
 
@@ -71,6 +71,11 @@ def load(data: bytes) -> Any:
             f" {type(error).__name__}: {error}. The modules that it imports must be"
             " installed on every node"
         ) from error
+
+
+def _unwrapped(code: Any) -> Any:
+    """Return the class inside a result of script_catalog.attach()."""
+    return code if hasattr(code, "__qualname__") else getattr(code, "__wrapped__", code)
 
 
 def _name(code: Any) -> str:

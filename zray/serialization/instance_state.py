@@ -1,42 +1,46 @@
-"""Saves the state of an instance for a checkpoint, and restores it into any version of its class.
+"""The codec of stored values: checkpoints, the states of keys, and the arguments of timers.
 
 The instance is reduced as pickle would do it, so __getstate__ and __setstate__ are honoured. Three
 things differ from an ordinary pickle:
 
 - The instance's class is not stored. The reader supplies it, which is how new code gets old state.
-- Other classes are found by their qualified names among those that the reader's class uses. The
-  stored definition of a by-value class (stored_code.py) is only the fallback.
+- Other classes, functions, methods and enum members are stored by name (stored_names.py), and the
+  reader binds them to its own code (bindings.py). No load asks the GCS.
 - Arrays and tensors keep their views and gradients (aliasing.py).
 
-Format 1 is the tag b"S1", the lengths of the memory table's pickle and of the state's pickle as two
+Format 2 is the tag b"S2", the lengths of the memory table's pickle and of the state's pickle as two
 little-endian u64, those two pickles, and the table's regions. A state of plain attributes is the
-state's pickle alone.
+state's pickle alone. Format 1 has the same layout, with functions by value and absolute namespaces.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import io
 import pickle
 import struct
 import sys
 from collections.abc import Mapping
+from enum import Enum
 from functools import cache
+from types import FunctionType, MethodType
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 from zray.errors import SerializationError
 
-from . import aliasing, contained_refs, functions, stored_code
+from . import aliasing, bindings, blob, contained_refs, earlier_run, stored_names
 from .blob import PLAIN
-from .fingerprint import ClassName, is_users_class, name_of_class
+from .fingerprint import is_users_class
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
 
 START_HOOK = "__zray_start__"
 UNSET: Any = object()
 """The earlier value of a transient attribute that did not exist before."""
-_TAG = b"S1"
+_TAG, _TAG_1 = b"S2", b"S1"
+REDUCE_STORED = "_reduce_stored"
+"""The method with which one of zray's own types replaces __reduce__ in stored values."""
 _HEADER = struct.Struct("<2sQQ")
 _NEW: Any = copyreg.__newobj__  # type: ignore[attr-defined]
 """The function with which pickle creates an instance without calling __init__."""
@@ -67,7 +71,7 @@ def _own_instance() -> Any:
     raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
 
 
-def _stored_class(_name: ClassName | None, _digest: bytes) -> Any:
+def _stored_class(_name: tuple[str, str] | None, _digest: bytes) -> Any:
     raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
 
 
@@ -84,16 +88,14 @@ class StateCodec:
     """Encodes and decodes the instances of one class.
 
     Args:
-        classes: the user's classes that `cls` refers to, by name (fingerprint.py).
+        table: the symbol table, if several codecs share one.
     """
 
-    def __init__(self, cls: type, classes: Mapping[ClassName, type]) -> None:
-        self.cls = cls
-        self.classes = dict(classes)
-        """Also has each top-level class of an earlier state, so that it is loaded only once."""
+    def __init__(self, cls: type, table: bindings.Bindings | None = None) -> None:
+        self.cls, self.table = cls, table or bindings.Bindings(cls)
+        self.names = stored_names.StoredNames(self.table, is_migrating=hasattr(cls, "__setstate__"))
         self.imported: dict[type, None] = {}
-        """The user's importable classes that a state has had, and that `cls` does not refer to."""
-        self._definitions: WeakKeyDictionary[type, tuple[bytes, list[Any]]] = WeakKeyDictionary()
+        """The user's importable classes that a state has had."""
 
     def encode(self, value: Any, transient: Mapping[str, Any] = {}) -> EncodedState:
         """Encode the state of an instance.
@@ -134,37 +136,50 @@ class StateCodec:
         parts = [_HEADER.pack(_TAG, len(head), len(body)) + head, body, *regions]
         return EncodedState(parts, sum(map(len, parts)), (*refs,), table.has_graph)
 
-    def reduce_class(self, cls: type, refs: list[Any]) -> Any:
-        """Return the reduction of a by-value class, and add the references that it captures."""
-        if cls not in self._definitions:
-            digest, data, captured = functions.export(cls)
-            stored_code.add(digest, data)
-            self._definitions[cls] = digest, captured
-        digest, captured = self._definitions[cls]
-        refs += captured
-        name = name_of_class(cls)
-        if "<locals>" not in cls.__qualname__:  # A factory's classes all have the same name.
-            self.classes.setdefault(name, cls)
-        return _stored_class, (name if self.classes.get(name) is cls else None, digest)
+    def dumps(self, value: Any) -> EncodedState:
+        """Encode any value, or raise SerializationError."""
+        refs = contained_refs.start()
+        try:
+            return self._dump(value, None, refs)
+        except Exception as error:
+            from .inspect import pickling_error
 
-    def load_class(self, name: ClassName | None, digest: bytes) -> Any:
-        """Invert reduce_class()."""
-        cls = None if name is None else self.classes.get(name)
-        if cls is None:
-            cls = stored_code.load_class(name, digest)
-            if name is not None:
-                self.classes[name] = cls
-        return cls
+            raise pickling_error({"value": value}, "a stored value", error) from error
+        finally:
+            contained_refs.stop(refs)
+
+    def loads(self, encoded: bytes | memoryview) -> Any:
+        """Return the value of dumps(), or of a blob that has been stored."""
+        with bindings.using(self.table, bindings.STORED):
+            return self._load(encoded) if encoded[:2] == _TAG else blob.decode(encoded)
 
     def decode(self, encoded: bytes | memoryview) -> Any:
-        """Return an instance of this codec's class with the state that encode() has saved."""
+        """Return an instance of this codec's class with the state that encode() has saved.
+
+        Raises:
+            SerializationError: the state names something that the code no longer defines.
+        """
+        tag = bytes(encoded[:2])
+        if tag not in (_TAG, _TAG_1):
+            return build_instance(self._load(encoded))
+        is_earlier = tag == _TAG_1 and not earlier_run.is_loading()  # A key loads after the resume.
+        with (
+            bindings.using(self.table, bindings.STORED),
+            earlier_run.loading() if is_earlier else contextlib.nullcontext(),
+        ):
+            content = self._load(encoded)
+        return build_instance(content)
+
+    def _load(self, encoded: bytes | memoryview) -> Any:
         data, views = memoryview(encoded), []
-        if data[:2] == _TAG:
+        tag = bytes(data[:2])
+        if tag in (_TAG, _TAG_1):
             _tag, head_bytes, body_bytes = _HEADER.unpack_from(data)
             head, data = data[_HEADER.size :][:head_bytes], data[_HEADER.size + head_bytes :]
             views = aliasing.load_views(pickle.loads(head), data[body_bytes:])
             data = data[:body_bytes]
-        return build_instance(_Unpickler(io.BytesIO(data), self, views).load())
+        unpickler = _Format1Unpickler if tag == _TAG_1 else _Unpickler
+        return unpickler(io.BytesIO(data), self, views).load()
 
 
 def _without(state: Any, transient: Mapping[str, Any]) -> Any:
@@ -205,16 +220,28 @@ def _pickler() -> Any:
                 return _own_instance, ()
             if value is self.codec.cls:
                 return _own_class, ()
-            if issubclass(kind, type) and value.__module__ != "builtins":
-                if not is_by_reference(value):
-                    return self.codec.reduce_class(value, self.refs)
-                if name_of_class(value) not in self.codec.classes and is_users_class(value):
-                    self.codec.imported[value] = None
-            elif kind.__module__.startswith("pandas") and kind not in custom_reducers:
+            reduced = None
+            if kind is FunctionType or (issubclass(kind, type) and value.__module__ != "builtins"):
+                if is_by_reference(value):
+                    if kind is FunctionType:
+                        return NotImplemented
+                    if is_users_class(value):
+                        self.codec.imported[value] = None
+                else:
+                    reduced = self.codec.names.reduce(value, self.refs)
+            elif kind is MethodType:
+                reduced = stored_names.reduce_method(value)
+            elif kind in custom_reducers:
+                return NotImplemented
+            elif issubclass(kind, Enum):
+                reduced = stored_names.reduce_member(value)
+            elif REDUCE_STORED in kind.__dict__:
+                reduced = getattr(value, REDUCE_STORED)()
+            elif kind.__module__.startswith("pandas"):
                 # Frames share memory until they are written to, but their pickles omit the
                 # bookkeeping for that. They must come back with separate memory.
                 return pickle.loads, (dump_by_value(value),)
-            return super().reducer_override(value)
+            return reduced or super().reducer_override(value)
 
     return StatePickler
 
@@ -229,19 +256,54 @@ class _Unpickler(pickle.Unpickler):
             instances.append(cls.__new__(cls, *arguments))
             return instances[0]
 
-        self._classes = codec.classes
+        self._table = codec.table
         self._replacements: dict[Any, Any] = {
             _own_class: lambda: cls,
             _new_instance: new_instance,
             _own_instance: lambda: instances[0],
-            _stored_class: codec.load_class,
+            _stored_class: codec.names.load_unlabelled,
+            stored_names.unlabelled: codec.names.load_unlabelled,
+            stored_names.named: codec.names.load,
             aliasing.saved_view: views.__getitem__,
         }
 
     def find_class(self, module: str, name: str, /) -> Any:
-        loaded = self._classes.get((module, name)) or super().find_class(module, name)
-        is_ours = module in (__name__, aliasing.__name__)
-        return self._replacements.get(loaded, loaded) if is_ours else loaded
+        try:
+            loaded = super().find_class(module, name)
+        except (AttributeError, ModuleNotFoundError) as error:
+            if isinstance(error, ImportError) and not f"{module}.".startswith(f"{error.name}."):
+                raise  # The module exists, and one of its own imports has failed.
+            raise bindings.missing_name(name, f"module {module}") from error
+        is_ours = module in (__name__, aliasing.__name__, stored_names.__name__)
+        if is_ours:
+            return self._replacements.get(loaded, loaded)
+        return self._table.pinned.get(bindings.Name(module, name), loaded)
+
+
+class _Format1Unpickler(_Unpickler):
+    """Also binds the functions and methods that format 1 has by value, by their code's names."""
+
+    def find_class(self, module: str, name: str, /) -> Any:
+        loaded, table = super().find_class(module, name), self._table
+        bound: list[Any] = vars(self).setdefault("_bound", [])
+
+        def make(code: Any, namespace: dict[str, Any], *rest: Any) -> Any:
+            qualname = code.co_qualname
+            if "<" not in qualname and code.co_freevars in ((), ("__class__",)):
+                name = bindings.Name(namespace.get("__name__", ""), qualname)
+                own = None if name in table.ambiguous else table.find(name)
+                if type(own) is FunctionType and own.__code__.co_qualname == qualname:
+                    bound.append(own)
+                    return own
+            return loaded(code, namespace, *rest)
+
+        def fill(function: FunctionType, state: Any) -> None:
+            if function not in bound:
+                loaded(function, state)
+
+        replacements = {"_make_function": make, "_function_setstate": fill, "_comes": fill}
+        is_loader = module.startswith(("cloudpickle.", "zray."))
+        return replacements.get(name, loaded) if is_loader else loaded
 
 
 def run_start_hook(value: Any) -> dict[str, Any] | None:

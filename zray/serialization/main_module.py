@@ -8,6 +8,7 @@ definitions are held weakly, and the __main__ of a user's program is never modif
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -25,6 +26,11 @@ def register(definition: Any) -> None:
 def install() -> None:
     """Install the __getattr__ in this process's __main__. Only a worker may call this."""
     patch("__main__.__getattr__", _lookup)
+
+
+def is_installed() -> bool:
+    """Return whether __main__ is a worker's, and not a user's program."""
+    return vars(sys.modules["__main__"]).get("__getattr__") is _lookup
 
 
 def _lookup(name: str) -> Any:

@@ -6,19 +6,15 @@ reader passes that code to provide().
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from zray.errors import SerializationError
 
-from . import functions, sources
+from . import sources
 
 used: dict[bytes, bytes] = {}
 """The code that values have needed so far, in order of first use."""
 provided: dict[bytes, bytes] = {}
-main_classes: dict[str, str] = {}
-"""The result of main_class_ids() in the program whose actor this process runs."""
 
 
 def add(digest: bytes, data: bytes) -> None:
@@ -48,29 +44,3 @@ def fetch(digest: bytes) -> bytes:
             )
         data = runtime.functions.fetch(digest)
     return used.setdefault(digest, data)
-
-
-def main_class_ids() -> dict[str, str]:
-    """Return cloudpickle's id for each class of __main__. These ids differ in each run."""
-    members = [*vars(sys.modules["__main__"]).values()]
-    classes = [each for each in members if isinstance(each, type) and each.__module__ == "__main__"]
-    return {cls.__qualname__: _cloudpickle()._get_or_create_tracker_id(cls) for cls in classes}
-
-
-def load_class(name: tuple[str, str] | None, digest: bytes) -> Any:
-    """Load a class of a stored state, as the same class that the current program's values have."""
-    module, qualified_name = name or ("", "")
-    current_id = main_classes.get(qualified_name) if module == "__main__" else None
-    known = _cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID.get(current_id or "")
-    if known is not None:
-        return known
-    with sources.without_fetch():
-        cls = functions.load(fetch(digest))
-    # The first value of this class from that program will replace its methods.
-    return _cloudpickle()._lookup_class_or_track(current_id, cls)
-
-
-def _cloudpickle() -> Any:
-    from cloudpickle import cloudpickle
-
-    return cloudpickle

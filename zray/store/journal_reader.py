@@ -72,7 +72,7 @@ class Origin(NamedTuple):
     fingerprints: dict[str, bytes]
     """The fingerprint of the class under "", and of each importable class in the state."""
     main_classes: dict[str, str]
-    """The ids under which the actor's creator pickles the classes of its __main__."""
+    """Unused. The rows of earlier releases have this field."""
 
 
 class Checkpoint(NamedTuple):

@@ -16,6 +16,8 @@ from zray.groups.fan_out import observe, session
 from zray.options.timeout import seconds
 from zray.protocol.limits import OPTION_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.protocol.sizes import check_size
+from zray.protocol.specs import is_anonymous
+from zray.serialization import earlier_run
 
 from .publisher import Publisher, dropped, encoded_key
 from .subscriptions import Row
@@ -185,6 +187,15 @@ class Topic:
 
         return observe(runtime, "subscriber count", count)
 
+    def _reduce_stored(self) -> tuple[Any, ...] | None:
+        """Leave out the job's anonymous namespace, because the next run has another."""
+        is_relative = is_anonymous(self.namespace) and self.namespace == session().job.namespace
+        return (_in_current_job, (self.name,)) if is_relative else None
+
+    def __setstate__(self, state: dict[str, str]) -> None:
+        self.name = state["name"]
+        self.namespace = earlier_run.current_namespace(state["namespace"])
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Topic) and vars(other) == vars(self)
 
@@ -193,6 +204,12 @@ class Topic:
 
     def __repr__(self) -> str:
         return f"Topic({self.name!r}, namespace={self.namespace!r})"
+
+
+def _in_current_job(name: str) -> Topic:
+    """Load a stored topic. `zray-node replay` may do that without a session."""
+    runtime = global_state.runtime_if_ready()
+    return Topic(name, "" if runtime is None else runtime.job.namespace)
 
 
 def _renewals_of(method: ActorMethod) -> dict[Any, Callable[[Any], None]]:

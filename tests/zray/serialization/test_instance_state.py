@@ -44,11 +44,11 @@ class Numbers(list):
 
 
 def encode(value, transient=None):
-    return b"".join(StateCodec(type(value), {}).encode(value, transient or {}).parts)
+    return b"".join(StateCodec(type(value)).encode(value, transient or {}).parts)
 
 
 def next_life(value):
-    return StateCodec(type(value), {}).decode(encode(value))
+    return StateCodec(type(value)).decode(encode(value))
 
 
 def test_self_references_point_to_the_restored_instance():
@@ -143,7 +143,7 @@ def test_attributes_of_the_start_hook_are_saved_with_their_earlier_values():
 
     client = Client()
     client.model = "plain"
-    restored = StateCodec(Client, {}).decode(encode(client, run_start_hook(client)))
+    restored = StateCodec(Client).decode(encode(client, run_start_hook(client)))
     assert vars(restored) == {"model": "plain"}
     assert not hasattr(restored, "count")
 
@@ -162,8 +162,8 @@ def test_the_reader_supplies_the_classes_that_it_knows_by_name():
 
     old, new = make_class(1), make_class(2)
     state = encode(Holder(price=old(10)))
-    assert StateCodec(Holder, {(__name__, "Price"): new}).decode(state).price.taxed() == 20
-    assert StateCodec(Holder, {}).decode(state).price.taxed() == 10
+    assert StateCodec(type("Shop", (Holder,), {"uses": new})).decode(state).price.taxed() == 20
+    assert StateCodec(Holder).decode(state).price.taxed() == 10
 
 
 @pytest.mark.parametrize("state", [{"data": b"plain"}, {"data": [b"nested"]}])
@@ -173,4 +173,4 @@ def test_a_state_lists_the_refs_that_getstate_pickles(state):
             contained_refs.record("ref")
             return state
 
-    assert StateCodec(SelfPickling, {}).encode(SelfPickling()).refs == ("ref",)
+    assert StateCodec(SelfPickling).encode(SelfPickling()).refs == ("ref",)

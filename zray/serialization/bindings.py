@@ -1,0 +1,365 @@
+"""Binds the names of by-value classes and functions to the code of one actor (late binding).
+
+cloudpickle identifies a by-value class by a random id, so each run of a script has its own classes,
+and a stored enum member of one run differs from the same member in the next. A class therefore also
+travels with a Label, which has its name. Bindings is the symbol table in which a journaled actor
+looks that name up, for its state, its timers, its archived objects and its arguments alike:
+
+1. The definitions that the actor's class refers to. They are *pinned*: no other run replaces them.
+2. The classes that the actor has received or loaded so far. An argument updates their methods.
+3. For stored values, the other definitions of the creator's script (script_catalog.py).
+
+A journaled actor marks the labels that it sends, and its callers bind those to their own script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import itertools
+import logging
+import os
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterator
+from enum import Enum, EnumType
+from functools import cache
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
+
+from zray.errors import SerializationError
+from zray.host.stdlib_patches import patch
+
+from . import sources
+from .snapshots import is_by_reference
+
+_log = logging.getLogger("zray")
+_RUN = os.urandom(8)
+_WRAPPERS = frozenset(("ActorClass", "RemoteFunction", "_lru_cache_wrapper"))
+LIVE, STORED, EXACT = b"", b"s", b"e"
+"""The kinds of load: a message, a stored value, and a definition that needs no catalog."""
+
+
+class Name(NamedTuple):
+    """The name of a class or function. Two scripts may both define `__main__.Config`."""
+
+    module: str
+    qualname: str
+    script: str = ""
+    """The file name of the defining script, or "" for the actor's own program."""
+
+
+class Label(NamedTuple):
+    """The name of a by-value class, and the process that has defined it."""
+
+    module: str
+    qualname: str
+    script: str
+    run: bytes
+
+
+class Catalog(NamedTuple):
+    """The top-level definitions of a script, as script_catalog.py collects them."""
+
+    digest: bytes
+    script: str
+    pickles: dict[str, bytes | None]
+    """None stands for a definition that could not be pickled."""
+
+
+class _Load(threading.local):
+    kind = LIVE
+    is_labelled = False
+    """Whether make_class() is creating a class."""
+
+
+load = _Load()
+active: Bindings | None = None
+"""The symbol table of the journaled actor that is running in this process."""
+catalogs: WeakKeyDictionary[type, Catalog] = WeakKeyDictionary()
+"""The catalog that has come with each actor class."""
+labels: WeakKeyDictionary[type, Label | None] = WeakKeyDictionary()
+rebound: WeakSet[type] = WeakSet()
+"""The classes that a pickle of another class has been bound to."""
+_pinned: WeakSet[type] = WeakSet()
+_scopes = itertools.count()
+
+
+class Bindings:
+    """The symbol table of one version of an actor class."""
+
+    def __init__(self, cls: type) -> None:
+        self.catalog = catalogs.get(cls)
+        self.scope = b"%d" % next(_scopes)
+        """Distinguishes what a cache has loaded under this table."""
+        definitions = [*reachable_from(cls)]
+        classes = [each for each in definitions if isinstance(each, type)]
+        _pinned.update(classes)
+        self.pinned = _by_unique_name(definitions, _full_name)
+        self.ambiguous = {*map(_full_name, definitions)} - self.pinned.keys()
+        self._unlabelled = _by_unique_name(classes, short_name)
+        self._loaded: dict[Name, Any] = {}
+
+    def name_of(self, label: Label) -> Name:
+        name = Name(label.module, label.qualname)
+        return name if name in self.pinned else self._own(name._replace(script=label.script))
+
+    def _own(self, name: Name) -> Name:
+        is_own = self.catalog is not None and name.script == self.catalog.script
+        return name._replace(script="") if is_own else name
+
+    def known(self, name: Name) -> Any:
+        """Return the definition of a name if it is loaded, or None."""
+        pinned = self.pinned.get(Name(name.module, name.qualname))
+        return self._loaded.get(self._own(name)) if pinned is None else pinned
+
+    def add(self, name: Name, definition: Any) -> None:
+        self._loaded.setdefault(self._own(name), definition)
+
+    def find(self, name: Name) -> Any:
+        """Return the current definition of a name, or None."""
+        if (found := self.known(name)) is not None:
+            return found
+        if name.module != "__main__":
+            return resolve(sys.modules.get(name.module), name.qualname)
+        outer, _dot, inner = name.qualname.partition(".")
+        if inner:
+            return resolve(self.find(name._replace(qualname=outer)), inner)
+        if self.catalog is None or self._own(name).script or not self.catalog.pickles.get(outer):
+            return None
+        with using(self, EXACT):
+            found = pickle.loads(self.catalog.pickles[outer] or b"")
+        self.add(name, found)
+        return found
+
+    def find_unlabelled(self, name: Name) -> Any:
+        """Look up a local class, or one of an earlier release. Neither has its qualified name."""
+        found = self.find(name)
+        return found if isinstance(found, type) else self._unlabelled.get(name)
+
+    def check_missing(self, name: Name, *, is_required: bool) -> None:
+        """Decide whether the stored definition may stand in for a name that find() lacks."""
+        if self.catalog is None or name.module != "__main__" or name.script:
+            return
+        if name.qualname.partition(".")[0] in self.catalog.pickles and "." not in name.qualname:
+            _warn_of_old_definition(name.qualname)
+        elif is_required:
+            raise missing_name(name.qualname, "the script")
+
+
+@cache
+def _warn_of_old_definition(name: str) -> None:
+    _log.warning(
+        "zray: a stored value keeps the old code of %s, because the new code uses a global that is"
+        " large, a reference or not picklable. To change that, use %s in a method of the actor",
+        *(name, name),
+    )
+
+
+def missing_name(name: str, place: str) -> SerializationError:
+    return SerializationError(
+        f"a stored value refers to {name}, which {place} no longer defines. Nothing is lost:"
+        f" define it there again, or add `{name} = <its new name>`, and try again"
+    )
+
+
+def activate(table: Bindings | None) -> None:
+    global active
+    active = table
+
+
+@contextlib.contextmanager
+def using(table: Bindings | None, kind: bytes = LIVE) -> Generator[None]:
+    """Bind the names that are unpickled here in this table. Stored code fetches no source text."""
+    outer, outer_kind = active, load.kind
+    activate(table)
+    load.kind = kind
+    try:
+        with sources.without_fetch() if kind else contextlib.nullcontext():
+            if kind:
+                _bind_unlabelled_classes()
+            yield
+    finally:
+        activate(outer)
+        load.kind = outer_kind
+
+
+# -- Names ---------------------------------------------------------------------------------------
+
+
+def unwrap(value: Any) -> Any:
+    """Return the class or function behind @zray.remote or a cache, or else the value itself."""
+    return getattr(value, "__wrapped__", value) if type(value).__name__ in _WRAPPERS else value
+
+
+def resolve(owner: Any, qualname: str) -> Any:
+    for part in qualname.split("."):
+        owner = unwrap(getattr(owner, part, None))
+    return owner
+
+
+def script_name() -> str:
+    return os.path.basename(vars(sys.modules["__main__"]).get("__file__") or "<interactive>")
+
+
+def short_name(definition: Any) -> Name:
+    return Name(definition.__module__, definition.__qualname__)
+
+
+def _full_name(definition: Any) -> Name:
+    label = labels.get(definition) if isinstance(definition, type) else None
+    return short_name(definition) if label is None else Name(label.module, label.qualname)
+
+
+def _by_unique_name(definitions: list[Any], name_of: Callable[[Any], Name]) -> dict[Name, Any]:
+    """Index definitions by name. A decorator's wrapper has the name of the function inside it."""
+    wrapped = {id(vars(each).get("__wrapped__")) for each in definitions}
+    found: dict[Name, list[Any]] = {}
+    for each in definitions:
+        if id(each) not in wrapped:
+            found.setdefault(name_of(each), []).append(each)
+    return {name: each[0] for name, each in found.items() if len(each) == 1}
+
+
+def variables_of(function: FunctionType) -> list[Any]:
+    """Return the values that a by-value pickle of a function contains."""
+    namespace = function.__globals__
+    names = sorted(_cloudpickle()._extract_code_globals(function.__code__))
+    return [
+        *(namespace[name] for name in names if name in namespace),
+        *gc.get_referents(*function.__closure__ or ()),
+        *(function.__defaults__, function.__kwdefaults__, *vars(function).values()),
+    ]
+
+
+def reachable_from(cls: type) -> Iterator[Any]:
+    """Yield the by-value classes and functions that a class refers to, and the class itself."""
+    pending: list[Any] = [cls]
+    seen: dict[int, Any] = {}
+    while pending:
+        value = unwrap(pending.pop())
+        kind = type(value)
+        if id(value) in seen or issubclass(kind, ModuleType):
+            continue
+        seen[id(value)] = value
+        if kind is FunctionType or issubclass(kind, type):
+            if not is_by_reference(value):
+                yield value
+                is_class = kind is not FunctionType
+                pending += (
+                    (*value.__bases__, *vars(value).values()) if is_class else variables_of(value)
+                )
+        elif not str(kind.__module__).startswith(("zray.", "logging")):  # They reach the runtime.
+            pending += filter(gc.is_tracked, gc.get_referents(value))
+
+
+# -- The pickles of classes ----------------------------------------------------------------------
+
+
+def label_reduction(cls: type, make: Any, arguments: Any, *, is_local: bool) -> tuple[Any, Any]:
+    """Return the function and the arguments that create a class, with its label if it has one."""
+    label = labels.get(cls)
+    module = sys.modules.get(cls.__module__)
+    if label is None and is_local and resolve(module, cls.__qualname__) is cls:
+        label = labels[cls] = Label(cls.__module__, cls.__qualname__, script_name(), _RUN)
+    if label is None:
+        return make, arguments
+    script = None
+    if active is not None and active.known(name := active.name_of(label)) is cls:
+        script = "" if name in active.pinned else label.script
+    return make_class, (make, arguments, (*label,), script)
+
+
+def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str | None) -> Any:
+    """Return the class that a label names here, or create it. Stored pickles name this function.
+
+    Args:
+        script: set by a journaled actor. A process of this script, or of any script if it is "",
+            uses its own class of that name.
+    """
+    label, table = Label(*fields), active
+    *_rest, class_id, _extra = arguments
+    same = _cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)
+    own = None
+    if table is not None:
+        own = _in_table(table, label)
+    elif same is None and script is not None and script in ("", script_name()):
+        own = resolve(sys.modules.get(label.module), label.qualname)
+    if same is not None and own is same:
+        return same
+    if isinstance(own, type):
+        is_enum = make is _cloudpickle()._make_skeleton_enum
+        conflict = is_enum and _enum_conflict(own, arguments[3])
+        if not conflict:
+            rebound.add(own)
+            return own
+        if table is not None:
+            raise conflict
+    load.is_labelled = True
+    try:
+        cls = make(*arguments)
+    finally:
+        load.is_labelled = False
+    labels.setdefault(cls, label)
+    if table is not None:
+        table.add(table.name_of(label), cls)
+    return cls
+
+
+def _in_table(table: Bindings, label: Label) -> Any:
+    name = table.name_of(label)
+    own = table.find(name) if load.kind == STORED else table.known(name)
+    other = labels.get(own) if isinstance(own, type) and name not in table.pinned else None
+    # One program may have two classes of one name, as a notebook does after a cell has run again.
+    return None if other is not None and other.run == label.run else own
+
+
+def _enum_conflict(own: type, members: dict[str, Any]) -> SerializationError | None:
+    """Return an error if a member, which a message has by its value, would arrive as another."""
+    current: Any = own.__members__ if isinstance(own, EnumType) else {}
+    for name, value in members.items():
+        names = [each for each, member in current.items() if (member.value == value) is True]
+        if names and name not in names:
+            return SerializationError(
+                f"{own.__name__}({value!r}) is {name} in a value, and {names[0]} in the actor's"
+                " code: keep the names and values of existing members, or upgrade the actor"
+            )
+    return None
+
+
+def may_update(cls: type, class_id: str | None, *, is_from_actor: bool) -> bool:
+    """Return whether the pickle with this id may replace the attributes of a complete class."""
+    if load.kind:
+        return False
+    if cls not in rebound or class_id in (None, _cloudpickle()._get_or_create_tracker_id(cls)):
+        return True
+    return not (is_from_actor or cls in _pinned or issubclass(cls, Enum))
+
+
+@cache
+def _bind_unlabelled_classes() -> None:
+    """Bind the classes in the stored pickles of earlier releases, which call only cloudpickle."""
+    track = _cloudpickle()._lookup_class_or_track
+
+    def bind(class_id: str, skeleton: Any) -> Any:
+        is_known = class_id in _cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID
+        if active is not None and load.kind == STORED and not (load.is_labelled or is_known):
+            own = active.find(short_name(skeleton))
+            if isinstance(own, type):
+                members = skeleton if issubclass(skeleton, Enum) else ()
+                if conflict := _enum_conflict(own, {each.name: each.value for each in members}):
+                    raise conflict
+                rebound.add(own)
+                return own
+        return track(class_id, skeleton)
+
+    patch("cloudpickle.cloudpickle._lookup_class_or_track", bind)
+
+
+@cache
+def _cloudpickle() -> Any:
+    from cloudpickle import cloudpickle
+
+    return cloudpickle
