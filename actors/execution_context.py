@@ -11,7 +11,6 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from zray.client.core_worker import CoreWorker
@@ -120,12 +119,8 @@ class ExecutionContext(ABC):
             load_failures.add_node(error, self.runtime.connection.node)
             self.load_error = error
 
-    def newer_modules(self, _row: Sequence[str] | None) -> AbstractContextManager[bool]:
-        """Import from an upgrade's ScriptModules from now on, unless the block fails.
-
-        The block gets whether the files are others than before. Only a worker replaces them.
-        """
-        return nullcontext(False)
+    def use_modules(self, _row: Sequence[str], /) -> None:  # noqa: B027
+        """Import from an upgrade's ScriptModules. Only a worker replaces its job's modules."""
 
     @abstractmethod
     def load_code(self, code_id: bytes) -> Any:

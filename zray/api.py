@@ -327,12 +327,13 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
     return handle
 
 
-def upgrade(actor: ActorHandle, cls: Any) -> None:
-    """Move a running actor to a new class, and return when that is done.
+def upgrade(actor: Any, cls: Any) -> None:
+    """Move a running actor, or each member of a group, to a new class, and wait for that.
 
     The actor first runs the calls that this process has already sent. Its state is then pickled,
-    and unpickled as an instance of `cls`, whose __setstate__ can migrate it. Its queued calls, its
-    options and all handles stay valid. This handle and later ones have the new methods.
+    and a fresh process unpickles it as an instance of `cls`, whose __setstate__ can migrate it. Its
+    queued calls, its options and all handles stay valid. This handle and later ones have the new
+    methods. A group also gives the new class to the members that it creates later.
 
     Raises:
         UpgradeError: the upgrade has failed, and the actor goes on with its old class.

@@ -27,7 +27,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, EndReason
 from zray.protocol.ids import number_of, owner_of
 from zray.protocol.rows import ActorStart
-from zray.protocol.specs import RestartSpec
+from zray.protocol.specs import NEW, CodeChange, RestartSpec
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.instance_state import START_HOOK
 
@@ -41,11 +41,12 @@ from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
 from .dispatcher import Dispatcher
 from .event_loop import EventLoop
+from .handover import restore_handover
 from .incarnations import Incarnations
 from .instance import Instance
 from .self_waits import SelfWaits
 from .thread_pool import ThreadPools
-from .upgrade import upgrade
+from .upgrade import Upgrades
 
 IncarnationId = tuple[bytes, int]
 """An actor id and an incarnation number."""
@@ -82,9 +83,11 @@ class ActorExecutor:
         the next incarnation needs."""
         self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
+        self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
             "__zray_checkpoint__": lambda instance: instance.recovery.request_checkpoint(),
-            "__zray_upgrade__": partial(upgrade, context),
+            "__zray_upgrade__": self._upgrades.begin,
+            "__zray_upgrade_failure__": self._upgrades.failure,
             "__zray_timer__": lambda instance, *args: instance.recovery.timers.fire(*args),
             "__zray_end_timer__": lambda instance, *args: instance.recovery.timers.end(*args),
         }
@@ -129,7 +132,7 @@ class ActorExecutor:
         started = _now()
         if self.span is not None:
             self.span.close(started)  # Otherwise it would include this __init__.
-        raised = None
+        raised = change = None
         try:
             context.expose_resources(start.details["resources"], start.details["gpus"])
             self._choose_executor(instance)
@@ -139,10 +142,15 @@ class ActorExecutor:
             else:
                 make()
         except BaseException as error:
-            if error is context.load_error:
+            change = self._upgrades.after_failed_start(instance, error)
+            if change is None and error is context.load_error:
                 self._give_back(instance, error)
                 return
-            raised = error
+            raised = error if change is None else None  # Its traceback refers to the instance.
+        if change is not None:
+            self._unregister(instance)
+            self._reload(instance, change, has_served=False)
+            return
         executor = instance.executor
         loop = executor.default if isinstance(executor, GroupLoops) else self.loop
         if instance.init_coroutine is None or loop is None:
@@ -156,18 +164,31 @@ class ActorExecutor:
         """Return an actor that this node cannot load. Its callers resend or fail their calls."""
         context, cause = self.context, outcome.error(self._encode_init_error(error, instance))
         context.load_error = None
-        del self.creating[instance.place]
-        instance.end()
+        self._unregister(instance)
         self._close_journal(instance)
-        with context.dequeue_lock:
-            if (older := self.instances.get(instance.actor)) is not None:
-                self._abandon(older)
-            self.incarnations.register(instance)
-            self.incarnations.record_death(instance, b"")
         if isinstance(instance.executor, GroupLoops):
             instance.executor.abandon(instance)
         failed = instance.actor, instance.incarnation, cause
         context.runtime.sender.notify(messages.ActorLoadFailed(*failed))
+
+    def _unregister(self, instance: Instance) -> None:
+        """End an incarnation that has not finished its start, and drop its early calls."""
+        del self.creating[instance.place]
+        instance.end()
+        with self.context.dequeue_lock:
+            if (older := self.instances.get(instance.actor)) is not None:
+                self._abandon(older)
+            self.incarnations.register(instance)
+            self.incarnations.record_death(instance, b"")
+
+    def _reload(self, instance: Instance, change: CodeChange, *, has_served: bool) -> None:
+        """Pass an ended incarnation, whose state is saved, on to a fresh process."""
+        with self.calls.entered(instance.running), self._switched_to(instance):
+            self._upgrades.stop(instance)
+        self._close_journal(instance)
+        if instance.recovery is not None:
+            self._retained.setdefault(instance.actor, []).append(instance)
+        self._upgrades.request_reload(instance, change, has_served=has_served)
 
     def _finish_start(
         self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
@@ -186,6 +207,7 @@ class ActorExecutor:
             self._close_journal(instance)
             instance.recovery = None
         else:
+            self._upgrades.on_started(instance)
             instance.set_printed_name()
             instance.set_policies(type(instance.value))
         self.calls.record_event(
@@ -252,8 +274,12 @@ class ActorExecutor:
             # Tasks that __init__ schedules on the loop inherit this context.
             before = current_task.local.set(running)
             try:
-                modules = instance.details.get("script_modules")
-                with self.context.newer_modules(modules), self._switched_to(instance):
+                changes = instance.code_changes
+                if changes.upgrade is not None and changes.current.stage == NEW:
+                    self._upgrades.rename(instance, changes.upgrade)
+                if modules := instance.details.get("script_modules"):
+                    self.context.use_modules(modules)
+                with self._switched_to(instance):
                     self._instantiate(instance, start)
             finally:
                 current_task.local.reset(before)
@@ -276,6 +302,9 @@ class ActorExecutor:
 
         if instance.recovery is not None:
             instance.recovery.restore(construct, start)
+            return
+        if instance.code_changes.current.handover:
+            restore_handover(self.context, instance, start)
             return
         cls = self.context.load_code(start.class_id)
         instance.value = construct(cls, start.arguments)
@@ -393,6 +422,9 @@ class ActorExecutor:
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""
+        change, instance.code_changes.next = instance.code_changes.next, None
+        if change is not None and instance.value is not None:
+            self._reload(instance, change, has_served=True)
         self._end_now(instance, b"")
         if instance.recovery is not None and not instance.busy:
             self._close_journal(instance)
@@ -429,6 +461,7 @@ class ActorExecutor:
     def _end_now(self, instance: Instance, cause: bytes, reason: EndReason = EXITED) -> None:
         if not instance.end():
             return
+        instance.code_changes.next = None
         self._drop(instance, cause)
         context = self.context
 

@@ -188,6 +188,8 @@ class Dispatcher:
                 instance.recovery.executor.run(taken, span)
             else:
                 self._skip(instance, taken)
+            if instance.code_changes.next is not None:
+                instance.recovery.end_for_reload()
         finally:
             if switcher is not None:
                 switcher.deactivate()

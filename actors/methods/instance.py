@@ -16,6 +16,7 @@ import msgpack
 
 from zray import errors
 from zray.actor import ActorExit
+from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.options.table import MethodOptions
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
@@ -28,6 +29,7 @@ from zray.serialization.instance_state import START_HOOK, run_start_hook
 from ..actor_call import ActorCall
 from ..replay.idempotency_keys import split_key
 from ..work_queue import group_of
+from .code_changes import CodeChanges
 from .mailbox import Callers, Mailbox
 from .versions import ClassVersion
 
@@ -37,7 +39,12 @@ _PRINTED_NAME_LEN_MAX = 100
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
 TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
-SYSTEM_METHODS = TIMER_METHODS | {"__ray_ready__", "__zray_checkpoint__", "__zray_upgrade__"}
+SYSTEM_METHODS = TIMER_METHODS | {
+    "__ray_ready__",
+    "__zray_checkpoint__",
+    "__zray_upgrade__",
+    "__zray_upgrade_failure__",
+}
 """The methods whose replay runs no user code."""
 METHOD_CACHE_MAX = 1024
 """The size of the method cache. It is bounded because each call may have its own name."""
@@ -93,10 +100,12 @@ class Instance:
     __slots__ = (
         "actor",
         "busy",
+        "code_changes",
         "crashes",
         "details",
         "error",
         "executor",
+        "has_started",
         "incarnation",
         "init_coroutine",
         "lock",
@@ -106,6 +115,7 @@ class Instance:
         "recovery",
         "running",
         "slots",
+        "start_numbers",
         "system_methods",
         "transient",
         "value",
@@ -131,6 +141,11 @@ class Instance:
         """The class of `value`, if the actor has a journal or has been upgraded."""
         self.transient: Mapping[str, Any] = {}
         """The attributes that __zray_start__ has set, with their earlier values."""
+        self.code_changes = CodeChanges(start)
+        self.has_started = False
+        """Whether __zray_start__ has returned."""
+        self.start_numbers = range(0)
+        """The numbers of the timers and actors that __zray_start__ has created."""
         self.init_coroutine: Coroutine[Any, Any, None] | None = None
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
@@ -157,7 +172,8 @@ class Instance:
         self.place.actor_name = details["name"] or ""
         self.place.class_name = self.place.printed_name = details["class"]
         self.place.incarnation = start.incarnation
-        self.place.is_restarted = start.incarnation > details.get("load_failures", 0)
+        planned = details.get("load_failures", 0) + details.get("reloads", 0)
+        self.place.is_restarted = start.incarnation > planned
         self.place.methods = details["methods"]
         self.place.pending_calls_max = details["pending"]
         if durable := details.get("durable"):
@@ -198,8 +214,11 @@ class Instance:
 
     def run_start_hook(self) -> bool:
         """Run a synchronous __zray_start__, and return whether the class has one."""
-        transient = run_start_hook(self.value)
+        tasks = global_state.runtime().session.tasks
+        first, transient = tasks.next_number, run_start_hook(self.value)
+        self.start_numbers = range(first, tasks.next_number)
         self.transient = transient or {}
+        self.has_started = True
         return transient is not None
 
     def stop_started(self) -> None:

@@ -1,117 +1,160 @@
-"""Moves a running actor to a new class between two calls, for zray.upgrade().
+"""The worker's side of zray.upgrade(), and of every other reload (see code_changes.py).
 
-The state is pickled with the old class and unpickled with the new one, so the old instance is
-untouched until the new one is complete. If anything fails before that, the old one goes on.
+__zray_upgrade__ saves the state and ends the incarnation. The caller's next call,
+__zray_upgrade_failure__, therefore reaches the incarnation that knows the result.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
-import os
+import gc
 import sys
 import time
-from collections.abc import Generator, Iterable
-from functools import partial
 
 from zray import errors
 from zray.protocol import messages
-from zray.protocol.specs import ActorSpec, UpgradeSpec
-from zray.serialization import bindings, functions
-from zray.serialization.instance_state import run_start_hook
+from zray.protocol.specs import NEW, ROLLBACK, CodeChange, UpgradeSpec
+from zray.serialization.exception_fields import one_line
 
 from ..execution_context import ExecutionContext
-from ..replay import rng_state
+from .code_changes import Reload
+from .handover import Handover
 from .instance import Instance
-from .versions import ClassVersion
 
-_STARTED_AT = time.time() - 2
-"""No module of this worker was imported earlier. The margin covers coarse file timestamps."""
+_SUBMISSIONS_WAIT_S = 5.0
+"""The longest wait of the old process for the tasks and calls that it has submitted."""
+_DRAIN_S, _REPORT_S = 1.0, 0.02
+_FAILURE_LEN_MAX = 2000
 
 
-def upgrade(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) -> None:
-    """Implement the system method __zray_upgrade__."""
-    recovery = instance.recovery
+class Upgrades:
+    """Reloads the actors of one worker."""
 
-    def failure(reason: str) -> errors.UpgradeError:
-        text = f"{instance.description} was not upgraded to {spec.class_name}: {reason}"
-        return errors.UpgradeError(text, actor_id=instance.actor.hex(), reason=reason)
+    def __init__(self, context: ExecutionContext) -> None:
+        self._context = context
+        self._handovers: dict[Instance, Handover] = {}
 
-    if not instance.mailbox.is_serial:
-        raise failure("it runs several calls at a time, so there is no moment between two calls")
-    if recovery is not None:
-        # A checkpoint follows a successful upgrade, so the journal has only failed ones.
-        if recovery.log.is_rerun or recovery.log.pins.is_replaying:
-            raise failure("its worker died during the upgrade")
-        recovery.log.mark_sending()  # So that a crash makes this call a rerun.
-    rng = rng_state.dump_rng_state()
-    try:
+    # -- The system methods ----------------------------------------------------------------------
+
+    def begin(self, instance: Instance, spec: UpgradeSpec) -> str:
+        """Implement __zray_upgrade__. Return the reason if the actor cannot be upgraded."""
+        recovery, changes = instance.recovery, instance.code_changes
+        if not instance.mailbox.is_serial:
+            return "it runs several calls at a time, so there is no moment between two calls"
+        is_recovering = recovery is not None and (not recovery.is_restored or recovery.log.is_rerun)
+        if is_recovering or self.failure(instance, spec.request) is not None:
+            return ""  # The caller asks for the result, and tries again if there is none.
+        revision = 1 + (instance.version.revision if instance.version else 0)
+        change = changes.to(NEW, upgrade=spec, revision=revision, failure="", is_pending=True)
+        if recovery is None:
+            try:
+                self._handovers[instance] = Handover(self._context, instance)
+            except errors.ZrayError as error:
+                return f"its state can't be saved: {error}"
+        elif recovery.parts.checkpointer.encode() is None:
+            return str(recovery.parts.checkpointer.failure)
+        changes.next = change
+        return ""
+
+    @staticmethod
+    def failure(instance: Instance, request: bytes) -> str | None:
+        """Implement __zray_upgrade_failure__. Return "" for success, and None if it is unknown."""
+        change = instance.code_changes.current
+        is_known = change.upgrade is not None and UpgradeSpec(*change.upgrade).request == request
+        return change.failure if is_known else None
+
+    # -- The start of an incarnation -------------------------------------------------------------
+
+    def on_started(self, instance: Instance) -> None:
+        """Report the result of a pending upgrade, before any call can depend on it."""
+        changes = instance.code_changes
+        if changes.current.is_pending and changes.next is None:
+            failure = changes.current.failure or "its state can't be pickled"
+            failure = "" if changes.is_upgraded else failure
+            changes.current = changes.current.finished(failure)
+            if changes.upgrade is not None:
+                self.rename(instance, changes.upgrade)
+            self._context.runtime.sender.notify(messages.ActorUpgraded(instance.actor, failure))
+
+    @staticmethod
+    def rename(instance: Instance, spec: UpgradeSpec) -> None:
+        instance.details, instance.place.methods = spec.applied_to(instance.details), spec.methods
+        instance.place.class_name = instance.place.printed_name = spec.class_name
+        instance.methods.clear()
+
+    def after_failed_start(self, instance: Instance, error: BaseException) -> CodeChange | None:
+        """Return the change with which the actor reloads, or None if the error is final."""
+        changes = instance.code_changes
+        if isinstance(error, Reload):
+            return error.change
+        if not changes.may_roll_back:
+            return None
+        self._context.load_error = None
+        self._context.report_failure(instance.class_name, error)
+        failure = one_line(error)[:_FAILURE_LEN_MAX]
+        if changes.current.is_pending:
+            return changes.to(ROLLBACK, failure=failure)
+        text = "goes on with its stored code, because the changed code has failed to start"
+        print(f"{instance.description} {text}: {failure}", file=sys.stderr)
+        return changes.to(ROLLBACK)
+
+    # -- The end of an incarnation ---------------------------------------------------------------
+
+    def stop(self, instance: Instance) -> None:
+        """Let an ended instance release its sockets and files, which the next one may need."""
+        recovery = instance.recovery
         with contextlib.nullcontext() if recovery is None else recovery.parts.outside_journal():
-            _replace_instance(context, instance, spec)
-    except Exception as error:
-        rng_state.load_rng_state(rng)
-        if recovery is not None:
-            recovery.log.interactions.reset()
-        raise failure(f"{type(error).__name__}: {error}") from error
-    details: ActorSpec = {**instance.details, "class": spec.class_name, "methods": spec.methods}
-    instance.details = details
-    instance.place.class_name = instance.place.printed_name = spec.class_name
-    instance.place.methods = spec.methods
-    instance.set_printed_name()
-    announced = (instance.actor, spec.class_id, spec.class_name, spec.methods, spec.script_modules)
-    announce = partial(context.runtime.sender.notify, messages.ActorUpgraded(*announced))
-    if recovery is None:
-        announce()
-    else:
-        recovery.mark_unreplayable()
-        recovery.parts.checkpointer.after_next.append(announce)
+            try:
+                if instance.has_started:
+                    instance.stop_started()
+            except BaseException as error:
+                self._context.report_failure(f"{instance.class_name}.__ray_shutdown__", error)
+            instance.value = None
+            instance.methods.clear()
+            gc.collect()
 
+    def request_reload(self, instance: Instance, change: CodeChange, *, has_served: bool) -> None:
+        """Ask the node to restart an ended incarnation. The node may then kill this process."""
+        context, runtime = self._context, self._context.runtime
+        numbers, process = context.started_calls.numbers, runtime.connection.process
+        started = {caller: numbers[slot] for caller, slot in list(instance.slots.items())}
+        own_calls = self._own_calls(instance, started.get(process, 0))
+        runtime.sender.flush()
+        if has_served and not context.shared:
+            self._await_submissions(instance, len(own_calls))
+        handover, pins = self._handovers.pop(instance, None), list[bytes]()
+        if handover is not None:
+            own_calls = self._own_calls(instance, started.get(process, 0))
+            change = change._replace(handover=handover.pack(own_calls))
+            pins = [ref.id for ref in handover.refs]
+        if not instance.slots:  # The node keeps a dead worker's objects for the actors with a slot.
+            instance.slots[process] = context.started_calls.open(instance.actor, process)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        runtime.sender.flush()
+        runtime.receiver.drain_outbound(_DRAIN_S)
+        if handover is not None:
+            time.sleep(_REPORT_S)  # No journal could repeat a reply that the restart overtakes.
+        fields = (change, started if has_served else None, pins, self._submissions() > 0)
+        runtime.sender.notify(messages.ReloadActor(instance.actor, instance.incarnation, *fields))
 
-def _replace_instance(context: ExecutionContext, instance: Instance, spec: UpgradeSpec) -> None:
-    old = instance.version or ClassVersion(type(instance.value), b"")
-    state = old.codec.encode(instance.value, instance.transient)
-    with (
-        bindings.using(None),
-        context.newer_modules(spec.script_modules) as are_replaced,
-        _fresh_modules({*old.code.modules, *spec.modules}, are_replaced=are_replaced),
-    ):
-        cls = functions.load(context.runtime.functions.fetch(spec.class_id))
-        new = ClassVersion(cls, spec.class_id)
-        value = new.decode(b"".join(state.parts))
-        transient = run_start_hook(value)
+    def _own_calls(self, instance: Instance, last_started: int) -> list[int]:
+        """Return this process's calls to the actor that have not started."""
         if instance.recovery is not None:
-            new.codec.encode(value, transient or {})
-    try:
-        instance.stop_started()
-    except Exception as error:
-        context.report_failure(f"{instance.class_name}.__ray_shutdown__", error)
-    instance.adopt(new, value)
-    instance.transient = transient or {}
+            last_started = 0  # Its checkpoint has all of them.
+        calls = self._context.runtime.session.actors.by_number.copy().items()
+        return sorted(n for n, route in calls if route.actor == instance.actor and n > last_started)
 
+    def _submissions(self) -> int:
+        session = self._context.runtime.session
+        tasks = len(session.tasks.batches) + len(session.resolver.tasks) + bool(session.tasks.ready)
+        return tasks + len(session.actors.by_number)
 
-@contextlib.contextmanager
-def _fresh_modules(names: Iterable[str], *, are_replaced: bool) -> Generator[None]:
-    """Have the user's modules imported again if a file has changed, unless the block fails."""
-    loaded = {name: sys.modules[name] for name in names if name in sys.modules}
-    paths = {name: getattr(module, "__file__", None) or "" for name, module in loaded.items()}
-    sources = [name for name, path in paths.items() if path.endswith(".py")]
-    stale = sources if are_replaced or any(_has_changed(paths[name]) for name in sources) else []
-    for name in stale:
-        del sys.modules[name]
-    importlib.invalidate_caches()
-    try:
-        yield
-    except BaseException:
-        for name in stale:
-            sys.modules[name] = loaded[name]
-            package, _dot, last = name.rpartition(".")
-            if package in sys.modules:
-                setattr(loaded.get(package) or sys.modules[package], last, loaded[name])
-        raise
-
-
-def _has_changed(path: str) -> bool:
-    try:
-        return os.stat(path).st_ctime >= _STARTED_AT
-    except OSError:
-        return False
+    def _await_submissions(self, instance: Instance, own_calls: int) -> None:
+        wait_until = self._context.runtime.receiver.wait_until
+        if not wait_until(lambda: self._submissions() <= own_calls, _SUBMISSIONS_WAIT_S):
+            print(
+                f"{instance.description} leaves its process with unfinished tasks or calls. It"
+                " submits those again that its state refers to, and the others may not finish",
+                file=sys.stderr,
+            )

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
+from zray.protocol.ids import CODE_VARIABLE, JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
@@ -29,7 +29,7 @@ OPTIONAL_WAIT_S = 0.5
 """The time that a worker waits for modules that it may not need."""
 TEMPLATES_MAX = 4
 """The limit on the idle templates of one job, because each holds the memory of its modules."""
-_PER_WORKER = (OWNER_VARIABLE, GPU_VARIABLE, PRELOAD_OPTIONAL_VARIABLE)
+_PER_WORKER = (CODE_VARIABLE, OWNER_VARIABLE, GPU_VARIABLE, PRELOAD_OPTIONAL_VARIABLE)
 """The variables that do not affect an import."""
 
 

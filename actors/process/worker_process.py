@@ -7,8 +7,8 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from zray.client.core_worker import CoreWorker
@@ -16,7 +16,7 @@ from zray.errors import RuntimeEnvSetupError
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.runtime_env import ScriptModules
 from zray.protocol.units import CPU
-from zray.serialization import functions, sys_path
+from zray.serialization import functions, module_sources, sys_path
 from zray.store.started_calls import StartedCallsWriter
 
 from ..execution_context import RESULT_DELAY_S, ExecutionContext
@@ -41,6 +41,7 @@ class WorkerProcess(ExecutionContext):
         self, runtime: CoreWorker, started_calls: StartedCallsWriter, runtime_env: ActiveRuntimeEnv
     ) -> None:
         super().__init__(runtime, started_calls)
+        module_sources.imported.install()
         self._runtime_env = runtime_env
         runtime.job.env_vars = runtime_env.variables
         self._code: dict[bytes, Any] = {}
@@ -141,14 +142,8 @@ class WorkerProcess(ExecutionContext):
             )
         return functions.load(data)
 
-    @contextmanager
-    def newer_modules(self, row: Sequence[str] | None) -> Generator[bool]:
-        if row is None:
-            yield False
-            return
-        copies = self._runtime_env.script_modules
-        with copies.upgraded(ScriptModules(*row), self.runtime.functions.fetch) as are_replaced:
-            yield are_replaced
+    def use_modules(self, row: Sequence[str]) -> None:
+        self._runtime_env.script_modules.set_upgrade(ScriptModules(*row))
 
     def join_job(self, job: dict[str, Any]) -> None:
         """Adopt the working directory, sys.path and namespace of the job's driver."""

@@ -20,6 +20,7 @@ from zray.refs import restore
 from zray.serialization import stored_code
 from zray.serialization.inspect import culprits
 from zray.serialization.instance_state import EncodedState
+from zray.serialization.module_sources import imported
 from zray.store import journal_reader
 from zray.store.journal import DONE
 from zray.store.journal_reader import Checkpoint, Origin
@@ -112,10 +113,6 @@ class Checkpointer:
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
-        self.actor = instance.actor
-        """The actor that checkpoints name as their origin."""
-        self.after_next: list[Callable[[], None]] = []
-        """Called once, after the next checkpoint."""
         self._rng = RngChanges()
         self._has_hook_failed = False
         self._preamble_bytes: int | None = None
@@ -133,18 +130,19 @@ class Checkpointer:
         if encoded is not None and encoded.nbytes <= _SMALL_STATE_BYTES and not encoded.has_graph:
             self._write(encoded, _now())
 
-    def write_optional(self, *, may_postpone: bool = True) -> None:
-        """Write a checkpoint that only shortens the log. The log remains valid if that fails."""
+    def write_optional(self, *, may_postpone: bool = True) -> bool:
+        """Write a checkpoint that only shortens the log, or return False and leave the log."""
         if self._log.interrupted:
-            return
+            return False
         started_at, encoded = _now(), self.encode()
         if encoded is None:
-            return
+            return False
         is_urgent = self._log.busy_s > _GRAPH_S_MAX or self.policy.is_log_full()
         if encoded.has_graph and may_postpone and not is_urgent:
             self.policy.record_cost(started_at)
-        else:
-            self._write(encoded, started_at)
+            return False
+        self._write(encoded, started_at)
+        return True
 
     def write(self) -> None:
         """Write a checkpoint on which the last call depends, and release the withheld replies."""
@@ -176,8 +174,6 @@ class Checkpointer:
         self.policy.last_call = log.completed
         self.policy.record_cost(started_at)
         self._commit()
-        while self.after_next:
-            self.after_next.pop()()
         after: Callable[..., None] | None = getattr(
             type(self._instance.value), AFTER_CHECKPOINT, None
         )
@@ -224,6 +220,7 @@ class Checkpointer:
         archive.write(objects)
         if self._durability is not None:
             stored_code.fetch(self._version.class_id)  # This adds it to the used code.
+        origin = self._origin(always=moves_start)  # This adds the sources to the used code.
         archive.write_code()
         log.pins.replicate([ref.id for ref in refs])
         if self._runtime.session.outbox.calls:
@@ -234,7 +231,7 @@ class Checkpointer:
             log.replies.unconfirmed,
             self._rng.dump(always=moves_start),
             log.interactions.has_interacted(),
-            self._origin(always=moves_start),
+            origin,
             pending,
             timers,
         ).header()
@@ -266,10 +263,12 @@ class Checkpointer:
 
     def _origin(self, *, always: bool) -> Origin | None:
         version = self._version
-        key, previous = (version, self.actor, len(version.codec.imported)), self._origin_key
+        key, previous = (version, imported.changes), self._origin_key
         self._origin_key = key
         is_same = key == previous and not always
-        return None if is_same else version.origin(self._deduplicator.identity, self.actor)
+        return (
+            None if is_same else version.origin(self._deduplicator.identity, self._instance.actor)
+        )
 
     def encode(self) -> EncodedState | None:
         """Encode the state, or set `failure` and return None."""

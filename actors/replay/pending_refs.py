@@ -51,13 +51,13 @@ class Row(NamedTuple):
     """The objects that the submission keeps alive."""
 
 
-def _refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
+def refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
     """Yield the ObjectRefs among a submission's keepalive values."""
     if isinstance(keepalive, ObjectRef):
         yield keepalive
     elif isinstance(keepalive, (tuple, list)):
         for each in keepalive:
-            yield from _refs_in(each)
+            yield from refs_in(each)
 
 
 class PendingSubmissions:
@@ -99,7 +99,7 @@ class PendingSubmissions:
         for needed in ref_args:
             self._add(needed, rows)
         id_of, inputs = session.references.id_of, {*ref_args}
-        inputs.update(ref.key for ref in _refs_in(keepalive))
+        inputs.update(ref.key for ref in refs_in(keepalive))
         for each in inputs:
             session.references.share(each)
         unresolved = [[id_of(each), positions] for each, positions in ref_args.items()]
@@ -136,7 +136,7 @@ class PendingSubmissions:
         if call.deadline is not None:
             details.append(call.deadline)
         is_durable = self._runtime.actors.is_durable
-        keepalive = [ref for ref in _refs_in(call.keepalive) if not is_durable(ref)]
+        keepalive = [ref for ref in refs_in(call.keepalive) if not is_durable(ref)]
         if call.arguments is not None:
             return call.returns, None, details, call.arguments, {}, keepalive
         for waiting in self._session.resolver.calls():
@@ -222,18 +222,13 @@ class PendingSubmissions:
                 self._session.references.add(watch.key)  # The caller creates a reference.
             return watch.key
         # Encoding the arguments again gives the objects in them their current ids.
-        loaded, kwargs = values.load_arguments(row.arguments)
-        args = list(loaded)
-        for each, positions in row.unresolved:
-            for position in positions:
-                target: Any = kwargs if type(position) is str else args
-                target[position] = restore(each)
+        args, kwargs = load_arguments(values, row.arguments, row.unresolved)
         submit = actors.call_with_data if route.data_only else actors.call
         number = submit(
             route,
             method,
             row.returns,
-            (*args,),
+            args,
             kwargs,
             retries,
             inputs,
@@ -242,6 +237,19 @@ class PendingSubmissions:
         if route.is_journaled:
             sent.add(route.identity, number)
         return number
+
+
+def load_arguments(
+    values: ValueIO, packed: bytes, unresolved: Any
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a pending call, with references where it still lacks values."""
+    loaded, kwargs = values.load_arguments(packed)
+    args = list(loaded)
+    for each, positions in unresolved:
+        for position in positions:
+            target: Any = kwargs if type(position) is str else args
+            target[position] = restore(each)
+    return (*args,), kwargs
 
 
 def outlives_run(row: Row) -> bool:

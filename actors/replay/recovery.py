@@ -26,7 +26,7 @@ The invariant is that every reply a caller has seen can be reproduced from the j
 The state consists of the instance's attributes and the global random generators. Class attributes,
 globals and threads are not part of it, and datetime.now(), an unseeded random.Random(), files and
 the network are not recorded. The journal therefore has a checksum of each result. Recovery fails
-with ReplayError if a replayed result differs, if the code has changed, if the same call has killed
+with ReplayError if a replayed result differs, if the same call has killed
 three incarnations in a row, if the journal is damaged, or if a call needed a checkpoint and the
 state could not be pickled.
 """
@@ -53,7 +53,7 @@ from . import recorded_clocks
 from .components import Components
 from .context_switch import ContextSwitcher
 from .idempotency_keys import KeyGenerator
-from .restore import Construct, Restorer
+from .restore import Construct, Restorer, checkpoint_for_reload
 from .running_cell import BLOCKED
 
 
@@ -125,6 +125,13 @@ class Recovery:
             if checkpointer.encode() is None:
                 raise errors.SerializationError(checkpointer.failure)
             self.mark_unreplayable()
+
+    def end_for_reload(self) -> None:
+        """Checkpoint and end the incarnation, once its interrupted calls have finished."""
+        if not (self.log.interrupted or self._instance.ended) and checkpoint_for_reload(
+            self._instance, self.parts
+        ):
+            self._instance.end()
 
     def before_exit(self) -> None:
         """Write a durable actor's last checkpoint, from which changed code can resume."""

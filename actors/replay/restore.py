@@ -8,9 +8,7 @@ The journal's origin decides what happens:
 - Another actor of the same name: it *resumes*, perhaps years later. Its objects come from the
   journal, and it takes the class that its new creator has passed.
 
-States may cross a change of code, but calls never do. An actor that resumes with the same code
-replays its calls with the old pickle of its class, because their arguments refer to that pickle's
-classes, and then moves its state to the new class.
+code_selection.py decides whether the stored code must run first.
 """
 
 from __future__ import annotations
@@ -24,23 +22,27 @@ from typing import Any
 
 from zray import errors
 from zray.protocol.arguments import copied_inputs
-from zray.protocol.ids import ObjectId, task_number_of
+from zray.protocol.ids import ObjectId, number_of, owner_of, task_number_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
-from zray.serialization import bindings, earlier_run, functions, sources, stored_code
+from zray.protocol.specs import REPLAY
+from zray.serialization import earlier_run, sources, stored_code
+from zray.serialization.module_sources import imported
 from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
-from zray.store.journal_reader import CREATION, JournalContents, JournaledCall, Origin
+from zray.store.journal_reader import CREATION, JournalContents, JournaledCall
 
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED
-from ..methods.instance import SYSTEM_METHODS, Instance
+from ..methods.code_changes import Reload
+from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
 from ..telemetry import log_prefix
 from . import rng_state
 from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
+from .code_selection import CodeSelection, load_requested
 from .components import Components
 from .durability import DAMAGE_ADVICE
 from .pending_refs import Row, outlives_run
@@ -48,6 +50,18 @@ from .replayer import Replayer
 
 Construct = Callable[[type, bytes], Any]
 """Takes a class and packed arguments, and returns a new instance."""
+
+
+def checkpoint_for_reload(instance: Instance, parts: Components) -> bool:
+    """Save the state for the next code. If that fails, cancel the reload and return False."""
+    log, checkpointer = parts.log, parts.checkpointer
+    if checkpointer.write_optional(may_postpone=False):
+        return True
+    instance.code_changes.next = None
+    text = "goes on with the stored code of its logged calls"
+    print(f"{instance.description} {text}, because {checkpointer.failure}", file=sys.stderr)
+    log.interactions.reset()
+    return False
 
 
 class Restorer:
@@ -89,61 +103,25 @@ class Restorer:
         else:
             if reason := contents.unrecoverable_reason:
                 raise self._error(f"can't be recovered: {reason}", reason)
-            if instance.incarnation:
-                self._replayer.check_poison_call(instance)
-            if is_resumed:
-                self._resume(origin, construct, has_new_class=has_new_class)
-            else:
-                self._restart(origin, construct)
+            self._bring_back(construct)
         if self._parts.checkpointer.failure and not log.is_replayed:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)
         log.journal.cells[DONE] = log.completed
 
-    # -- Classes ---------------------------------------------------------------------------------
-
-    def _requested_version(self) -> ClassVersion:
-        class_id = self._start.class_id
-        cls = self._context.load_code(class_id)
-        return ClassVersion(cls, class_id)
-
-    def _journaled_version(self, origin: Origin) -> ClassVersion:
-        is_old = self._parts.durability or self._instance.details.get("is_revived")
-        with sources.without_fetch() if is_old else nullcontext():
-            cls = self._context.load_code(origin.class_id)
-        return ClassVersion(cls, origin.class_id)
-
-    def _check_code(self, version: ClassVersion, origin: Origin) -> bool:
-        """Return whether the code is the journal's. Raise if it is not and must replay calls."""
-        changed, contents = version.changed_since(origin), self._contents
-        count = sum(
-            not call.is_cancelled and name_of(call.method) not in SYSTEM_METHODS
-            for call in self._replayer.finished_calls()
-        )
-        if changed and (count or contents.checkpoint is None):
-            what = f"{count} calls after its last checkpoint" if count else "its __init__"
-            reason = f"the code of {changed} has changed, and only the old code can replay {what}"
-            advice = "Use zray.upgrade() to change the code of a running actor"
-            if self._parts.durability is not None:
-                advice = (
-                    "Nothing is lost. Run the old code once and let the program exit normally,"
-                    " which writes a checkpoint, or give up the state with"
-                    " zray.kill(actor, delete_state=True)"
-                )
-            raise self._error(f"can't be recovered: {reason}. {advice}", reason)
-        return not changed
-
     # -- A new actor -----------------------------------------------------------------------------
 
     def _create(self, construct: Construct) -> None:
         instance, parts, start = self._instance, self._parts, self._start
-        instance.adopt(version := self._requested_version(), None)
+        instance.adopt(version := load_requested(self._context, start.class_id), None)
+        imported.add_packages_of(version.cls)
         seed = int.from_bytes(os.urandom(8), "big") >> 1 | 1
         rng_state.seed_rngs(seed)
         rng = rng_state.dump_rng_state() if rng_state.TORCH_RNG_MODULE in sys.modules else b""
         origin = version.origin(parts.deduplicator.identity, instance.actor)
         creation = (seed, start.class_id, start.arguments, rng, origin)
         self._log.journal.append(CREATION, packb(creation))
+        self._log.archive.write_code()
         self._log.interactions.reset()
         parts.determinants.load(record=True)
         instance.value = construct(version.cls, start.arguments)
@@ -170,10 +148,45 @@ class Restorer:
 
     # -- An actor with a past --------------------------------------------------------------------
 
-    def _restart(self, origin: Origin, construct: Construct) -> None:
+    def _bring_back(self, construct: Construct) -> None:
+        contents, instance, checkpointer = self._contents, self._instance, self._parts.checkpointer
+        selection = CodeSelection(self._context, instance, contents, self._replayer, self._error)
+        if selection.is_resumed:
+            for digest, data in contents.code.items():  # This cluster may never have seen them.
+                self._context.runtime.functions.put(digest, data)
+        version, changes = selection.select(self._start), instance.code_changes
+        imported.add_packages_of(version.cls)
+        imported.store()
+        if instance.place.is_restarted:
+            self._replayer.check_poison_call(instance)
+        if selection.is_resumed:
+            is_saved = self._resume(version, construct)
+        else:
+            with sources.without_fetch() if selection.is_changed else nullcontext():
+                self._restart(version, construct)
+            is_saved = selection.is_changed and checkpointer.write_optional(may_postpone=False)
+        if selection.is_changed and not is_saved:
+            raise errors.SerializationError(checkpointer.failure)
+        if (change := changes.next) is None or self._log.interrupted:
+            return
+        if is_saved or checkpoint_for_reload(instance, self._parts):
+            if version.is_interim and changes.current.stage == REPLAY:
+                self._kill_started_actors()
+            raise Reload(change)
+
+    def _kill_started_actors(self) -> None:
+        """End the durable actors that the old __zray_start__ has resumed with their old classes.
+
+        The new one would find them by their names, and they would keep that code.
+        """
+        runtime, numbers = self._context.runtime, self._instance.start_numbers
+        for route in [*runtime.session.actors.durable.values()]:
+            actor = route.actor
+            if owner_of(actor) == runtime.connection.process and number_of(actor) in numbers:
+                runtime.actors.kill(actor, route.class_name, no_restart=True)
+
+    def _restart(self, version: ClassVersion, construct: Construct) -> None:
         contents, log = self._contents, self._log
-        version = self._journaled_version(origin)
-        self._check_code(version, origin)
         log.archive.written.update(contents.objects)
         # The replica of a journal may have a call whose arguments were still on the lost node.
         copied = self._copied_arguments() if contents.objects else ()
@@ -205,47 +218,19 @@ class Restorer:
         else:
             checkpointer.write_if_small()
 
-    def _resume(self, origin: Origin, construct: Construct, *, has_new_class: bool) -> None:
+    def _resume(self, version: ClassVersion, construct: Construct) -> bool:
+        """Recover the state of an earlier run. Return whether a new checkpoint has it."""
         contents, instance, parts = self._contents, self._instance, self._parts
-        for digest, data in contents.code.items():  # This cluster may never have seen that code.
-            self._context.runtime.functions.put(digest, data)
-        version = self._requested_version() if has_new_class else self._journaled_version(origin)
-        is_same_code = self._check_code(version, origin)
-        has_calls = bool(self._replayer.finished_calls() or contents.sending_calls())
-        uses_old_class = has_new_class and is_same_code and has_calls
-        if uses_old_class:
-            with sources.without_fetch():
-                old = functions.load(contents.code[origin.class_id])
-            interim = ClassVersion(old, origin.class_id)
-            parts.checkpointer.actor = origin.actor  # After a crash, the actor resumes again.
         with sources.without_fetch():
-            instance.adopt(interim if uses_old_class else version, None)
+            instance.adopt(version, None)
             self._log.pins.recreate(contents.objects)
-            self._recover(interim if uses_old_class else version, construct, is_resumed=True)
+            self._recover(version, construct, is_resumed=True)
         parts.deduplicator.rebind_objects()
         with self._log.replies.muted():
             with sources.without_fetch():
-                self._finish_orphans(is_same_code=is_same_code)
+                self._finish_orphans(is_same_code=True)
             instance.mailbox.last_numbers.clear()  # Only idempotency keys outlast an actor's id.
-            if uses_old_class:
-                self._move_to(version)
-            parts.checkpointer.write_optional(may_postpone=False)
-
-    def _move_to(self, version: ClassVersion) -> None:
-        instance, checkpointer = self._instance, self._parts.checkpointer
-        encoded = checkpointer.encode()
-        if encoded is None:
-            return  # The old pickle of the class has the same code, and stays in use.
-        # Loading the old pickle may have overwritten the attributes of the same class object.
-        bindings.activate(None)
-        functions.load(self._context.runtime.functions.fetch(version.class_id))
-        rng = rng_state.dump_rng_state()
-        with self._parts.outside_journal():
-            instance.stop_started()
-            instance.adopt(version, version.decode(b"".join(encoded.parts)))
-            instance.run_start_hook()
-        rng_state.load_rng_state(rng)
-        checkpointer.actor = instance.actor
+            return parts.checkpointer.write_optional(may_postpone=False)
 
     def _recover(self, version: ClassVersion, construct: Construct, *, is_resumed: bool) -> None:
         """Load the checkpoint, or run __init__ again, and replay the finished calls."""

@@ -24,7 +24,7 @@ from typing import Any, NoReturn
 from zray.alias.activation import follow_driver
 from zray.errors import RuntimeEnvSetupError, UserError
 from zray.host.paths import from_portable
-from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
+from zray.protocol.ids import CODE_VARIABLE, JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
@@ -73,6 +73,7 @@ class ActiveRuntimeEnv:
     ) -> None:
         self.variables = dict(variables)
         self.variables.pop(JOB_VARIABLE, None)
+        self.variables.pop(CODE_VARIABLE, None)
         self.variables.pop(OWNER_VARIABLE, None)
         self.variables.pop(PRELOAD_OPTIONAL_VARIABLE, None)
         self._setup_error = setup_error

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from importlib.machinery import PathFinder
 
 from zray.errors import RuntimeEnvSetupError
+from zray.serialization.module_sources import imported
 
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
@@ -44,6 +45,7 @@ class PreloadedModules:
     """
 
     def __init__(self) -> None:
+        imported.install()
         self._before = set(sys.modules)
         self._origins: dict[str, str] = {}
         """The files of the top-level modules that a job could shadow."""
@@ -78,6 +80,7 @@ class PreloadedModules:
         for name in list(sys.modules):
             if name in self._own or name.partition(".")[0] in shadowed:
                 del sys.modules[name]
+                imported.forget(name)
 
 
 def _is_shadowed(name: str, path: str) -> bool:

@@ -6,8 +6,7 @@ A worker on the driver's own machine imports from the folder itself, and fetches
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 
 from zray.errors import RuntimeEnvSetupError, ZrayError
 from zray.host.paths import folder_identity, from_portable
@@ -39,6 +38,11 @@ class ScriptCopies:
         """Take the ScriptModules from a job's details, which have also replaced sys.path."""
         self._job = [] if row is None else [ScriptModules(*row)]
         self._is_current = False
+
+    def set_upgrade(self, modules: ScriptModules) -> None:
+        """Prefer an upgrade's modules to the job's. All actors of a worker have the same ones."""
+        if self._upgrades != [modules]:
+            self._upgrades, self._is_current = [modules], False
 
     def _path(self, modules: ScriptModules) -> str:
         folder = from_portable(modules.folder)
@@ -86,16 +90,3 @@ class ScriptCopies:
         sys_path.record_initial()  # The copies' paths mean nothing to other workers.
         has_changed, self._mounted = paths != self._mounted, paths
         return has_changed
-
-    @contextmanager
-    def upgraded(self, modules: ScriptModules, fetch: Fetch) -> Generator[bool]:
-        """Mount newer modules, and return to the earlier ones if the block fails."""
-        before = self._upgrades
-        self._upgrades = [*(each for each in before if each.folder != modules.folder), modules]
-        self._is_current = False
-        try:
-            yield self.mount(fetch)
-        except BaseException:
-            self._upgrades, self._is_current = before, False
-            self.mount(fetch)
-            raise

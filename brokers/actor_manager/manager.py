@@ -18,6 +18,9 @@ draining node. A restart may have to wait, or may exceed a rate limit (restarts.
 worker are ignored unless they are about the current worker and incarnation. With each restart,
 callers learn which of their calls had started, so they can resend the others.
 
+A change of code is a *reload*: a restart in a fresh process that the worker asks for, and that
+counts against no limit (actors/methods/code_changes.py).
+
 An actor dies if its constructor fails, if it exits, if it is killed, if its worker dies and it has
 no restarts left, if its owner ends, or if reference counting finds no handle to it. In the last
 case it first runs the calls that it has received, and lookups by name wait for its end, so they
@@ -48,8 +51,8 @@ from msgspec import Struct
 
 from zray.protocol import end_reasons, messages
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndReason
-from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
-from zray.protocol.specs import ActorSpec, RestartSpec
+from zray.protocol.ids import CODE_VARIABLE, ActorId, NodeId, ProcessId, node_of
+from zray.protocol.specs import NEW, ROLLBACK, ActorSpec, CodeChange, RestartSpec, UpgradeSpec
 
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment
 from ..processes.outbox import Outbox
@@ -114,6 +117,7 @@ class IncarnationStopped(Struct):
 
 UNREFERENCED = "its last handle was dropped"
 _MIGRATING = "its node is leaving"
+_RELOADING = "its code changes"
 _NOT_LOADED = "its node could not load it"
 
 Command = (
@@ -185,6 +189,7 @@ class Actor:
         "grant",
         "has_replica",
         "incarnation",
+        "is_reloading",
         "journal_node",
         "last_worker",
         "load_failures",
@@ -222,6 +227,8 @@ class Actor:
         self.last_worker: ProcessId = b""
         """The worker that the actor has last been detached from."""
         self.incarnation = 0
+        self.is_reloading = False
+        """The current incarnation has asked for a reload."""
         self.load_failures: _LoadFailures | None = None
         self.journal_node: NodeId = b""
         """The node that has the actor's journal, or b"". The actor restarts there."""
@@ -263,8 +270,17 @@ class Actor:
 
     @property
     def restart_count(self) -> int:
-        """The number of restarts. An incarnation that its node could not load does not count."""
-        return self.incarnation - self.details.get("load_failures", 0)
+        """The number of restarts, without reloads and incarnations that a node could not load."""
+        details = self.details
+        return self.incarnation - details.get("load_failures", 0) - details.get("reloads", 0)
+
+    @property
+    def code_change(self) -> CodeChange:
+        return CodeChange(*self.details.get("code_change", ()))
+
+    @code_change.setter
+    def code_change(self, change: CodeChange) -> None:
+        self.details = {**self.details, "code_change": change}
 
     @property
     def where(self) -> NodeConstraints:
@@ -291,6 +307,8 @@ class Actor:
                 **variables,
                 OWNER_VARIABLE: SHARED_WORKER if self.shared else self.ends_with,
             }
+        if "code_change" in self.details:
+            variables = {**variables, CODE_VARIABLE: self.code_change.process_key}
         return tuple(sorted(variables.items()))
 
     @property
@@ -606,6 +624,10 @@ class ActorManager:
         if error is not None:
             self._end(actor, error, CRASHED)
             return
+        if actor.is_reloading:
+            return  # RELOAD_ACTOR has overtaken this message.
+        if (change := actor.code_change).stage == ROLLBACK and not change.failure:
+            actor.code_change = change._replace(stage=NEW)  # The next restart tries the files.
         actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
         actor.load_failures = None
         self._release_killed(actor_id)
@@ -654,15 +676,50 @@ class ActorManager:
         actor.cause, actor.crash, actor.started_calls = actor.cause or _NOT_LOADED, None, {}
         self._publish(actor)
 
+    def reload(self, worker: ProcessId, request: messages.ReloadActor) -> bool:
+        """Handle RELOAD_ACTOR. Return whether the actor restarts."""
+        actor = self.actors.get(request.actor)
+        if actor is None or actor.worker != worker or actor.incarnation != request.incarnation:
+            return False
+        if actor.ending or actor.is_served:
+            self._end(actor, UNREFERENCED, end_reasons.UNREFERENCED, killed=True)
+            return False
+        actor.code_change, actor.is_reloading, actor.state = request.change, True, STARTING
+        if request.started is not None:
+            actor.started_calls = request.started
+        is_retaining = any(worker in each for each in self._retaining_workers.values())
+        is_needed = request.is_busy or is_retaining or len(self.by_worker[worker]) > 1
+        if worker in self.shared_workers.kinds and is_needed:
+            self._restart_shared(actor, worker, _RELOADING, KILLED)
+        else:
+            self.shared_workers.kinds.pop(worker, None)
+            self._kill_for_restart(worker, _RELOADING)
+        return True
+
+    def _restart_for_code(self, actor: Actor) -> bool:
+        """Begin the next incarnation after a reload, or after a crash that fails an upgrade."""
+        if not actor.is_reloading:
+            change = actor.code_change.interrupted()
+            if change == actor.code_change:
+                return False
+            actor.code_change = change
+        actor.details = {**actor.details, "reloads": actor.details.get("reloads", 0) + 1}
+        actor.incarnation += 1
+        actor.state, actor.cause, actor.is_reloading = RESTARTING, _RELOADING, False
+        actor.crash = actor.reported_crash = actor.alive_since = None
+        self._publish(actor)
+        return True
+
     def upgraded(self, worker: ProcessId, upgrade: messages.ActorUpgraded) -> Actor | None:
-        """Handle ACTOR_UPGRADED: restarts and new handles use this class. Return the actor."""
+        """Handle ACTOR_UPGRADED: restarts and new handles use the new class. Return the actor."""
         actor = self.actors.get(upgrade.actor)
-        if actor is None or actor.worker != worker or actor.is_served:
+        if actor is None or actor.worker != worker or (row := actor.code_change.upgrade) is None:
             return None
-        actor.class_id = upgrade.class_id
-        actor.details = {**actor.details, "class": upgrade.class_name, "methods": upgrade.methods}
-        if upgrade.script_modules is not None:
-            actor.details["script_modules"] = upgrade.script_modules
+        actor.code_change = actor.code_change.finished(upgrade.failure)
+        if not upgrade.failure:
+            spec = UpgradeSpec(*row)
+            actor.class_id = spec.class_id
+            actor.details = spec.applied_to(actor.details)
         self.commands.append(RecordActorState(upgrade.actor))
         return actor
 
@@ -984,6 +1041,8 @@ class ActorManager:
         lost: bool = False,
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
+        if self._restart_for_code(actor):
+            return True
         if actor.load_failures is not None and actor.load_failures.incarnation == actor.incarnation:
             self._skip_incarnation(actor)
             return True

@@ -22,7 +22,7 @@ from zray.protocol.journal_records import (
     is_node_durable,
     is_revivable,
 )
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, CodeChange
 
 Present = Mapping[NodeId, Holder]
 """The directories of the reachable nodes."""
@@ -125,6 +125,8 @@ def revived_spec(record: JournalRecord, job: str) -> ActorSpec:
     variables = {**details["env"], JOB_VARIABLE: job}
     variables.pop(OWNER_VARIABLE, None)
     details["env"] = variables
+    if details.pop("reloads", 0):
+        details["code_change"] = CodeChange(*details["code_change"]).interrupted()
     if details.get("where") is not None:
         strategy, _node, _soft, selector, *_group = details["where"]
         details["where"] = [strategy, b"", False, selector]

@@ -323,7 +323,7 @@ def _started_calls_of(receiver: bytes, actor: manager.Actor) -> int | dict[bytes
     """
     if actor.is_journaled:
         return -1
-    if actor.incarnation and not actor.restart_count:
+    if actor.incarnation and actor.incarnation == actor.details.get("load_failures"):
         return -1
     started_calls = actor.started_calls
     if started_calls is None:

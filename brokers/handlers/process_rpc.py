@@ -57,6 +57,12 @@ def _reply_with(node: Node, process: Process, work: Awaitable[object]) -> None:
     node.loop.spawn(run())
 
 
+@_handles(messages.ReloadActor)
+def _reload_actor(node: Node, worker: Process, rpc: messages.ReloadActor) -> None:
+    if node.actor_manager.reload(worker.process_id, rpc):
+        node.restart_pins.pin_journal_objects(rpc.actor, rpc.pins)
+
+
 @_handles(messages.ActorUpgraded)
 def _actor_upgraded(node: Node, worker: Process, rpc: messages.ActorUpgraded) -> None:
     actor = node.actor_manager.upgraded(worker.process_id, rpc)

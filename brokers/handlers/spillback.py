@@ -50,7 +50,7 @@ WORK_MESSAGES = frozenset[type[Message]](
 WORK_RPCS = frozenset[type[Message]](
     (
         *(messages.StealReply, messages.ActorExit, messages.ActorKilled),
-        *(messages.LoadFailed, messages.ActorLoadFailed),
+        *(messages.LoadFailed, messages.ActorLoadFailed, messages.ReloadActor),
         *(messages.ActorCrashed, messages.ActorUpgraded, messages.Blocked, messages.Unblocked),
     )
 )

@@ -7,7 +7,6 @@ import pytest
 
 import zray
 from tests.cluster.test_recovery_exact import crash, get
-from zray.errors import ReplayError
 
 TILL = """
 import {pricing}
@@ -44,15 +43,13 @@ def test_calls_are_not_replayed_by_changed_code(importable, tmp_path, change):
     cls, rule = __import__(names["till"]).Till, __import__(names["rules"]).Rule()
     till = zray.remote(cls).options(recovery="replay").remote(rule)
     get([till.sell.remote() for _ in range(10)])
-    if change == "comment":
-        deploy(comment="# One item.")
-        crash(till)
-        assert get(till.read.remote()) == 10
-        return
-    deploy(price=25) if change == "function" else deploy(tax=25)
+    edits = {"comment": {"comment": "# One item."}, "function": {"price": 25}}
+    deploy(**edits.get(change, {"tax": 24}))
     crash(till)
-    with pytest.raises(ReplayError, match="has changed, and only the old code can replay 10 calls"):
-        get(till.read.remote())
+    assert get(till.read.remote()) == 10
+    get(till.sell.remote())
+    crash(till)
+    assert get(till.read.remote()) == (11 if change == "comment" else 35)
 
 
 def test_a_changed_module_is_imported_again(importable, tmp_path):

@@ -157,15 +157,11 @@ def main():
 
 
 @pytest.mark.parametrize("keep", ["", "kept = "], ids=["handle dropped", "handle kept"])
-def test_new_code_resumes_after_an_orderly_exit_and_not_after_a_kill(place, keep):
+def test_new_code_resumes_after_an_orderly_exit_and_after_a_kill(place, keep):
     old, new = TILL.format(price=1, tax=0, keep=keep), TILL.format(price=20, tax=300, keep=keep)
     assert run(place, old, "replay") == "1"
-    refusal = run(place, new, "replay")
-    assert "the code of Till has changed" in refusal
-    assert "Run the old code once" in refusal
-    assert "delete_state=True" in refusal
-    assert run(place, old, "replay", ends="normally") == "2"
-    assert run(place, new, "replay") == "322"
+    assert run(place, new, "replay", ends="normally") == "321"
+    assert run(place, old, "replay") == "322"
 
 
 def test_new_code_resumes_a_killed_actor_that_does_not_replay(place):

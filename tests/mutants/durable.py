@@ -45,8 +45,8 @@ DURABLE = (
     ),
     Fault(
         "durable: changed code replays calls",
-        "actors/replay/restore.py",
-        "if changed and (count or contents.checkpoint is None):",
+        "actors/replay/code_selection.py",
+        "if self._has_calls():",
         "if False:",
         "tests/cluster/test_changed_modules.py::test_calls_are_not_replayed_by_changed_code",
     ),
@@ -73,9 +73,9 @@ DURABLE = (
     ),
     Fault(
         "durable: an upgrade is not checkpointed",
-        "actors/methods/upgrade.py",
-        "        recovery.mark_unreplayable()\n",
-        "        recovery.log.interactions.reset()\n",
+        "actors/replay/restore.py",
+        "selection.is_changed and checkpointer.write_optional(may_postpone=False)",
+        "selection.is_changed",
         "tests/cluster/test_upgrade.py::test_state_queued_calls_and_handles_carry_over",
     ),
     Fault(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 from typing import Any
 
 from zray import errors
@@ -11,13 +12,23 @@ from zray.client import global_state
 from zray.options.table import ActorOptions
 from zray.protocol.specs import MethodSpec, UpgradeSpec
 from zray.serialization import script_catalog
-from zray.serialization.fingerprint import inspect_code
+
+_ATTEMPTS_MAX = 3
 
 
 def upgrade_actor(actor: Any, cls: Any) -> None:
-    if not isinstance(actor, ActorHandle):
-        message = f"zray.upgrade() takes an actor handle, not {actor!r}"
+    if hasattr(type(actor), "_upgrade_group"):
+        actor._upgrade_group(cls)
+    elif isinstance(actor, ActorHandle):
+        spec, _captured = prepare_upgrade(actor, cls)
+        apply_upgrade(actor, spec)
+    else:
+        message = f"zray.upgrade() takes an actor handle or a group, not {actor!r}"
         raise errors.OptionTypeError(message, option="actor")
+
+
+def prepare_upgrade(actor: ActorHandle, cls: Any) -> tuple[UpgradeSpec, list[Any]]:
+    """Export a class and its modules. Also return the references that the class captures."""
     cls = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
     if not inspect.isclass(cls):
         raise errors.OptionTypeError(f"zray.upgrade() takes a class, not {cls!r}", option="cls")
@@ -26,20 +37,37 @@ def upgrade_actor(actor: Any, cls: Any) -> None:
         reason = f"{cls.__name__} has async methods, so its calls would not run one at a time"
         raise errors.UpgradeError(f"{actor!r} was not upgraded: {reason}", reason=reason)
     runtime.connection.check_usable()
+    runtime.hooks.on_unreplayable()
     # A handle does not have the actor's max_task_retries, but most of its methods do.
     retries = [MethodSpec(*spec).max_retries for spec in actor._specs.values()] or [0]
     default = ActorOptions.parse({"max_task_retries": max(retries, key=retries.count)})
     methods = info.method_specs(default)
     class_id, captured = runtime.functions.export(script_catalog.attach(cls))
-    spec = UpgradeSpec(class_id, cls.__name__, methods, inspect_code(cls).modules)
+    spec = UpgradeSpec(class_id, cls.__name__, methods, os.urandom(8))
     options = global_state.session_options
     if options is not None and (packed := options.pack_modules(runtime.connection.directory)):
         runtime.functions.put(packed.modules.code_id, packed.data)
         spec = spec._replace(script_modules=packed.modules)
-    method = ActorMethod(runtime, actor._ref, actor._route, "__zray_upgrade__", 1, 0, "")
-    method.remote(spec).result()
-    del captured  # The worker holds these references now.
+    return spec, captured
+
+
+def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
+    """Upgrade an actor and wait for the result. A repeat with the same spec changes nothing."""
+
+    def call(name: str, argument: object) -> Any:
+        method = ActorMethod(actor._runtime, actor._ref, actor._route, name, 1, _ATTEMPTS_MAX, "")
+        return method.remote(argument).result()
+
+    for _ in range(_ATTEMPTS_MAX):
+        failure = call("__zray_upgrade__", spec) or call("__zray_upgrade_failure__", spec.request)
+        if failure is not None:
+            break
+    else:
+        failure = "its worker died before each attempt, or other upgrades came in between"
+    if failure:
+        text = f"{actor!r} was not upgraded to {spec.class_name}: {failure}"
+        raise errors.UpgradeError(text, actor_id=actor._route.actor.hex(), reason=failure)
     for name in actor._specs:
         vars(actor).pop(name, None)  # The handle caches its methods.
-    vars(actor).update(_specs=methods, _class_name=cls.__name__, _packed=None)
-    actor._route.class_name = cls.__name__
+    vars(actor).update(_specs=spec.methods, _class_name=spec.class_name, _packed=None)
+    actor._route.class_name = spec.class_name

@@ -121,6 +121,10 @@ class CallTimers:
                 self._on_death()
             return ObjectRef(client, number)
 
+    def paused(self) -> threading.RLock:
+        """Return a context manager within which no timer fires."""
+        return self._firing
+
     def schedule(self, timer: Timer, at: float) -> None:
         """Have a timer fire at this time.monotonic()."""
         with self._lock:

@@ -57,6 +57,11 @@ class PreparedCall(Timer):
         self._arguments = encoded.encoded.inband if is_data else encoded.place(runtime)
         self._keepalive, self._ref_args = encoded.keepalive, encoded.ref_args
 
+    def describe(self) -> tuple[Target, bytes, RefArgs, object]:
+        """Return the target, the packed arguments, their unresolved references and their inputs."""
+        packed = self._arguments if isinstance(self._arguments, bytes) else self._arguments.pack()
+        return self._target, packed, self._ref_args or {}, self._keepalive
+
     def fire(self) -> None:
         runtime, target, arguments = self._runtime, self._target, self._arguments
         if not isinstance(arguments, bytes):  # The resolver fills in the record.

@@ -1,8 +1,8 @@
 """The actor that creates, replaces and retires the members of a group.
 
 The coordinator has no journal, so that it can restart on any node. Its next incarnation reads the
-size from the GCS and adopts the surviving members by their names. The node keeps the references of
-the dead incarnation until then.
+size and the last upgrade from the GCS, and adopts the surviving members by their names. The node
+keeps the references of the dead incarnation until then.
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.actor import ActorClass, ActorHandle, named_handle
+from zray.actor.upgrade import apply_upgrade
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import Table
+from zray.groups.views import call
 from zray.protocol.packing import packb, unpackb
-from zray.refs import ObjectRef
+from zray.protocol.specs import CodeChange, UpgradeSpec
+from zray.refs import ObjectRef, restore
 from zray.supervision import watch
 
 REVIVER_SUFFIX = "/reviver"
@@ -46,6 +49,18 @@ _RETIRE_DELAY_S = 2.0
 _SWEPT_ROWS_MAX = 8
 
 
+class GroupUpgrade(NamedTuple):
+    """The class that a group was last upgraded to.
+
+    The coordinator never loads it, because its process has the modules of the first class.
+    """
+
+    spec: UpgradeSpec
+    captured: list[ObjectRef[Any]]
+    pickled_class: bytes
+    """A node that stops forgets its function table."""
+
+
 class GroupSpec(NamedTuple):
     """Everything that the coordinator needs to create a member."""
 
@@ -55,6 +70,7 @@ class GroupSpec(NamedTuple):
     size: int
     name: str
     namespace: str
+    upgrade: GroupUpgrade | None = None
 
 
 class View(NamedTuple):
@@ -99,6 +115,24 @@ class CoordinatorClass(ActorClass):
         return CoordinatorClass, super().__reduce__()[1], {"__name__": self.__name__}
 
 
+class _UpgradedClass(ActorClass):
+    """Creates a member with its usual options and the class of an upgrade."""
+
+    def __init__(self, member: ActorClass, upgrade: GroupUpgrade) -> None:
+        super().__init__(member._cls, member._options)
+        vars(self).update(_upgrade=upgrade, __name__=upgrade.spec.class_name)
+
+    def _prepare(self) -> CoreWorker:
+        runtime, (spec, captured, pickled_class) = global_state.runtime(), vars(self)["_upgrade"]
+        runtime.functions.put(spec.class_id, pickled_class)
+        self._facts.exported = runtime, spec.class_id, captured
+        self._facts.has_catalog = True
+        super()._prepare()
+        self._details = spec.applied_to(self._details)
+        self._details["code_change"] = CodeChange(process_key=spec.request.hex())
+        return runtime
+
+
 class Coordinator:
     """The supervisor of one group's members."""
 
@@ -111,7 +145,9 @@ class Coordinator:
         stored = self._sizes.get(self._id) if execution.info.incarnation else None
         self._size = self._size_max = spec.size
         if stored is not None:
-            self._size, self._size_max, *_name = unpackb(stored)
+            self._size, self._size_max, _name, _namespace, *upgrades = unpackb(stored)
+            for row, captured in upgrades:
+                self._remember(UpgradeSpec(*row), [*map(restore, captured)])
         self._own_name = execution.info.actor_name, spec.namespace
         self._positions: list[_Position] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -163,6 +199,36 @@ class Coordinator:
                 await reviver.set_size.remote(size)
             await asyncio.sleep(_INVALIDATION_S)
 
+    async def upgrade(self, spec: UpgradeSpec, captured: list[ObjectRef[Any]]) -> None:
+        """Upgrade one member after the other. Later members get the class if all have taken it."""
+        async with self._resizing:
+            try:
+                for index, position in enumerate(self._positions):
+                    await self._upgrade_member(index, position.member, spec)
+            finally:
+                self._invalidate()
+            await asyncio.to_thread(self._remember, spec, captured)
+            await asyncio.to_thread(self._store_size)
+            if (reviver := await self.reviver()) is not None:
+                # The handle of a reviver of release 0.2 lacks this method.
+                await asyncio.to_thread(call, reviver, "set_upgrade", self._spec.upgrade)
+            await asyncio.sleep(_INVALIDATION_S)
+
+    async def _upgrade_member(self, index: int, member: ActorHandle, spec: UpgradeSpec) -> None:
+        try:
+            await asyncio.to_thread(apply_upgrade, member, spec)
+        except errors.ActorError as error:
+            if member._route.end_reason is not None:
+                return  # Its replacement waits for the end of the upgrade.
+            text = f"member {index} of group {self._spec.name!r}: {error}"
+            if index:
+                text += ". The members before it run the new class: upgrade the group again"
+            raise errors.UpgradeError(text, reason=error.reason) from None
+
+    def _remember(self, spec: UpgradeSpec, captured: list[ObjectRef[Any]]) -> None:
+        upgrade = GroupUpgrade(spec, captured, self._runtime.functions.fetch(spec.class_id))
+        self._spec = self._spec._replace(upgrade=upgrade)
+
     async def reviver(self) -> ActorHandle | None:
         spec = self._spec
         if spec.member_class._options.durable is not True:
@@ -192,6 +258,8 @@ class Coordinator:
     def _create(self, index: int) -> ActorHandle:
         name, namespace = self._name_of(index)
         named = self._spec.member_class.options(name=name, namespace=namespace, get_if_exists=True)
+        if self._spec.upgrade is not None:
+            named = _UpgradedClass(named, self._spec.upgrade)
         return named.remote(*self._spec.args, **self._spec.kwargs)
 
     async def _grow(self, size: int) -> None:
@@ -231,7 +299,8 @@ class Coordinator:
                 self._notify()
                 await asyncio.sleep(delay_s)
                 try:
-                    position.member = await asyncio.to_thread(self._create, index)
+                    async with self._resizing:
+                        position.member = await asyncio.to_thread(self._create, index)
                     break
                 except errors.ZrayError as error:
                     problem = f"cannot be created ({error})"
@@ -290,13 +359,15 @@ class Coordinator:
             self._runtime.sender.flush()
 
     def _store_size(self) -> None:
-        """Store the size for the next incarnation, and delete the sizes of dead coordinators."""
-        row = [self._size, self._size_max, *self._own_name]
+        """Store the size and the upgrade for a restart, and delete those of dead coordinators."""
+        row: list[Any] = [self._size, self._size_max, *self._own_name]
+        if (upgrade := self._spec.upgrade) is not None:
+            row.append([upgrade.spec, [ref.id for ref in upgrade.captured]])
         self._sizes.put(self._id, packb(row))
         others = [actor for actor in self._sizes.keys(b"") if actor != self._id]
         for actor in random.sample(others, min(len(others), _SWEPT_ROWS_MAX)):
             if (stored := self._sizes.get(actor)) is not None:
-                _size, _size_max, name, namespace = unpackb(stored)
+                _size, _size_max, name, namespace, *_upgrade = unpackb(stored)
                 with contextlib.suppress(errors.ActorError):  # It is alive but unreachable.
                     holder = named_handle(name, namespace)
                     if holder is None or holder._actor_id != actor:

@@ -12,6 +12,7 @@ from typing import Any, overload
 from zray import errors
 from zray.actor import Actor, ActorClass, ActorHandle, ActorMethod, actor_class, named_handle
 from zray.actor.special_methods import SHADOWED, with_special_methods
+from zray.actor.upgrade import prepare_upgrade
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import SharedArguments, is_disconnected, is_interrupting, observe
@@ -166,6 +167,13 @@ class ActorGroup:
     def _lifetime_handle(self) -> ActorHandle:
         """Return the actor whose end is the end of the group, for zray.watch()."""
         return self._membership.coordinator
+
+    def _upgrade_group(self, cls: Any) -> None:
+        """Do the work of zray.upgrade()."""
+        membership = self._membership
+        membership.request("upgrade", *prepare_upgrade(membership.view().members[0], cls))
+        membership.fetch([])
+        self._attach(membership)  # The group caches its methods.
 
     def _kill_group(self, kill: Callable[..., None], no_restart: bool, delete_state: bool) -> None:
         """Do the work of zray.kill(), which is `kill`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from zray.actor import ActorClass
 from zray.options.table import ActorOptions
 
-from .coordinator import REVIVER_SUFFIX, GroupSpec
+from .coordinator import REVIVER_SUFFIX, GroupSpec, GroupUpgrade
 
 
 class GroupReviver:
@@ -22,6 +22,9 @@ class GroupReviver:
 
     def redefine(self, coordinator_class: ActorClass, spec: GroupSpec) -> None:
         self._coordinator_class, self._spec = coordinator_class, spec
+
+    def set_upgrade(self, upgrade: GroupUpgrade) -> None:
+        self._spec = self._spec._replace(upgrade=upgrade)
 
     def set_size(self, size: int) -> None:
         self._spec = self._spec._replace(size=size)

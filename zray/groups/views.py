@@ -94,6 +94,7 @@ class Membership:
         """Fetch and cache a view. See Coordinator.view()."""
         runtime = self.runtime
         view: View = self.request("view", dead)
+        self.methods = tuple(view.members[-1]._specs)  # An upgrade reaches that member last.
         for member in view.members:
             route = member._route
             if route.durable is not None:  # A pickled handle does not know that its id is current.

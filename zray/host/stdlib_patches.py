@@ -65,6 +65,12 @@ PATCHES = (
         "pickle and the children of multiprocessing find the definitions of the driver's script.",
     ),
     Patch(
+        ("importlib.machinery.SourceFileLoader.get_code",),
+        _ALL,
+        "The worker keeps the source of your modules, with which an actor replays its calls after"
+        " an edit, or goes on after a failed upgrade.",
+    ),
+    Patch(
         ("sys.exit",),
         "the worker of an actor",
         "A method that calls it ends its actor, even if it catches SystemExit.",

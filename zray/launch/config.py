@@ -31,7 +31,7 @@ from zray.options.validators import (
     text,
 )
 from zray.protocol.detached_jobs import CONTEXT_VARIABLE
-from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE
+from zray.protocol.ids import CODE_VARIABLE, JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
@@ -47,7 +47,7 @@ _ADVERTISED = re.compile(
 _FILES = ("zray.toml", "pyproject.toml")
 _OTHER_VARIABLES = {
     *("ZRAY_CONFIG", "ZRAY_TMPDIR", "ZRAY_PYTHON"),
-    *(JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE, CONTEXT_VARIABLE),
+    *(JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE, CONTEXT_VARIABLE, CODE_VARIABLE),
 }
 """ZRAY_* variables that are not settings."""
 

@@ -19,6 +19,8 @@ JOB_VARIABLE = "ZRAY_JOB_ID"
 """The environment variable with a worker's job: the id of the driver in hex."""
 OWNER_VARIABLE = "ZRAY_OWNER_ID"
 """The environment variable with the owner's id in hex, if a worker's work outlives the driver."""
+CODE_VARIABLE = "ZRAY_CODE_KEY"
+"""The environment variable that keeps a reloaded actor out of the workers with other code."""
 WORKER_VARIABLE = "ZRAY_WORKER_ID"
 """An environment variable that a worker's subprocesses inherit, and that identifies them."""
 

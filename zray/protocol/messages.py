@@ -27,7 +27,13 @@ from .limits import EVENTS_BATCH_BYTES_MAX, METRIC_ROWS_MAX
 from .metrics import Metric
 from .purposes import Purpose
 from .rows import ActorStart, ActorStatus, Batch, MethodCall, Report, TaskStats, check_range
-from .specs import OpenActorSpec, ScriptModulesRow, TaskSpec, check_actor_spec, check_task_spec
+from .specs import (
+    CodeChange,
+    OpenActorSpec,
+    TaskSpec,
+    check_actor_spec,
+    check_task_spec,
+)
 
 
 class LocalMessage(Message):
@@ -646,15 +652,27 @@ class ActorCrashed(Rpc, tag=105):
     started: dict[ProcessId, Count]
 
 
-class ActorUpgraded(Rpc, tag=74):
-    """The actor runs another class from now on."""
+class ReloadActor(Rpc, tag=111):
+    """An incarnation has ended for a change of code. The node restarts the actor in a fresh
+    process, and pins these objects until then. started is as in ACTOR_CRASHED, and nil if the
+    incarnation never took calls. is_busy means that the worker has unfinished submissions.
+    """
 
     sender = "worker"
     actor: ActorId
-    class_id: bytes
-    class_name: str
-    methods: dict[str, Any]
-    script_modules: ScriptModulesRow | None
+    incarnation: Count
+    change: CodeChange
+    started: dict[ProcessId, Count] | None
+    pins: list[ObjectId]
+    is_busy: bool
+
+
+class ActorUpgraded(Rpc, tag=74):
+    """The actor runs the class of its pending upgrade from now on, unless there is a failure."""
+
+    sender = "worker"
+    actor: ActorId
+    failure: str
 
 
 class ActorKilled(Rpc, tag=66):

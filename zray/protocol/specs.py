@@ -97,10 +97,48 @@ class UpgradeSpec(NamedTuple):
     class_name: str
     methods: Any
     """The rows of MethodSpec by name."""
-    modules: list[str]
-    """The user's importable modules that the class needs."""
+    request: bytes
+    """The random id of one call of zray.upgrade()."""
     script_modules: Sequence[str] | None = None
     """A row of ScriptModules with the caller's current source files."""
+
+    def applied_to(self, old: "ActorSpec") -> "ActorSpec":
+        """Return the spec of an actor that runs this class."""
+        new: ActorSpec = {**old, "class": self.class_name, "methods": self.methods}
+        if self.script_modules is not None:
+            new["script_modules"] = self.script_modules
+        return new
+
+
+NEW, REPLAY, ROLLBACK = "new", "replay", "rollback"
+
+
+class CodeChange(NamedTuple):
+    """The code that an actor's next incarnation loads (actors/methods/code_changes.py)."""
+
+    process_key: str = ""
+    """The actor's worker runs nothing but actors with this key."""
+    stage: str = NEW
+    upgrade: Sequence[Any] | None = None
+    """A row of UpgradeSpec, for the latest upgrade."""
+    revision: int = 0
+    """The journal's revision after that upgrade."""
+    failure: str = ""
+    """The reason why that upgrade has failed."""
+    is_pending: bool = False
+    """Whether no incarnation has reported the result of that upgrade yet."""
+    handover: bytes = b""
+    """The checkpoint of an actor without a journal, while the upgrade is pending."""
+
+    def finished(self, failure: str) -> "CodeChange":
+        return self._replace(failure=failure, is_pending=False, handover=b"")
+
+    def interrupted(self) -> "CodeChange":
+        """Return the change after a crash. The new code may be its cause, so an upgrade fails."""
+        if not self.is_pending or self.stage == ROLLBACK:
+            return self
+        failure, key = "its worker died during the upgrade", f"{self.process_key}-{ROLLBACK}"
+        return self._replace(process_key=key, stage=ROLLBACK, failure=failure)
 
 
 class RestartSpec(NamedTuple):
@@ -155,6 +193,8 @@ class ActorSpec(HandleSpec):
     creator: NotRequired[bytes]  # The actor that creates this one; the node removes it.
     gpus: NotRequired[list[str]]  # Added by the node that starts the actor.
     load_failures: NotRequired[int]  # The incarnations that a node could not load.
+    reloads: NotRequired[int]  # The incarnations that a change of code has ended.
+    code_change: NotRequired[Sequence[Any]]  # A row of CodeChange.
     is_revived: NotRequired[bool]  # The node has created it again, from its journal.
     generation: NotRequired[int]  # Set by the owner node if it is in the journal catalog.
     has_journal: NotRequired[bool]  # Set by the owner node: a restart needs the journal.

@@ -34,7 +34,8 @@ The state of an actor:
     script_catalog.py     sends a script's definitions along with a durable actor's class
     earlier_run.py        marks the handles and topics that an earlier run has stored
     aliasing.py           keeps the views and gradients of arrays and tensors
-    fingerprint.py        hashes the code that a class can run
+    module_sources.py     records, compares and imports the source of the user's modules
+    fingerprint.py        checks the code of a journal of release 0.2
 
 Exceptions and diagnosis:
     exceptions.py         carries a task's exception to its caller

@@ -17,7 +17,7 @@ import site
 import sys
 import sysconfig
 from collections.abc import Iterator
-from functools import cache, cached_property, partial, partialmethod
+from functools import cache, cached_property, partial, partialmethod, reduce
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -64,6 +64,26 @@ def inspect_code(cls: type) -> CodeInfo:
         walk.visit(walk.pending.pop())
     classes = {name: each[0] for name, each in walk.classes.items() if len(each) == 1}
     return CodeInfo(walk.hash.digest(), classes, sorted(walk.modules))
+
+
+def changed_class(cls: type, fingerprints: dict[str, bytes]) -> str:
+    """Return the name of a class whose code differs from a journal's, or "" if none does.
+
+    Args:
+        fingerprints: that of `cls` under "", and that of each importable class in the state.
+    """
+    for name, fingerprint in fingerprints.items():
+        module, _colon, qualified = name.partition(":")
+        found: Any = cls
+        try:
+            if name:
+                found = reduce(getattr, qualified.split("."), importlib.import_module(module))
+                found = getattr(found, "__wrapped__", found)
+        except (ImportError, AttributeError):
+            return f"{module}.{qualified}"
+        if inspect_code(found).fingerprint != fingerprint:
+            return f"{module}.{qualified}" if name else cls.__name__
+    return ""
 
 
 class _Walk:

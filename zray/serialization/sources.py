@@ -117,6 +117,11 @@ def install(filename: str, source_id: bytes, is_main: bool) -> None:
         sys.modules["__main__"].__file__ = filename
 
 
+def text_of(filename: str) -> bytes:
+    """Return the text that was last published or installed for a file, or b""."""
+    return _texts[filename].data if filename in _texts else b""
+
+
 def _read(code: CodeType, known: _Text | None) -> _Text:
     """Read the current text of a code object's file."""
     name, now = code.co_filename, time.monotonic()

@@ -50,7 +50,8 @@ crash. With recovery="state", the rows are those of all calls since the checkpoi
 ANSWERED = 14
 """[result ids] of outgoing calls that must not be sent again."""
 CODE = 15
-"""[digest, pickle] of a by-value class or function that other records name."""
+"""[digest, pickle] of a by-value class or function that other records name, or the source of a
+module (zray/serialization/module_sources.py)."""
 OBJECT = 16
 """An object's id, followed by its outcome. Only a durable journal has these."""
 ABORTED = 20
@@ -70,9 +71,15 @@ class Origin(NamedTuple):
     actor: ActorId
     class_id: bytes
     fingerprints: dict[str, bytes]
-    """The fingerprint of the class under "", and of each importable class in the state."""
+    """Release 0.2 has stored these instead of sources (zray/serialization/fingerprint.py)."""
     main_classes: dict[str, str]
     """Unused. The rows of earlier releases have this field."""
+    sources: dict[str, bytes] = {}  # noqa: RUF012
+    """The digests of the CODE records with the script and the user's modules, by module."""
+    revision: int = 0
+    """The number of upgrades."""
+    is_interim: bool = False
+    """Whether this is an earlier run's code, which the class of the actor's creator replaces."""
 
 
 class Checkpoint(NamedTuple):

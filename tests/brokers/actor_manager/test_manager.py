@@ -30,6 +30,7 @@ from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
 from zray.protocol import messages
 from zray.protocol.ids import node_of
+from zray.protocol.specs import ROLLBACK, CodeChange
 
 OWNER, FRIEND, W1, W2 = b"an-owner", b"a-friend", b"worker-1", b"worker-2"
 A, B, C = (OWNER + bytes(7) + bytes([number]) for number in (1, 2, 3))
@@ -524,3 +525,23 @@ def test_the_cache_of_class_specs_is_bounded() -> None:
     for number in range(3000):
         dispatcher._intern_spec(b"class %d" % number, {"class": "C"})
     assert len(dispatcher._latest_details) < 1500
+
+
+def test_a_reload_and_its_rollback_use_no_restart_but_a_further_crash_does(actors: Actors) -> None:
+    actors.create(A)
+    actors.place(A)
+    manager, change = actors.dispatcher, CodeChange("key", is_pending=True)
+    request, actor = messages.ReloadActor(A, 0, change, {OWNER: 7}, [], False), manager.actors[A]
+    assert manager.reload(W1, request)
+    manager.started(W1, A, 0, None)
+    assert actor.state == STARTING, "a late ACTOR_STARTED would release the pins"
+    manager.worker_died(W1, "killed")
+    actors.place(A, W2, alive=False)
+    assert not manager.reload(W1, request)
+    manager.worker_died(W2, "the new code has crashed")
+    assert (actor.code_change.stage, actor.restart_count) == (ROLLBACK, 0)
+    assert actor.started_calls == {OWNER: 7}
+    assert len({each.env for each in actors.commands(WorkerRequest)}) == 3
+    actors.place(A, W1, alive=False)
+    manager.worker_died(W1, "the old code has crashed")
+    assert A in manager.dead

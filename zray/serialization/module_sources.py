@@ -1,0 +1,269 @@
+"""Records the source of the user's modules as a worker imports them, and imports stored source.
+
+A journal has the source that has run its calls. A comparison with the current files detects a
+change of code, and the stored source can replay those calls. Two texts are the same code if their
+syntax trees are equal, so comments and formatting do not count.
+
+The source is read at the import, because the file may be edited at any later time. A *pinned*
+module is imported from a given text instead of its file. The user's modules are those outside the
+standard library and site-packages, and the package of an actor's class wherever it is installed.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+import os
+import site
+import sys
+import sysconfig
+import warnings
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType
+
+from zray.host.stdlib_patches import patch
+from zray.protocol.packing import packb, unpackb
+
+from . import sources, stored_code
+
+SCRIPT = "__main__"
+_TAG = b"\0source1"
+"""Starts a source among a journal's CODE records, where no pickle can. The digit is its format."""
+_get_code = SourceFileLoader.get_code
+
+
+@dataclass(frozen=True)
+class Source:
+    """The text of one module. The name has a suffix ":FILE" if it was loaded by its path."""
+
+    name: str
+    path: str
+    text: bytes
+
+    @cached_property
+    def packed(self) -> bytes:
+        return _TAG + zlib.compress(packb([self.name, os.fsencode(self.path), self.text]), 1)
+
+    @cached_property
+    def digest(self) -> bytes:
+        return hashlib.blake2b(self.packed, digest_size=16).digest()
+
+    @cached_property
+    def fingerprint(self) -> bytes:
+        """The hash of the syntax tree. Parsing is slow, so equal texts are never parsed."""
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                tree = ascii(ast.dump(ast.parse(self.text))).encode()
+        except (SyntaxError, ValueError, RecursionError):
+            tree = self.text
+        return hashlib.blake2b(tree, digest_size=16).digest()
+
+    def is_same_code(self, other: Source | None) -> bool:
+        return other is not None and (
+            self.text == other.text or self.fingerprint == other.fingerprint
+        )
+
+    def store(self) -> bytes:
+        """Have this process's journals copy the source, and return its digest."""
+        stored_code.add(self.digest, self.packed)
+        return self.digest
+
+
+def stored_sources(digests: Mapping[str, bytes], code: Mapping[bytes, bytes]) -> dict[str, Source]:
+    """Return the sources that a checkpoint names, and those that later calls have imported."""
+    found = {}
+    for digest, data in code.items():
+        if data.startswith(_TAG):
+            name, path, text = unpackb(zlib.decompress(data[len(_TAG) :]))
+            if digests.get(name, digest) == digest:
+                found[name] = Source(name, os.fsdecode(path), text)
+    return found
+
+
+def code_version(digests: Mapping[str, bytes], code: Mapping[bytes, bytes]) -> str:
+    """Return a short hash of a journal's script and modules, without running them."""
+    rows = sorted((name, each.fingerprint) for name, each in stored_sources(digests, code).items())
+    return hashlib.blake2b(packb(rows), digest_size=6).hexdigest()
+
+
+def script_source() -> Source | None:
+    """Return the script from which this worker has last loaded code, if there is one."""
+    path = getattr(sys.modules[SCRIPT], "__file__", "")
+    text = sources.text_of(path)
+    return Source(SCRIPT, path, text) if text else None
+
+
+class ModuleSources:
+    """The sources of one process. It is also the meta path finder of the pinned modules."""
+
+    def __init__(self) -> None:
+        self.known: dict[str, Source] = {}
+        """The modules that this process has imported, and the stored ones that it must keep."""
+        self.changes = 0
+        """The number of updates of `known`."""
+        self._pinned: dict[str, Source] = {}
+        self._packages: set[str] = set()
+        self._is_journaled = False
+
+    def install(self) -> None:
+        def get_code(loader: SourceFileLoader, module: str) -> CodeType | None:
+            return self._load(loader, module)
+
+        _library_directories()  # This imports modules, which the hook itself must not do.
+        patch("importlib.machinery.SourceFileLoader.get_code", get_code)
+
+    def _load(self, loader: SourceFileLoader, module: str) -> CodeType | None:
+        path, package = os.fspath(loader.path), module.partition(".")[0]
+        name = _name_of(module, path)
+        if (source := self._pinned.pop(name, None)) is not None:
+            self._add(source)
+            return loader.source_to_code(source.text, path)
+        if package == "zray" or (is_installed(path) and package not in self._packages):
+            return _get_code(loader, module)
+        self._add(source := Source(name, path, loader.get_data(path)))
+        if _is_newer_than_bytecode(path):
+            return loader.source_to_code(source.text, path)
+        return _get_code(loader, module)
+
+    def _add(self, source: Source) -> None:
+        earlier, self.known[source.name] = self.known.get(source.name, source), source
+        self.changes += 1
+        if self._is_journaled:
+            source.store()
+            if not source.is_same_code(earlier) and (runtime := sources.current_runtime()):
+                runtime.hooks.on_unreplayable()  # A replay has only one text for each module.
+
+    def add_packages_of(self, cls: type) -> None:
+        """Count the package of an actor's class, or of a shard's instances, as the user's."""
+        if cls.__module__.startswith("zray."):
+            cls = getattr(cls, "instance_class", cls)
+        package = cls.__module__.partition(".")[0]
+        if package in (SCRIPT, "zray", *self._packages) or package in sys.stdlib_module_names:
+            return
+        self._packages.add(package)
+        for name, module in [*sys.modules.items()]:
+            if name.partition(".")[0] == package and name not in self.known:
+                path = getattr(module, "__dict__", {}).get("__file__") or ""
+                if path.endswith(".py") and (source := _read(name, path)):
+                    self._add(source)
+
+    def store(self) -> dict[str, bytes]:
+        """Have the journals copy all sources, also those of later imports. Return the digests."""
+        self._is_journaled = True
+        return {name: each.store() for name, each in self.known.copy().items()}
+
+    # -- Changes ---------------------------------------------------------------------------------
+
+    def changed(self, stored: Iterable[Source]) -> list[str]:
+        """Return the stored modules for which this process has, or would import, other code.
+
+        A module that is not imported yet is pinned, so that a later edit cannot falsify the result.
+        """
+        names = []
+        for old in stored:
+            current = self.known.get(old.name) or self._pinned.get(old.name)
+            if current is None:
+                current = _read(old.name, _locate(old.name) or old.path)
+                if current is not None and old.is_same_code(current):
+                    self._pinned[old.name] = current
+            if not old.is_same_code(current):
+                names.append(old.name)
+        return names
+
+    def edited(self) -> list[Source]:
+        """Return the current text of each module that was edited after this process had read it."""
+        held = (self._pinned | self.known).values()
+        pairs = [(each, _read(each.name, each.path)) for each in held]
+        return [new for old, new in pairs if new is not None and not old.is_same_code(new)]
+
+    def pin(self, stored: Sequence[Source]) -> bool:
+        """Import these sources from now on. Return False if this process has other versions."""
+        held = self._pinned | self.known
+        if not all(each.is_same_code(held.get(each.name, each)) for each in stored):
+            return False
+        for each in stored:
+            if each.name not in self.known:
+                self._pinned[each.name] = each
+                self._add(each)
+        if self not in sys.meta_path:
+            sys.meta_path.insert(0, self)
+        return True
+
+    def forget(self, name: str) -> None:
+        """Record that a module is no longer imported."""
+        self.known.pop(name, None)
+
+    def unload(self) -> None:
+        """Drop the imported modules. Only a worker that has not run any work yet may do so."""
+        for name in self.known.keys() - self._pinned.keys():
+            del self.known[name]
+            sys.modules.pop(name, None)
+
+    def find_spec(self, name: str, *_where: object) -> ModuleSpec | None:
+        """Find a pinned module, or a namespace package above one, even if its file is gone."""
+        if (source := self._pinned.get(name)) is not None:
+            path = _locate(name)
+            is_there = os.path.basename(path) == os.path.basename(source.path)
+            return importlib.util.spec_from_file_location(name, path if is_there else source.path)
+        if any(each.startswith(f"{name}.") for each in [*self._pinned]) and not _find(name):
+            return ModuleSpec(name, None, is_package=True)
+        return None
+
+
+imported = ModuleSources()
+
+
+def _name_of(module: str, path: str) -> str:
+    file = os.path.basename(path)
+    is_usual = file in ("__init__.py", f"{module.rpartition('.')[2]}.py")
+    return module if is_usual else f"{module}:{file}"
+
+
+def _read(name: str, path: str) -> Source | None:
+    try:
+        with open(path, "rb") as file:
+            return Source(name, path, file.read())
+    except OSError:
+        return None
+
+
+def _find(name: str) -> ModuleSpec | None:
+    """Find a module as an import would, but without running the packages above it."""
+    package, _dot, last = name.rpartition(".")
+    if not package:
+        finders = (each for each in sys.meta_path if not isinstance(each, ModuleSources))
+        specs = (each.find_spec(name, None) for each in finders if hasattr(each, "find_spec"))
+        return next(filter(None, specs), None)
+    parent = _find(package)
+    if parent is None or parent.submodule_search_locations is None:
+        return None
+    return PathFinder.find_spec(last, [*parent.submodule_search_locations])
+
+
+def _locate(name: str) -> str:
+    spec = _find(name)
+    return spec.origin or "" if spec is not None and spec.has_location else ""
+
+
+def _is_newer_than_bytecode(path: str) -> bool:
+    """Python's own check misses an edit within the same second that keeps the file's size."""
+    try:
+        cached = importlib.util.cache_from_source(path)
+        return os.stat(path).st_mtime_ns >= os.stat(cached).st_mtime_ns
+    except OSError:
+        return False
+
+
+def is_installed(path: str) -> bool:
+    return "-packages/" in path or path.startswith(_library_directories())
+
+
+@cache
+def _library_directories() -> tuple[str, ...]:
+    paths = sysconfig.get_paths()
+    return (paths["stdlib"], paths["platstdlib"], *site.getsitepackages())
