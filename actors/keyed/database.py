@@ -1,115 +1,162 @@
-"""The LMDB file beside a shard's journal, which has the states of its idle instances.
+"""The LMDB file beside a shard's journal: an ordered table of checksummed rows.
 
-Format 1 has one table. The first byte of a key gives its kind:
+The journal is the commit point. Each checkpoint names a generation of this file with the checksum
+of its pages (zray/store/lmdb_pages.py), and an open goes back to exactly that generation. LMDB
+keeps only one earlier generation, so a synced checkpoint must lie between any two commits.
+
+In format 2, the first byte of a row's key gives its kind:
 
     k  a packed key follows; the value is the instance's state (instance_state.py)
     h  the hash of a long packed key follows; the value is [packed key, state] in msgpack
     c  a digest follows; the value is the pickle of a by-value class that a state names
+    #  nothing follows; the value is the format number
+
+Each value starts with a CRC-32 of the row, and the generation that wrote it. Format 1 has neither.
+A file that no checkpoint names, such as one of format 1, is copied row by row into a new file that
+replaces it atomically. A kill during that migration only makes the next open repeat it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from itertools import chain, islice
+from zlib import crc32
 
 import lmdb
 
 from zray import errors
+from zray.host.durable_directory import damage_advice
 from zray.host.fsync import sync_directory
 from zray.protocol.packing import packb, unpackb
+from zray.store.journal import DamagedFileError
+from zray.store.journal_reader import DatabaseAnchor, DatabaseVersion
+from zray.store.lmdb_pages import PageFile, Row
 
+STATE, LONG_STATE, CODE, FORMAT_KEY = b"k", b"h", b"c", b"#"
+_FORMAT = b"2"
+_CHECKSUM_BYTES, ROW_HEADER_BYTES = 4, 10
 _KEY_BYTES_MAX = 400
 _FIRST_MAP_BYTES = 64 << 20
+_COPY_ROWS = 1024
+_FAILURES = (lmdb.Error, OSError, DamagedFileError)
 
 
 class StateDatabase:
-    """The states of one shard. Its journal's lock keeps other processes out.
+    """The rows of one shard. Its journal's lock keeps other processes out.
 
     Args:
-        must_exist: whether the shard has written to the file before.
+        anchor: has the version to open, and gets the version of each commit.
+        must_exist: whether the shard has written to a file of format 1.
 
     Raises:
-        DurabilityError: the file is missing or damaged, or the disk fails.
+        DurabilityError: the file is missing, stale or damaged, or the disk fails.
     """
 
-    def __init__(self, path: str, *, is_durable: bool, must_exist: bool) -> None:
-        self._path = path
-        if must_exist and not os.path.exists(path):
-            raise self._error("it is missing")
+    def __init__(
+        self, path: str, anchor: DatabaseAnchor, *, is_durable: bool, must_exist: bool = False
+    ) -> None:
+        self._path, self.anchor, self._is_durable = path, anchor, is_durable
+        is_verified, anchor.is_verified = anchor.is_verified, False
         try:
-            self._environment = lmdb.open(
-                path,
-                map_size=_FIRST_MAP_BYTES,
-                subdir=False,
-                mode=0o600,
-                lock=False,
-                sync=is_durable,
-                readahead=False,
-            )
-            if is_durable and not must_exist:
-                self._environment.sync(True)
-                sync_directory(os.path.dirname(path))
-        except (lmdb.Error, OSError) as error:
+            if anchor.version is None:
+                exists = must_exist or (os.path.exists(path) and os.path.getsize(path) > 0)
+                rows = read_rows(path) if exists else ()
+                anchor.version, is_verified = create_database(path, rows, sync=is_durable), True
+            with contextlib.ExitStack() as on_failure:
+                self._pages = on_failure.enter_context(closing(PageFile(path)))
+                if not is_verified:
+                    self._pages.verify(anchor.version)
+                self._pages.roll_back_to(anchor.version.generation)
+                self._environment = _open(path, sync=is_durable)
+                self._last_change = self._pages.last_change()
+                on_failure.pop_all()
+        except _FAILURES as error:
             raise self._error(error) from None
 
-    def _error(self, cause: object) -> errors.DurabilityError:
-        return errors.DurabilityError(
-            f"{self._path} can't be used ({cause}): free or repair the disk, or restore the"
-            " directory from a backup",
-            reason=str(cause),
-        )
+    def _error(self, cause: Exception) -> errors.DurabilityError:
+        text = f"{self._path} can't be used ({cause}): free or repair the disk"
+        if isinstance(cause, DamagedFileError):
+            advice = "close the KeyedActors, and create them again without their state"
+            if self._is_durable:
+                advice = damage_advice(os.path.dirname(self._path))
+            text = f"{cause}. To go on, {advice}"
+        return errors.DurabilityError(text, reason=str(cause))
 
-    def get(self, key: bytes) -> bytes | None:
-        try:
-            with self._environment.begin() as transaction:
-                value: bytes | None = transaction.get(_stored_key(key))
-        except lmdb.Error as error:
-            raise self._error(error) from None
-        return value if value is None or len(key) <= _KEY_BYTES_MAX else unpackb(value)[1]
-
-    def keys(self) -> Iterator[bytes]:
-        for _digest, value in self._range(b"h"):
-            yield unpackb(value)[0]
-        for key, _value in self._range(b"k"):
-            yield key
-
-    def code(self) -> dict[bytes, bytes]:
-        return dict(self._range(b"c"))
-
-    def _range(self, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
-        try:
-            with self._environment.begin() as transaction:
-                cursor = transaction.cursor()
-                for key, value in cursor if cursor.set_range(kind) else ():
-                    if key[:1] != kind:
-                        return
-                    yield key[1:], value
-        except lmdb.Error as error:
-            raise self._error(error) from None
-
-    def write(self, states: Mapping[bytes, bytes | None], code: Mapping[bytes, bytes]) -> None:
-        """Commit states and their code. A state of None deletes its key."""
-        rows = [(b"c" + digest, data) for digest, data in code.items()]
-        deleted = [_stored_key(key) for key, state in states.items() if state is None]
-        for key, state in states.items():
-            if state is not None:
-                rows.append((_stored_key(key), packb((key, state)) if _is_long(key) else state))
-        rows.sort()
-        while True:
-            try:
-                with self._environment.begin(write=True) as transaction:
-                    for key in deleted:
-                        transaction.delete(key)
-                    transaction.cursor().putmulti(rows)
-                return
-            except lmdb.MapFullError:
-                self._environment.set_mapsize(2 * self._environment.info()["map_size"])
-            except lmdb.Error as error:
-                raise self._error(error) from None
+    def _verified_version(self) -> DatabaseVersion:
+        """Return the version, and verify the file again if another process has written to it."""
+        version, change = self.anchor.version, self._pages.last_change()
+        assert version is not None
+        if change != self._last_change:
+            self._pages.verify(version)
+            self._pages.roll_back_to(version.generation)
+            self._last_change = self._pages.last_change()
+        return version
 
     def close(self) -> None:
         self._environment.close()
+        self._pages.close()
+
+    # -- Rows of any kind ------------------------------------------------------------------------
+
+    def read(self, key: bytes) -> bytes | None:
+        """Return the value of a row. The key starts with its kind."""
+        try:
+            self._verified_version()
+            with self._environment.begin() as transaction:
+                stored: bytes | None = transaction.get(key)
+            return None if stored is None else _value_of(self._path, key, stored)
+        except _FAILURES as error:
+            raise self._error(error) from None
+
+    def scan(self, prefix: bytes) -> Iterator[Row]:
+        """Yield the rows with a prefix in order, without it. A scan must end before a commit."""
+        try:
+            self._verified_version()
+            with self._environment.begin() as transaction:
+                cursor = transaction.cursor()
+                for key, stored in cursor if cursor.set_range(prefix) else ():
+                    if not key.startswith(prefix):
+                        return
+                    yield key[len(prefix) :], _value_of(self._path, key, stored)
+        except _FAILURES as error:
+            raise self._error(error) from None
+
+    def commit(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Write rows as the next generation. A value of None deletes its row."""
+        try:
+            version = self._verified_version()
+            _commit(self._environment, rows)
+            self.anchor.version = self._pages.version_after(version)
+            self._last_change = self._pages.last_change()
+        except _FAILURES as error:
+            raise self._error(error) from None
+
+    # -- States and code -------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> bytes | None:
+        value = self.read(_stored_key(key))
+        return unpackb(value)[1] if value is not None and _is_long(key) else value
+
+    def keys(self) -> Iterator[bytes]:
+        for _digest, value in self.scan(LONG_STATE):
+            yield unpackb(value)[0]
+        for key, _value in self.scan(STATE):
+            yield key
+
+    def code(self) -> dict[bytes, bytes]:
+        return dict(self.scan(CODE))
+
+    def write(self, states: Mapping[bytes, bytes | None], code: Mapping[bytes, bytes]) -> None:
+        """Commit states and their code. A state of None deletes its key."""
+        rows: dict[bytes, bytes | None] = {CODE + digest: data for digest, data in code.items()}
+        for key, state in states.items():
+            is_wrapped = state is not None and _is_long(key)
+            rows[_stored_key(key)] = packb((key, state)) if is_wrapped else state
+        self.commit(rows)
 
 
 def _is_long(key: bytes) -> bool:
@@ -117,4 +164,99 @@ def _is_long(key: bytes) -> bool:
 
 
 def _stored_key(key: bytes) -> bytes:
-    return b"h" + hashlib.blake2b(key, digest_size=32).digest() if _is_long(key) else b"k" + key
+    if _is_long(key):
+        return LONG_STATE + hashlib.blake2b(key, digest_size=32).digest()
+    return STATE + key
+
+
+def _checksum(key: bytes, data: bytes) -> bytes:
+    return crc32(data, crc32(key, len(key) + 1)).to_bytes(_CHECKSUM_BYTES, "big")
+
+
+def is_intact(key: bytes, stored: bytes) -> bool:
+    return stored[:_CHECKSUM_BYTES] == _checksum(key, stored[_CHECKSUM_BYTES:])
+
+
+def generation_of(stored: bytes) -> int:
+    return int.from_bytes(stored[_CHECKSUM_BYTES:ROW_HEADER_BYTES], "big")
+
+
+def _value_of(path: str, key: bytes, stored: bytes) -> bytes:
+    if not is_intact(key, stored):
+        raise DamagedFileError(f"{path} is damaged in the row {key!r}")
+    return stored[ROW_HEADER_BYTES:]
+
+
+def _open(path: str, *, sync: bool) -> lmdb.Environment:
+    return lmdb.open(
+        path,
+        map_size=_FIRST_MAP_BYTES,
+        subdir=False,
+        mode=0o600,
+        lock=False,
+        sync=sync,
+        readahead=False,
+        lib_version=0,  # lmdb_pages.py reads the pages of LMDB 0.9.
+    )
+
+
+def _commit(environment: lmdb.Environment, rows: Mapping[bytes, bytes | None]) -> None:
+    generation: int = environment.info()["last_txnid"] + 1
+    prefix = generation.to_bytes(ROW_HEADER_BYTES - _CHECKSUM_BYTES, "big")
+    written = sorted((key, prefix + value) for key, value in rows.items() if value is not None)
+    written = [(key, _checksum(key, data) + data) for key, data in written]
+    deleted = [key for key, value in rows.items() if value is None]
+    while True:
+        try:
+            with environment.begin(write=True) as transaction:
+                for key in deleted:
+                    transaction.delete(key)
+                transaction.cursor().putmulti(written)
+            return
+        except lmdb.MapFullError:
+            environment.set_mapsize(2 * environment.info()["map_size"])
+
+
+# -- Whole files ---------------------------------------------------------------------------------
+
+
+def has_checksums(pages: PageFile) -> bool:
+    """Return whether a file is of format 2 or later, even if its format row is damaged."""
+    return any(is_intact(key, stored) for key, stored in islice(pages.carve(), _COPY_ROWS))
+
+
+def read_rows(path: str, version: DatabaseVersion | None = None) -> Iterator[Row]:
+    """Yield the rows of a version, or the latest, without LMDB. Raises DamagedFileError."""
+    with closing(PageFile(path)) as pages:
+        meta = pages.latest() if version is None else pages.meta_of(version.generation)
+        is_checked = version is not None or has_checksums(pages)
+        for key, stored in pages.rows(meta):
+            value = _value_of(path, key, stored) if is_checked else stored
+            if key != FORMAT_KEY:
+                yield key, value
+            elif value != _FORMAT:
+                raise DamagedFileError(f"{path} has the format of a later release")
+
+
+def create_database(path: str, rows: Iterable[Row], *, sync: bool) -> DatabaseVersion:
+    """Create or replace a file atomically. Raises DamagedFileError as `rows` does, or OSError."""
+    partial, left = f"{path}.new", chain([(FORMAT_KEY, _FORMAT)], rows)
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(partial)
+    try:
+        with _open(partial, sync=False) as environment:
+            while batch := dict(islice(left, _COPY_ROWS)):
+                _commit(environment, batch)
+        if sync:
+            with open(partial, "rb") as file:
+                os.fsync(file.fileno())
+        os.replace(partial, path)
+    except lmdb.Error as error:
+        raise OSError(str(error)) from None
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(partial)
+    if sync:
+        sync_directory(os.path.dirname(path))
+    with closing(PageFile(path)) as pages:
+        return pages.version_of(pages.latest())

@@ -61,7 +61,11 @@ class Shard:
         execution = global_state.execution()
         assert execution is not None
         path, is_durable = f"{execution.info.journal_path}.keys", execution.info.durable is not None
-        self._database = StateDatabase(path, is_durable=is_durable, must_exist=self._has_database)
+        self._database = StateDatabase(
+            path, execution.info.database, is_durable=is_durable, must_exist=self._has_database
+        )
+        if self._database.anchor.key_count is None:
+            self._count_keys(len(self.keys()))
         self._codec = StateCodec(self.instance_class, bindings.active)
         self._cache: OrderedDict[bytes, _Cached] = OrderedDict()
         self._stored_code = self._database.code()
@@ -103,7 +107,12 @@ class Shard:
         self._uncache(key)
         has_existed = self._resident.pop(key, None) is not None or self._state_of(key) is not None
         self._change(key, None)
+        self._count_keys(-has_existed)
         return has_existed
+
+    def _count_keys(self, added: int) -> None:
+        anchor = self._database.anchor
+        anchor.key_count = (anchor.key_count or 0) + added
 
     # -- Instances -------------------------------------------------------------------------------
 
@@ -139,6 +148,8 @@ class Shard:
             raise errors.SerializationError(
                 f"{name} keeps its earlier state, because the new one can't be pickled: {error}"
             ) from error
+        if cached.state is None and key not in self._resident:
+            self._count_keys(1)
         state: bytes | None = b"".join(encoded.parts)
         if encoded.refs and not all(map(global_state.runtime().actors.is_durable, encoded.refs)):
             # A copy has no transient attributes, and stays intact if a later state is unpicklable.

@@ -234,6 +234,8 @@ class Checkpointer:
             origin,
             pending,
             timers,
+            database=self._instance.place.database.version,
+            key_count=self._instance.place.database.key_count,
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])

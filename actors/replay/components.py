@@ -14,6 +14,7 @@ from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
 from zray.protocol.specs import DurableSpec
 from zray.serialization import earlier_run
 from zray.store.journal import Journal, is_partial, journal_exists, journal_path
+from zray.store.journal_reader import DatabaseAnchor
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -59,6 +60,7 @@ class Components:
         if _needs_replica(instance, runtime.connection.node):
             commit = OutputCommit(runtime, instance, context.outbound.reply)
         self.output_commit = commit
+        instance.place.database = DatabaseAnchor()
         journal, self.durability = _open_journal(context, instance)
         instance.place.journal_path = journal.path
         self.rng_state = None if switcher is None else RngState()

@@ -12,19 +12,17 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from functools import partial
 from typing import NoReturn
 
 from zray import errors
-from zray.host import durable_directory
-from zray.host.fsync import sync_directory
+from zray.host import durable_directory, durable_files
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
 from zray.protocol.end_reasons import CRASHED
 from zray.protocol.specs import DurableSpec
 from zray.serialization.exceptions import encode_exception
 from zray.store.durable_journal import DurableJournal
-from zray.store.journal import DamagedJournalError
+from zray.store.journal import DamagedFileError
 
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
@@ -63,6 +61,7 @@ class Durability:
         self, context: ExecutionContext, instance: Instance, spec: DurableSpec, node_path: str
     ) -> None:
         self._context, self._instance, self._spec = context, instance, spec
+        self._directory = spec.directory or os.path.dirname(node_path)
         self._is_locked = False
         try:
             self.journal = self._open(node_path)
@@ -83,17 +82,33 @@ class Durability:
         spec, instance = self._spec, self._instance
         try:
             if spec.directory:
-                durable_directory.lock(spec, instance.description)
+                durable_directory.lock(spec)
                 self._is_locked = True
-                durable_directory.forget_deletion(spec)
+                self._check_namespace()
                 path = durable_directory.journal_path_of(spec)
             if instance.details.get("has_journal") and not os.path.exists(path):
-                raise self.error(f"its journal {path} is missing", "restore the file from a backup")
-            return DurableJournal(path, partial(sync_directory, os.path.dirname(path)))
-        except DamagedJournalError as error:
-            raise self.error(str(error), DAMAGE_ADVICE) from None
+                raise self.damage_error(f"its journal {path} is missing")
+            journal = durable_files.open_journal(spec, path)
+        except DamagedFileError as error:
+            raise self.damage_error(str(error)) from None
         except OSError as error:
             raise self.error(f"{path} can't be written ({error})", _DISK_ADVICE) from None
+        instance.place.database.is_verified = True
+        if spec.directory:
+            durable_directory.describe_holder(spec, instance.description)
+        return journal
+
+    def _check_namespace(self) -> None:
+        """Refuse to start empty beside a state that has appeared since the creator has looked."""
+        if durable_directory.find_state(self._spec) not in (None, self._spec):
+            reason = f"{self._directory} has its state under the other default namespace"
+            raise self.error(reason, "create the actor again, which resumes that state")
+
+    def damage_error(self, reason: str) -> errors.DurabilityError:
+        is_on_node = not self._spec.directory
+        return self.error(
+            reason, durable_directory.damage_advice(self._directory, is_on_node=is_on_node)
+        )
 
     def error(self, reason: str, advice: str) -> errors.DurabilityError:
         text = f"{self._instance.description} can't run: {reason}. To go on, {advice}"
@@ -101,9 +116,10 @@ class Durability:
 
     def salvage_advice(self, *, last_checkpoint: bool = False) -> str:
         """Return the clause of an error that says how to go on with the last good state."""
-        directory = os.path.dirname(self.journal.path)
         return durable_directory.salvage_advice(
-            directory, last_checkpoint_of=self._spec.name if last_checkpoint else ""
+            self._directory,
+            is_on_node=not self._spec.directory,
+            last_checkpoint_of=self._spec.name if last_checkpoint else "",
         )
 
     def activate(self) -> None:
@@ -139,6 +155,3 @@ class Durability:
 
 
 _DISK_ADVICE = "free or repair the disk, and create the actor again. No answered call is lost"
-DAMAGE_ADVICE = (
-    "restore the file from a backup, or give up its state with zray.kill(actor, delete_state=True)"
-)

@@ -44,7 +44,6 @@ from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
 from .code_selection import CodeSelection, load_requested
 from .components import Components
-from .durability import DAMAGE_ADVICE
 from .pending_refs import Row, outlives_run
 from .replayer import Replayer
 
@@ -76,7 +75,7 @@ class Restorer:
             self._contents = JournalContents(parts.log.journal.records())
         except DamagedJournalError as error:
             if parts.durability is not None:
-                raise parts.durability.error(str(error), DAMAGE_ADVICE) from None
+                raise parts.durability.damage_error(str(error)) from None
             raise self._error(f"can't be recovered: {error}", str(error)) from None
         self._replayer = Replayer(self._error, self._contents, parts)
 
@@ -264,6 +263,7 @@ class Restorer:
         checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
         assert checkpoint is not None
         log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
+        instance.place.database.restore(checkpoint)
         instance.mailbox.last_numbers.update(checkpoint.last_numbers)
         self._replayer.replies += map(tuple, checkpoint.replies)
         rows = [Row(*each) for each in checkpoint.pending]

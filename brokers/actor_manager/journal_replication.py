@@ -32,7 +32,7 @@ from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 from zray.protocol.packing import unpackb
 from zray.store.durable_journal import mark_synced, stage_durable_part, sync_replica
 from zray.store.journal import (
-    DURABLE_MAGIC,
+    DURABLE_MAGICS,
     DamagedJournalError,
     is_partial,
     journal_path,
@@ -310,7 +310,7 @@ class JournalReplication:
         path = journal_path(self._directory, actor)
         self._unacknowledged[actor] = executing_node, part
         try:
-            if part.page.startswith(DURABLE_MAGIC):
+            if part.page.startswith(DURABLE_MAGICS):
                 staged = stage_durable_part(path, part)
                 self._node.loop.spawn(self._sync(actor, part, staged))
                 return
@@ -425,7 +425,7 @@ def _part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -
 
 def _restore_part(path: str, part: JournalPart) -> None:
     """Write a part of a journal for a restart. The worker syncs the journal when it opens it."""
-    if not part.page.startswith(DURABLE_MAGIC):
+    if not part.page.startswith(DURABLE_MAGICS):
         write_part(path, part)
         return
     staged = stage_durable_part(path, part)

@@ -60,8 +60,9 @@ BROKERS_ALLOWED = (
     "zray.serialization.exceptions",  # Only to encode the node's own errors.
     *("zray.store", "zray.host"),
 )
-# These run actor calls outside a worker: served objects, and the replay command.
-RUN_CALLS = ("zray.embedding", "zray.cli.replay")
+# These run actor calls outside a worker: served objects, and the replay command. The state command
+# reads the rows that actors store.
+RUN_CALLS = ("zray.embedding", "zray.cli.replay", "zray.cli.state")
 # The creator of an actor needs its class.
 SHARD_CLASS = ("zray.keyed_actors", "zray.actors.keyed.shard")
 ACTORS_FORBIDDEN = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")

@@ -25,7 +25,7 @@ DURABLE = (
     Fault(
         "durable: damage is mistaken for a torn tail",
         "zray/store/durable_journal.py",
-        "if cells[END] < synced:",
+        "if cells[END] < live[_SYNCED] or seal.sequence < live[_SYNCED_COMMIT]:",
         "if False:",
         _JOURNAL + "test_damage_to_synced_records_raises_and_changes_nothing",
     ),

@@ -3,7 +3,7 @@
 handle.py           ActorHandle and ActorMethod
 special_methods.py  remote calls of special methods such as __len__
 durable.py          creates durable actors
-remote_durable.py   finds the durable directories of a remote driver in the cluster
+remote_durable.py   finds the durable directories of other machines
 delegation.py       tasks that act on behalf of a remote driver
 upgrade.py          zray.upgrade()
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from zray.actor import remote_durable
 from zray.client.core_worker import CoreWorker
 from zray.host import durable_directory
 from zray.host.durable_placement import ClusterDirectory
@@ -22,12 +23,7 @@ def create(
     details: ActorSpec = shared_details.copy()
     name, namespace = details["name"] or "", details["namespace"] or ""
     if isinstance(options.durable, str):
-        directory, node = options.durable, runtime.connection.node
-        if isinstance(directory, ClusterDirectory):
-            spec = DurableSpec(str(directory), namespace, name, directory.token)
-            node = directory.node
-        else:
-            spec = durable_directory.prepare(os.path.expanduser(directory), namespace, name)
+        spec, node = _locate(runtime, options.durable, namespace, name)
         if details["where"] is None and options.isolation == "process":
             # A preference suffices, because a machine without the directory passes the actor on.
             details["where"] = ["DEFAULT", node, True, {}]
@@ -45,11 +41,31 @@ def create(
     return ref, route
 
 
+def _locate(
+    runtime: CoreWorker, directory: str, namespace: str, name: str
+) -> tuple[DurableSpec, bytes]:
+    """Return the spec of an actor, and a node that has its directory."""
+    connection = runtime.connection
+    if isinstance(directory, ClusterDirectory):
+        spec = DurableSpec(str(directory), namespace, name, directory.token)
+        return remote_durable.with_stored_namespace(spec), directory.node
+    spec = durable_directory.prepare(os.path.expanduser(directory), namespace, name)
+    stored = durable_directory.find_state(spec)
+    if connection.welcome["in_cluster"]:
+        # A user chooses the machine of a driver, but the scheduler chooses that of a task.
+        may_have_moved = stored is None and connection.role != "driver"
+        if may_have_moved and (found := remote_durable.find_elsewhere(directory, spec)):
+            return found
+        remote_durable.record_machine(directory, spec)
+    return stored or spec, connection.node
+
+
 def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:
     """Delete the state of an actor that has been killed, on whichever machine it is."""
-    if spec.directory and runtime.is_remote_driver:
-        from zray.actor import remote_durable
-
+    is_elsewhere = runtime.connection.welcome["in_cluster"] and not durable_directory.is_visible(
+        spec
+    )
+    if spec.directory and (runtime.is_remote_driver or is_elsewhere):
         remote_durable.delete_state(spec)
     else:
         runtime.actors.durable.delete_state(spec)

@@ -438,7 +438,7 @@ def restore_handle(
     data_only: bool = False,
     is_journaled: bool = False,
     has_order: bool = True,
-    durable: Sequence[str] | None = None,
+    durable: Sequence[Any] | None = None,
     served_name: Sequence[str] | None = None,
     *,
     is_current: bool = False,

@@ -1,7 +1,10 @@
-"""Finds, creates and deletes the `durable=` directories of a remote driver, through tasks.
+"""Finds, creates and deletes the `durable=` directories of other machines, through tasks.
 
-The place of a directory is recorded twice: in the GCS, for drivers on other machines, and in the
-driver's own directory of that name, for a cluster that has lost its tables.
+The place of a remote driver's directory is recorded twice: in the GCS, for drivers on other
+machines, and in the driver's own directory of that name, for a cluster that has lost its tables.
+
+A task or an actor means the directory on its own machine, unless another machine has the actor's
+state. The GCS records the machine of each actor, so that an absent machine is an error.
 """
 
 from __future__ import annotations
@@ -10,18 +13,26 @@ import logging
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from hashlib import blake2b
 from typing import Any
 
 from zray import errors
 from zray.client import global_state
 from zray.host import durable_directory, durable_site
-from zray.host.durable_placement import ClusterDirectory, Site, Survey, choose_site
+from zray.host.durable_placement import (
+    ClusterDirectory,
+    Site,
+    Survey,
+    choose_actor_site,
+    choose_site,
+)
 from zray.host.state_directory import machine_id
 from zray.options.placement import group_strategy
 from zray.options.table import ActorOptions, TaskOptions
 from zray.protocol import messages
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.labels import parse_selector
+from zray.protocol.packing import packb
 from zray.protocol.runtime_env import PRELOAD, parts_of
 from zray.protocol.specs import DurableSpec
 from zray.protocol.units import RESOURCE_UNITS
@@ -29,7 +40,7 @@ from zray.protocol.version import PYTHON
 from zray.remote_function import RemoteFunction
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-_NAMESPACE = "zray.durable"
+_NAMESPACE, _ACTORS_NAMESPACE = "zray.durable", "zray.durable.actors"
 _log = logging.getLogger("zray")
 
 
@@ -78,6 +89,54 @@ def _announce(name: str, site: Site, recorded: Site | None, *, has_state: bool) 
     action = "resumes the state" if has_state else "starts empty"
     loss = "" if recorded in (None, site) else f", because the earlier {recorded} is gone"
     _log.warning("zray: durable=%r %s in %s%s", name, action, site, loss)
+
+
+def with_stored_namespace(spec: DurableSpec) -> DurableSpec:
+    """Do as find_state() does on a machine that has the directory, or return `spec`."""
+    if durable_directory.is_visible(spec):
+        return durable_directory.find_state(spec) or spec
+    found, _silent = _ask(_nodes_by_preference(), _state_if_visible, spec)
+    return next(filter(None, found.values()), spec)
+
+
+def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | None:
+    """Return an actor's spec and node if another machine has its state in a directory `name`.
+
+    Raises:
+        DurabilityError: the state is on an absent machine, or several machines have one.
+    """
+    runtime, nodes = global_state.runtime(), _nodes_by_preference()
+    machines = {node: (row["NodeName"], row["NodeManagerAddress"]) for node, row in nodes.items()}
+    own = machines.get(runtime.connection.node.hex())
+    others = {node: row for node, row in nodes.items() if machines[node] != own}
+    surveys, silent = _ask(others, _survey, name, [spec.directory], spec)
+    data = runtime.rpc.request(messages.Kv("get", [_ACTORS_NAMESPACE, _actor_key(name, spec)]))
+    recorded = None if data is None else durable_site.unpack_site(data, "the GCS")
+    here = _site(spec.directory, spec.token)
+    site = choose_actor_site(name, [*surveys.values()], own=here, recorded=recorded, silent=silent)
+    if site is None:
+        for each in silent:
+            _log.warning("zray: actor %r starts empty, without an answer of %s", spec.name, each)
+        return None
+    _record_site(name, spec, site)
+    node = next(node for node in surveys if site in surveys[node].sites)
+    moved = spec._replace(directory=site.path, token=site.token)
+    return with_stored_namespace(moved), bytes.fromhex(node)
+
+
+def record_machine(name: str, spec: DurableSpec) -> None:
+    """Record in the GCS that this machine has an actor's state in the directory `name`."""
+    _record_site(name, spec, _site(spec.directory, spec.token))
+
+
+def _record_site(name: str, spec: DurableSpec, site: Site) -> None:
+    entry = [_ACTORS_NAMESPACE, _actor_key(name, spec), durable_site.pack_site(site), True]
+    global_state.runtime().rpc.request(messages.Kv("put", entry))
+
+
+def _actor_key(name: str, spec: DurableSpec) -> bytes:
+    fields = [os.fsencode(os.path.normpath(name)), spec.stable_namespace or "default", spec.name]
+    return blake2b(packb(fields), digest_size=16).digest()
 
 
 def delete_state(spec: DurableSpec) -> None:
@@ -186,11 +245,21 @@ def _path_here(name: str) -> str:
     return os.path.normpath(os.path.join(os.path.expanduser("~"), os.path.expanduser(name)))
 
 
-def _survey(name: str, paths: list[str]) -> Survey:
+def _state_if_visible(spec: DurableSpec) -> DurableSpec | None:
+    return durable_directory.find_state(spec) if durable_directory.is_visible(spec) else None
+
+
+def _has_state(path: str, token: str, actor: DurableSpec | None) -> bool:
+    if actor is None:
+        return durable_directory.has_state(path)
+    return durable_directory.find_state(actor._replace(directory=path, token=token)) is not None
+
+
+def _survey(name: str, paths: list[str], actor: DurableSpec | None = None) -> Survey:
     # Release 0.2 resolved the directory of a detached actor in the worker's current directory.
     has_copy = "working_dir" in parts_of(global_state.runtime().job.env_vars)
     sites = {
-        _site(path, token): durable_directory.has_state(path)
+        _site(path, token): _has_state(path, token, actor)
         for path in (*paths, _path_here(name), *([] if has_copy else [os.path.abspath(name)]))
         if (token := durable_directory.token_of(path))
     }

@@ -37,6 +37,9 @@ most implementations only when they run.
     options.py         The options that several commands share.
     replay.py          `replay`.
     restore.py         Restores or recovers GCS tables in a subprocess.
+    state.py           `state`: lists and verifies durable state.
+    state_files.py     Reads a durable directory without changing it.
+    state_salvage.py   Copies the last good state to a new directory.
     status.py          `status` and `why`.
 """
 

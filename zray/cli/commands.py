@@ -341,6 +341,44 @@ def replay(
 @app.command(
     epilog="""Examples:
 
+    zray-node state runs/7
+    zray-node state runs/7 --verify
+    zray-node state runs/7 --salvage runs/8 --last-checkpoint learner
+"""
+)
+def state(
+    directory: Annotated[
+        str, typer.Argument(metavar="DIR", help="The directory of `durable=`, or that of a node.")
+    ],
+    verify: Annotated[
+        bool, typer.Option("--verify", help="Check every checksum. Damage gives exit code 1.")
+    ] = False,
+    salvage: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NEW_DIR",
+            help="Copy the last good state to a new directory, and report what is lost.",
+        ),
+    ] = None,
+    last_checkpoint: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --salvage, drop this actor's calls after its last checkpoint. Repeatable.",
+        ),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """List, verify or salvage the state of durable actors, without running their code."""
+    from zray.cli import state
+
+    request = state.StateRequest(verify, salvage, last_checkpoint or [])
+    raise typer.Exit(state.run(directory, request, as_json=as_json))
+
+
+@app.command(
+    epilog="""Examples:
+
     zray-node why 8edf55e9d7c08b5400000000000001af
     zray-node why 8edf55e9d7c0:1af
     zray-node why my-actor --json

@@ -10,7 +10,7 @@ PANELS = {
     "Nodes and clusters": ("start", "stop", "drain", "autoscale", "launch", "gcs", "delete-state"),
     "Programs": ("run", "wait", "cancel", "alias", "gateway", "kill"),
     "Monitoring": ("status", "list", "logs", "dashboard"),
-    "Diagnostics": ("why", "lineage", "debug", "replay", "doctor", "bench"),
+    "Diagnostics": ("why", "lineage", "debug", "replay", "state", "doctor", "bench"),
     "Security": ("keygen", "keys"),
 }
 """The headings of `zray-node --help` and their commands, in display order."""

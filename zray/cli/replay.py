@@ -46,8 +46,9 @@ def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
     """Replay an actor's calls. Return 1 if a result differs from the recorded one, else 0."""
     sys.path.append(os.getcwd())  # The actor's class may come from a module of its program.
     if os.path.isfile(actor):
-        is_durable = _is_durable_journal(actor)
-        return (_replay_durable if is_durable else _replay_file)(actor, request)
+        from zray.store.journal_files import is_durable
+
+        return (_replay_durable if is_durable(actor) else _replay_file)(actor, request)
     import zray
     from zray.client import global_state
     from zray.serialization import functions
@@ -132,13 +133,6 @@ def _export(
         file.write(packb({_KEY: _FORMAT, "actor": actor_id, "code": code, "records": records}))
     print(f"{path} has {len(records)} records and their classes: zray-node replay {path}")
     return 0
-
-
-def _is_durable_journal(path: str) -> bool:
-    from zray.store.journal import DURABLE_MAGIC
-
-    with open(path, "rb") as file:
-        return file.read(len(DURABLE_MAGIC)) == DURABLE_MAGIC
 
 
 def _replay_durable(path: str, request: ReplayRequest) -> int:

@@ -198,7 +198,7 @@ class ActorClient:
         data_only: bool = False,
         is_journaled: bool = False,
         has_order: bool = True,
-        durable: Sequence[str] | None = None,
+        durable: Sequence[Any] | None = None,
         served_name: Sequence[str] | None = None,
         *,
         is_current: bool = False,

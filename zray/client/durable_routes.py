@@ -72,6 +72,8 @@ class DurableRoutes:
         spec = route.durable
         assert spec is not None
         namespaces = {spec.namespace: None, spec.stable_namespace or self._job.namespace: None}
+        if spec.directory and spec.stable_namespace == "default":
+            namespaces[self._job.namespace] = None  # init() resumes the state of embed().
         for namespace in namespaces:
             with self._reply_holder() as holder:
                 reply = self._client.rpc.request(messages.NamedActor(spec.name, namespace, holder))

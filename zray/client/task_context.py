@@ -12,6 +12,8 @@ from zray.protocol.specs import DurableSpec
 if TYPE_CHECKING:
     import asyncio
 
+    from zray.store.journal_reader import DatabaseAnchor
+
 
 class ExecutionInfo:
     """The facts that all executions of one task class or actor share."""
@@ -20,6 +22,7 @@ class ExecutionInfo:
         "actor_id",
         "actor_name",
         "class_name",
+        "database",
         "durable",
         "gpus",
         "group",
@@ -53,6 +56,8 @@ class ExecutionInfo:
         self.pending_calls_max = -1
         self.durable: DurableSpec | None = None
         self.journal_path = ""
+        self.database: DatabaseAnchor
+        """Only an actor with a journal has this attribute."""
 
     @property
     def identity(self) -> bytes:

@@ -3,7 +3,9 @@
 archives.py           Packs directories and modules into reproducible zip files.
 backup_file.py        The file format of a GCS backup.
 durable_directory.py  The permissions, file names and locks of a `durable=` directory.
-durable_placement.py  Decides which machine has the `durable=` directory of a remote driver.
+durable_files.py      Verifies the files of a durable actor, and opens its journal.
+durable_manifest.py   The manifest of a `durable=` directory.
+durable_placement.py  Decides which machine has the `durable=` directory of a remote creator.
 durable_site.py       The stored record of that decision.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.

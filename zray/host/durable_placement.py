@@ -1,4 +1,4 @@
-"""Decides which machine's directory a remote driver means by `durable="DIR"`.
+"""Decides which machine's directory a remote driver or a task means by `durable="DIR"`.
 
 A remote driver's machine runs no actors, so the directory is on a machine of the cluster. A later
 run must find that same directory, or fail: it must not begin a new one because a machine is absent.
@@ -35,7 +35,7 @@ class Survey(NamedTuple):
     machine_id: str
     python: str
     sites: Mapping[Site, bool]
-    """Whether each directory holds the state of any actor."""
+    """Whether each directory holds the state of any actor, or of the one that was asked for."""
 
 
 class ClusterDirectory(str):
@@ -95,6 +95,27 @@ def choose_site(
         places = " and ".join(map(str, used.values()))
         raise _error(name, f"{places} hold different states. Rename all but one")
     return next(iter(used.values()), None)
+
+
+def choose_actor_site(
+    name: str, surveys: Sequence[Survey], *, own: Site, recorded: Site | None, silent: Sequence[str]
+) -> Site | None:
+    """Return the directory with an actor's state, or None if the actor may start in `own`.
+
+    `own` is on the machine of the task that creates the actor, and has no state of it. The other
+    arguments and the errors are those of choose_site().
+    """
+    holders = [
+        each._replace(sites={site: True for site, has_state in each.sites.items() if has_state})
+        for each in surveys
+    ]
+    if recorded is not None and (recorded.is_on(own) or recorded.token == own.token):
+        recorded = None  # The state has been deleted.
+    is_absent = recorded is not None and not any(map(recorded.is_on, surveys))
+    suspects = silent if is_absent else ()
+    return choose_site(
+        name, holders, own=None, own_has_state=False, recorded=recorded, silent=suspects
+    )
 
 
 def _error(name: str, reason: str) -> DurabilityError:

@@ -27,7 +27,7 @@ from zray.store.journal_files import is_open
 _EXIT_WAIT_S = 3.0
 """A worker that was just killed may need a moment to exit."""
 _POLL_S = 0.01
-_ID_FILE = "journals.id"
+ID_FILE = "journals.id"
 _CODE_SUFFIX = ".code"
 _LINKED_SUFFIXES = ("", _CODE_SUFFIX, ".keys")
 
@@ -62,7 +62,7 @@ class JournalStore:
                 self._load_manifest(os.path.join(self.directory, name))
 
     def _load_id(self) -> str:
-        path = os.path.join(self.directory, _ID_FILE)
+        path = os.path.join(self.directory, ID_FILE)
         with contextlib.suppress(FileNotFoundError), open(path) as file:
             return file.read()
         new_id = os.urandom(16).hex()

@@ -73,10 +73,14 @@ class DurableSpec(NamedTuple):
     name: str
     token: str
     """The directory's random id. Another machine may have another directory of the same name."""
+    stored_namespace: str | None = None
+    """The other default namespace, if the directory has the actor's state under that one."""
 
     @property
     def stable_namespace(self) -> str:
         """The namespace, or "" for that of a job which named none. Each run has a new one."""
+        if self.stored_namespace is not None:
+            return self.stored_namespace
         return "" if is_anonymous(self.namespace) and self.directory else self.namespace
 
     @property
@@ -162,7 +166,7 @@ HandleSpec = TypedDict(
         "concurrency": int,
         "methods": Mapping[str, Sequence[Any]],  # Rows of MethodSpec.
         "pending": int,  # max_pending_calls.
-        "durable": NotRequired[Sequence[str] | None],  # A row of DurableSpec.
+        "durable": NotRequired[Sequence[Any] | None],  # A row of DurableSpec.
         "data_only": NotRequired[bool],
     },
 )
@@ -250,7 +254,7 @@ class _ActorRequirements(Struct):
     learns: _AutoResources = []
     pins: list[ObjectId] = []
     load_failures: Count = 0
-    durable: tuple[str, str, str, str] | None = None
+    durable: DurableSpec | None = None
     restart_policy: tuple[Integer, Seconds | None, Seconds, Seconds, bytes] | None = None
     creator: ObjectId = b""
     data_only: bool = False

@@ -8,6 +8,7 @@ This package provides access to the bytes. The node decides which process may us
     client_locks.py         File locks that protect the extents which a disconnected client reads.
     cow_mapping.py          Copy-on-write mappings of the segment.
     durable_journal.py      A journal that survives a power cut.
+    lmdb_pages.py           Checksums and reads the pages of a key database without LMDB.
     fallback_allocation.py  Extents on disk, for objects that do not fit into the segment.
     journal.py              The journal file of a recoverable actor.
     journal_files.py        The inspection and replication of journal files.

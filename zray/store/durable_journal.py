@@ -1,4 +1,4 @@
-"""A journal that survives a power cut. It is format 2 of journal.py, which adds *seals*.
+"""A journal that survives a power cut. It is format 3 of journal.py, which adds *seals*.
 
 The kernel writes dirty pages in any order, so after a power cut the first page may describe records
 that never reached the disk. A seal is a checksummed copy of the cells. sync() writes one and then
@@ -7,12 +7,17 @@ can therefore tear only the newer seal and the records that it added.
 
     cell 9          SYNCED: the end offset of the last completed sync. It may lag, but never leads.
     cells 10, 11    The boot in which the file was last opened, or zeros after a failed sync.
+    cell 12         The sequence number of the last completed sync. It lags as SYNCED does.
     bytes 1024, 2048   The slots: a CRC-32, a sequence number, cells 0 to 8 and the checksum ring.
+    byte 3072       The stamp of a directory's manifest with a CRC-32, or zeros.
 
-Opening takes the first of these whose records are all intact: the live cells if the machine has not
-rebooted, the newer seal, and the older seal. Anything after that point is a torn tail on which no
-reply has depended, and is cut off. If that point lies before SYNCED, acknowledged records are
-damaged. The open then fails and writes nothing.
+Opening takes the newer seal whose records are all intact. If the machine has not rebooted, the live
+cells may add to that seal, but they have no checksum and can never take anything away. Anything
+after that point is a torn tail on which no reply has depended, and is cut off. If that point lies
+before the last completed sync, acknowledged records are damaged. The open then fails and writes
+nothing.
+
+Format 2 has zeros in cell 12 and in the stamp, so opening migrates it by writing the magic number.
 """
 
 from __future__ import annotations
@@ -22,13 +27,16 @@ import struct
 import threading
 import zlib
 from collections.abc import Callable, Iterator
+from typing import NamedTuple, Protocol
 
 from .journal import (
     DIGESTS,
     DIGESTS_MAX,
     DONE,
     DURABLE_MAGIC,
+    DURABLE_MAGICS,
     END,
+    FILE_ID,
     PAGE_BYTES,
     RUNNING,
     START,
@@ -38,8 +46,11 @@ from .journal import (
     read_records,
 )
 from .journal_files import JournalPart, stage_part
+from .journal_reader import CHECKPOINT, DatabaseVersion, unpack_checkpoint
 
-_SYNCED, _BOOT = 9, 10
+_SYNCED, _BOOT, _SYNCED_COMMIT = 9, 10, 12
+_STAMP = struct.Struct("<16sQ")
+_STAMP_BYTES = slice(3072, 3072 + 4 + _STAMP.size)
 _SLOTS = (1024, 2048)
 _SLOT_HEADER = struct.Struct("<IQ")
 _CELLS = slice(0, 8 * _SYNCED)
@@ -58,11 +69,66 @@ def boot_id() -> bytes:
         return b""
 
 
+class Stamp(NamedTuple):
+    """Ties a journal to its entry in a manifest (zray/host/durable_manifest.py)."""
+
+    owner: bytes = b""
+    epoch: int = 0
+
+
+class Witness(Protocol):
+    """Remembers a journal's commits in another file, so that a stale journal is recognized."""
+
+    stamp: Stamp
+
+    def record(self, commit: int) -> None:
+        """Take the sequence number of a commit that is on the disk."""
+
+    def close(self) -> None:
+        """Release all descriptors until the next commit."""
+
+
+class Seal(NamedTuple):
+    """The cells and the checksum ring of one commit."""
+
+    sequence: int
+    data: bytes
+
+    @property
+    def cells(self) -> memoryview:
+        return memoryview(self.data[_CELLS]).cast("Q")
+
+    @property
+    def ring(self) -> memoryview:
+        return memoryview(self.data[_CELLS.stop :]).cast("Q")
+
+
+class IntactJournal(NamedTuple):
+    """The state in which a journal will open."""
+
+    seal: Seal
+    checkpoint: bytes | memoryview | None
+    """The last CHECKPOINT record."""
+
+    @property
+    def database(self) -> DatabaseVersion | None:
+        """The version of the key database that the last checkpoint names."""
+        if self.checkpoint is None:
+            return None
+        checkpoint, _state = unpack_checkpoint(self.checkpoint)
+        return checkpoint.database_version
+
+    @property
+    def commit(self) -> int:
+        return self.seal.sequence
+
+
 class DurableJournal(Journal):
     """Opens or creates a durable journal. The caller must hold its lock.
 
     Args:
         sync_directory: makes a rename in the journal's directory durable.
+        intact: the result of verify_journal(), if the caller has it already.
 
     Raises:
         DamagedJournalError: records that were synced are damaged or missing.
@@ -71,18 +137,26 @@ class DurableJournal(Journal):
 
     magic = DURABLE_MAGIC
 
-    def __init__(self, path: str, sync_directory: Callable[[], None]) -> None:
-        self._sync_directory = sync_directory
+    def __init__(
+        self,
+        path: str,
+        sync_directory: Callable[[], None],
+        *,
+        intact: IntactJournal | None = None,
+        witness: Witness | None = None,
+    ) -> None:
+        self._sync_directory, self._witness = sync_directory, witness
         self._lock = threading.RLock()
         """Any thread that sends a message may sync, while the actor's thread replaces the file."""
         self._sequence = 0
         self._synced = (0, 0, 0)
         self._failure: OSError | None = None
         if os.path.lexists(path):
-            self._sequence = _cut_torn_tail(path)
+            self._sequence = _cut_torn_tail(path, (intact or verify_journal(path)).seal)
             super().__init__(path, create=False)
             self._begin()
             sync_directory()  # A node may have renamed the file into place.
+            self._report_commit()
             return
         # A journal appears under its name only when it is complete.
         super().__init__(f"{path}.new", create=True)
@@ -91,6 +165,8 @@ class DurableJournal(Journal):
 
     def _begin(self) -> None:
         self.cells.cast("B")[_BOOT_BYTES] = boot_id().ljust(16, b"\0")
+        if self._witness is not None:
+            self.cells.cast("B")[_STAMP_BYTES] = _with_checksum(_STAMP.pack(*self._witness.stamp))
         for _at in _SLOTS:  # No slot may keep a seal whose records were cut off.
             self._seal()
 
@@ -107,6 +183,12 @@ class DurableJournal(Journal):
                 cells = self.cells
                 if self._synced != (cells[END], cells[DONE], cells[RUNNING]):
                     self._seal()
+                    self._report_commit()
+
+    def _report_commit(self) -> None:
+        """Tell the witness of the last seal. The file must have the journal's name on the disk."""
+        if self._witness is not None:
+            self._witness.record(self._sequence)
 
     def _seal(self) -> None:
         page = self.cells.cast("B")
@@ -123,7 +205,7 @@ class DurableJournal(Journal):
             raise
         cells = memoryview(snapshot).cast("Q")
         self._synced = cells[END], cells[DONE], cells[RUNNING]
-        self.cells[_SYNCED] = cells[END]
+        self.cells[_SYNCED], self.cells[_SYNCED_COMMIT] = cells[END], self._sequence
 
     def begin_new_file(self, nbytes: int) -> bool:
         with self._lock:
@@ -139,9 +221,15 @@ class DurableJournal(Journal):
             self._begin()
             super()._replace_file(partial)
             self._sync_directory()
+            self._report_commit()
         except OSError as error:
             self._failure = error
             raise
+
+    def close(self) -> None:
+        super().close()
+        if self._witness is not None:
+            self._witness.close()
 
     def suspend(self) -> None:
         with self._lock:
@@ -155,8 +243,11 @@ class DurableJournal(Journal):
 
 def _slot(sequence: int, page: bytes) -> bytes:
     """Return the seal of a first page."""
-    sealed = sequence.to_bytes(8, "little") + page[_CELLS] + page[_RING]
-    return zlib.crc32(sealed).to_bytes(4, "little") + sealed
+    return _with_checksum(sequence.to_bytes(8, "little") + page[_CELLS] + page[_RING])
+
+
+def _with_checksum(data: bytes) -> bytes:
+    return zlib.crc32(data).to_bytes(4, "little") + data
 
 
 def stage_durable_part(path: str, part: JournalPart) -> str:
@@ -172,8 +263,9 @@ def stage_durable_part(path: str, part: JournalPart) -> str:
     page = bytearray(part.page)
     page[8 * _SYNCED : 8 * _BOOT] = previous[8 * _SYNCED : 8 * _BOOT]
     page[_BOOT_BYTES] = boot_id().ljust(16, b"\0")
+    struct.pack_into("=Q", page, 8 * _SYNCED_COMMIT, 0)  # The primary numbers its own seals.
     page[_SLOTS[0] :] = previous[_SLOTS[0] :]
-    sequence = max((number for number, _sealed in _seals(previous)), default=0) + 1
+    sequence = _last_sequence(previous) + 1
     slot, at = _slot(sequence, part.page), _SLOTS[sequence % 2]
     page[at : at + len(slot)] = slot
     fields = (part.file, part.is_first, part.begin, part.data, bytes(page))
@@ -204,49 +296,94 @@ def is_from_this_boot(path: str) -> bool:
         return file.read(PAGE_BYTES)[_BOOT_BYTES] == boot_id() != b""
 
 
-def _cut_torn_tail(path: str) -> int:
-    """Reset a journal to its last intact state, and return the highest sequence number."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+def read_stamp(path: str) -> Stamp:
+    """Return a journal's stamp, which is empty if it has none. Raises DamagedJournalError."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            data = file.read(PAGE_BYTES)[_STAMP_BYTES]
+    except FileNotFoundError:
+        return Stamp()
+    if not any(data):
+        return Stamp()
+    if data != _with_checksum(data[4:]):
+        raise DamagedJournalError(f"{path} is damaged in its first page")
+    return Stamp(*_STAMP.unpack(data[4:]))
+
+
+def verify_journal(path: str) -> IntactJournal:
+    """Find a journal's last intact state, and write nothing.
+
+    Raises:
+        DamagedJournalError: records that were synced are damaged or missing.
+    """
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         page = os.pread(descriptor, PAGE_BYTES, 0)
         is_same_boot = page[_BOOT_BYTES] == boot_id() != b""
         if not is_same_boot:
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             page = os.pread(descriptor, PAGE_BYTES, 0)
-        if len(page) < PAGE_BYTES or not page.startswith(DURABLE_MAGIC):
+        if len(page) < PAGE_BYTES:
+            raise DamagedJournalError(f"{path} is shortened: it has only {len(page)} bytes")
+        if not page.startswith(DURABLE_MAGICS):
             raise DamagedJournalError(f"{path} is damaged, or was written by a later release")
-        seals = sorted(_seals(page), reverse=True)
-        live = [page[_CELLS] + page[_RING]] if is_same_boot else []
-        candidates = [*live, *(sealed for _sequence, sealed in seals)]
-        sealed = _first_intact(path, descriptor, candidates, memoryview(page).cast("Q")[_SYNCED])
-        os.pwrite(descriptor, sealed[_CELLS], 0)
-        os.pwrite(descriptor, sealed[_CELLS.stop :], _RING.start)
-        # Stale records after the end could otherwise pass for those of a later, torn commit.
-        os.ftruncate(descriptor, memoryview(sealed).cast("Q")[END])
-        return max((sequence for sequence, _sealed in seals), default=0)
+        seals = sorted(read_seals(page), reverse=True)
+        live = _extended(seals[0], page) if seals and is_same_boot else []
+        return _first_intact(path, descriptor, [*live, *seals], memoryview(page).cast("Q"))
     finally:
         os.close(descriptor)
 
 
-def _seals(page: bytes) -> Iterator[tuple[int, bytes]]:
+def _extended(seal: Seal, page: bytes) -> list[Seal]:
+    """Return a seal with the progress of the live cells, unless those are behind it."""
+    live, sealed = memoryview(bytearray(page)).cast("Q"), seal.cells
+    if live[END] < sealed[END] or live[DONE] < sealed[DONE]:
+        return []
+    live[START], live[FILE_ID] = sealed[START], sealed[FILE_ID]
+    for call in range(live[DONE] - DIGESTS_MAX + 1, sealed[DONE] + 1):
+        live[DIGESTS + call % DIGESTS_MAX] = seal.ring[call % DIGESTS_MAX]
+    merged = live.tobytes()
+    return [Seal(seal.sequence, merged[_CELLS] + merged[_RING])]
+
+
+def _first_intact(path: str, descriptor: int, seals: list[Seal], live: memoryview) -> IntactJournal:
+    damage = DamagedJournalError(f"{path} is damaged in its first page")
+    for seal in seals:
+        cells, last = seal.cells, None
+        if cells[END] < live[_SYNCED] or seal.sequence < live[_SYNCED_COMMIT]:
+            break
+        try:
+            for kind, data in read_records(path, descriptor, cells[START], cells[END]):
+                if kind == CHECKPOINT:
+                    last = data
+        except DamagedJournalError as error:
+            damage = error
+        else:
+            return IntactJournal(seal, last)
+    raise damage
+
+
+def _cut_torn_tail(path: str, seal: Seal) -> int:
+    """Reset a journal to an intact state, and return the highest sequence number."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+    try:
+        os.pwrite(descriptor, DURABLE_MAGIC + seal.cells[START:].tobytes(), 0)
+        os.pwrite(descriptor, seal.ring, _RING.start)
+        # Stale records after the end could otherwise pass for those of a later, torn commit.
+        os.ftruncate(descriptor, seal.cells[END])
+        return _last_sequence(os.pread(descriptor, PAGE_BYTES, 0))
+    finally:
+        os.close(descriptor)
+
+
+def read_seals(page: bytes) -> Iterator[Seal]:
+    """Yield the seals of a first page whose checksums are right."""
     for at in _SLOTS:
         checksum, sequence = _SLOT_HEADER.unpack_from(page, at)
         end = at + _SLOT_HEADER.size + _SEALED_BYTES
         if zlib.crc32(page[at + 4 : end]) == checksum:
-            yield sequence, page[at + _SLOT_HEADER.size : end]
+            yield Seal(sequence, page[at + _SLOT_HEADER.size : end])
 
 
-def _first_intact(path: str, descriptor: int, candidates: list[bytes], synced: int) -> bytes:
-    damage = DamagedJournalError(f"{path} is damaged in its first page")
-    for sealed in candidates:
-        cells = memoryview(sealed).cast("Q")
-        if cells[END] < synced:
-            break
-        try:
-            for _record in read_records(path, descriptor, cells[START], cells[END]):
-                pass
-        except DamagedJournalError as error:
-            damage = error
-        else:
-            return sealed
-    raise damage
+def _last_sequence(page: bytes) -> int:
+    return max((seal.sequence for seal in read_seals(page)), default=0)

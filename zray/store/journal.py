@@ -45,8 +45,12 @@ from zray.host.syscalls import copy_file_range
 from zray.protocol.ids import ActorId
 
 _MAGIC = b"zrjrnl\x00\x01"
-DURABLE_MAGIC = b"zrjrnl\x00\x02"
+DURABLE_MAGIC = b"zrjrnl\x00\x03"
 """The last byte is the format version."""
+DURABLE_MAGICS = (b"zrjrnl\x00\x02", DURABLE_MAGIC)
+"""The durable formats that this release reads."""
+DATABASE_SUFFIX = ".keys"
+"""A shard of KeyedActors has such a file beside its journal."""
 PAGE_BYTES = mmap.PAGESIZE
 MANIFEST_SUFFIX = ".manifest"
 """A journal with such a file beside it outlives its node (zray/host/journal_store.py)."""
@@ -73,7 +77,11 @@ DIGESTS, DIGESTS_MAX = 64, 64
 """The first cell and the size of the ring of outcome checksums that are in no record yet."""
 
 
-class DamagedJournalError(InternalError):
+class DamagedFileError(InternalError):
+    """A file with an actor's state is missing, shortened, stale or altered."""
+
+
+class DamagedJournalError(DamagedFileError):
     """The journal is corrupt, so no record from this point on can be trusted."""
 
 
@@ -85,7 +93,7 @@ def journal_path(directory: str, actor: ActorId) -> str:
 def remove_journal(directory: str, actor: ActorId) -> None:
     """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
-    keys = (f"{path}.keys", f"{path}.keys-lock")  # The database of a shard of KeyedActors.
+    keys = (path + DATABASE_SUFFIX, f"{path}{DATABASE_SUFFIX}.new")
     for each in (path, _compacted_path(path), partial_path(path), *keys):
         with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
@@ -387,7 +395,7 @@ def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[R
     """
     with open(path, "rb") as file:
         header = file.read(PAGE_BYTES)
-        if header[: len(_MAGIC)] not in (_MAGIC, DURABLE_MAGIC):
+        if header[: len(_MAGIC)] not in (_MAGIC, *DURABLE_MAGICS):
             raise DamagedJournalError(f"{path} is not a journal of this release")
         start, end = struct.unpack_from("=QQ", header, 8 * START)
         yield from read_records(path, file.fileno(), PAGE_BYTES if whole else start, end, kind=kind)

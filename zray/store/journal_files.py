@@ -16,7 +16,7 @@ import struct
 from msgspec import Struct
 
 from .journal import (
-    DURABLE_MAGIC,
+    DURABLE_MAGICS,
     END,
     FILE_ID,
     PAGE_BYTES,
@@ -41,7 +41,7 @@ def is_open(path: str) -> bool:
 def is_durable(path: str) -> bool:
     """Return whether a journal has the durable format."""
     with open(path, "rb", buffering=0) as file:
-        return file.read(len(DURABLE_MAGIC)) == DURABLE_MAGIC
+        return file.read(PAGE_BYTES).startswith(DURABLE_MAGICS)
 
 
 def drop_partial(path: str) -> None:

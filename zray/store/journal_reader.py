@@ -82,6 +82,27 @@ class Origin(NamedTuple):
     """Whether this is an earlier run's code, which the class of the actor's creator replaces."""
 
 
+class DatabaseVersion(NamedTuple):
+    """One generation of a shard's key database (lmdb_pages.py)."""
+
+    generation: int
+    checksum: int
+    rows: int
+
+
+class DatabaseAnchor:
+    """What an actor's next checkpoint will record about its keys. Only a shard has any."""
+
+    def __init__(self, version: DatabaseVersion | None = None) -> None:
+        self.version = version
+        self.key_count: int | None = None
+        self.is_verified = False
+        """Whether the file was verified with the journal, which spares its first open that work."""
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        self.version, self.key_count = checkpoint.database_version, checkpoint.key_count
+
+
 class Checkpoint(NamedTuple):
     """The fields of a CHECKPOINT before its state."""
 
@@ -100,6 +121,14 @@ class Checkpoint(NamedTuple):
     """The tasks and calls that had no outcome yet (actors/replay/pending_refs.py)."""
     timers: Any = ()
     """The actor's timers (actors/replay/timer_table.py)."""
+    database: Any = None
+    """A row of DatabaseVersion, if the actor is a shard of KeyedActors."""
+    key_count: int | None = None
+    """The number of a shard's keys, in the database or in the state."""
+
+    @property
+    def database_version(self) -> DatabaseVersion | None:
+        return None if self.database is None else DatabaseVersion(*self.database)
 
     def header(self) -> bytes:
         """Return the start of the record."""
@@ -107,12 +136,12 @@ class Checkpoint(NamedTuple):
         return bytes([_FORMAT]) + len(packed).to_bytes(8, "big") + packed
 
 
-def _unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
+def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
     if data[0] in (_OUT_OF_BAND_0_1, _FORMAT):
         end = 9 + int.from_bytes(data[1:9], "big")
         return Checkpoint(*unpackb(data[9:end], strict_map_key=False)), data[end:]
     *fields, state, is_final = unpackb(data, strict_map_key=False)
-    return Checkpoint._make((*fields, is_final, None, (), ())), state
+    return Checkpoint(*[*fields, is_final]), state
 
 
 class JournaledCall:
@@ -196,7 +225,7 @@ class JournalContents:
 
     def _add(self, kind: int, data: bytes | memoryview) -> None:
         if kind == CHECKPOINT:
-            self._read_checkpoint(*_unpack_checkpoint(data))
+            self._read_checkpoint(*unpack_checkpoint(data))
         elif kind == OBJECT:
             self.objects[bytes(data[:OBJECT_ID_BYTES])] = data[OBJECT_ID_BYTES:]
         elif kind in (DEDUP_UPDATE, DEDUP_SNAPSHOT):

@@ -1,0 +1,238 @@
+"""Checksums and reads the pages of an LMDB file without LMDB, which trusts every byte that it maps.
+
+A damaged page can make LMDB miss a key or crash its process. A key database is therefore verified
+before LMDB opens it, against the checksum that its journal's checkpoint has.
+
+LMDB uses shadow paging. A commit writes only free pages, and then one of two meta pages, so the
+previous generation stays intact. The checksum of a generation is the sum of the CRC-32s of its meta
+page and of all pages that are not on its free list. After a commit, the difference between the two
+free lists gives the pages to add and to subtract.
+
+This module reads data version 1 of LMDB on 64-bit machines. It uses pread(), so a short file cannot
+cause SIGBUS.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+from zlib import crc32
+
+from .journal import DamagedFileError
+from .journal_reader import DatabaseVersion
+
+PAGE_BYTES = min(mmap.PAGESIZE, 32 << 10)
+_META = struct.Struct("=16xII16x40xQ32xQQQQ")
+"""Magic, data version, the free list's root, the table's rows and root, last page, generation."""
+_MAGIC, _DATA_VERSION, _META_PAGES = 0xBEEFC0DE, 1, 2
+_PAGE_HEADER = struct.Struct("=Q2xHH2x")
+"""The page's number, its flags, and the end of its array of node offsets."""
+_NODE = struct.Struct("=IHH")
+"""The value's size, flags, and the key's size. In a branch, the first two are a page number."""
+_WORD = struct.Struct("=Q")
+_BRANCH, _LEAF, _OVERFLOW_NODE = 1, 2, 1
+_NO_PAGE = 2**64 - 1
+_READ_PAGES = 64
+
+Row = tuple[bytes, bytes]
+
+
+class KeyRange(NamedTuple):
+    """The keys from `low` up to, but without, `high`."""
+
+    low: bytes = b""
+    high: bytes = b"\xff" * 512
+
+
+class Meta(NamedTuple):
+    """A meta page, which describes one generation."""
+
+    free_root: int
+    rows: int
+    root: int
+    last_page: int
+    generation: int
+    data: bytes
+
+
+class PageFile:
+    """An LMDB file that is open for reading. All methods raise DamagedFileError or OSError."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        try:
+            self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+        except FileNotFoundError:
+            raise DamagedFileError(f"{path} is missing") from None
+        self._size = 0
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def last_change(self) -> tuple[int, int]:
+        """Return a value that changes when any process writes to the file."""
+        status = os.fstat(self._descriptor)
+        return status.st_size, status.st_mtime_ns
+
+    def _read(self, at: int, nbytes: int) -> bytes:
+        if at + nbytes > self._size:
+            self._size = os.fstat(self._descriptor).st_size
+        data = b""
+        while len(data) < nbytes:
+            is_inside = at + nbytes <= self._size
+            part = is_inside and os.pread(self._descriptor, nbytes - len(data), at + len(data))
+            if not part:
+                raise DamagedFileError(
+                    f"{self.path} is shortened or damaged: it ends before byte {at + nbytes}"
+                )
+            data += part
+        return data
+
+    def _damaged(self, page: int) -> DamagedFileError:
+        return DamagedFileError(f"{self.path} is damaged in page {page}")
+
+    # -- Generations -----------------------------------------------------------------------------
+
+    def meta_in(self, slot: int) -> Meta:
+        data = self._read(slot * PAGE_BYTES, _META.size)
+        magic, version, *fields = _META.unpack(data)
+        if (magic, version) != (_MAGIC, _DATA_VERSION):
+            raise self._damaged(slot)
+        return Meta._make((*fields, data))
+
+    def latest(self) -> Meta:
+        return max(map(self.meta_in, range(_META_PAGES)), key=lambda meta: meta.generation)
+
+    def meta_of(self, generation: int) -> Meta:
+        meta = self.meta_in(generation % _META_PAGES)
+        if meta.generation != generation:
+            state = "stale" if meta.generation < generation else "newer than its journal"
+            raise DamagedFileError(
+                f"{self.path} is {state}: it has generation {meta.generation}, and the journal"
+                f" names generation {generation}"
+            )
+        return meta
+
+    def roll_back_to(self, generation: int) -> None:
+        """Make LMDB open this generation, by replacing the other meta page with an older copy."""
+        slot, data = (generation + 1) % _META_PAGES, self.meta_of(generation).data
+        older = _WORD.pack(slot) + data[_WORD.size : -_WORD.size] + _WORD.pack(generation - 1)
+        with open(self.path, "r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), older, slot * PAGE_BYTES)
+
+    # -- Checksums -------------------------------------------------------------------------------
+
+    def verify(self, version: DatabaseVersion) -> None:
+        if self.version_of(self.meta_of(version.generation)) != version:
+            raise DamagedFileError(f"{self.path} is damaged: the checksum of its pages is wrong")
+
+    def version_of(self, meta: Meta) -> DatabaseVersion:
+        """Compute the version of a generation from all of its pages."""
+        checksum, first = crc32(meta.data), _META_PAGES
+        for end in (*sorted(self._free_pages(meta)), meta.last_page + 1):
+            for start in range(first, end, _READ_PAGES):
+                count = min(_READ_PAGES, end - start)
+                view = memoryview(self._read(start * PAGE_BYTES, count * PAGE_BYTES))
+                pages = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)]
+                checksum += sum(map(crc32, pages, range(start, end)))
+            first = end + 1
+        return DatabaseVersion(meta.generation, checksum, meta.rows)
+
+    def version_after(self, version: DatabaseVersion) -> DatabaseVersion:
+        """Compute the version of the commit after `version`, from the pages that it has changed."""
+        old, new = self.meta_of(version.generation), self.latest()
+        was_free, is_free = self._free_pages(old), self._free_pages(new)
+        was_free.update(range(old.last_page + 1, new.last_page + 1))
+        added = crc32(new.data) + self._checksum(was_free - is_free)
+        removed = crc32(old.data) + self._checksum(is_free - was_free)
+        return DatabaseVersion(new.generation, version.checksum + added - removed, new.rows)
+
+    def _checksum(self, pages: Iterable[int]) -> int:
+        descriptor = self._descriptor
+        return sum(crc32(os.pread(descriptor, PAGE_BYTES, at * PAGE_BYTES), at) for at in pages)
+
+    def _free_pages(self, meta: Meta) -> set[int]:
+        free: set[int] = set()
+        for _keys, rows in self.leaves(meta.free_root):
+            for _generation, value in rows:
+                if not value or len(value) % _WORD.size:
+                    raise self._damaged(meta.free_root)
+                words = memoryview(value).cast("Q")
+                free.update(words[1 : 1 + words[0]])
+        return free
+
+    # -- Rows ------------------------------------------------------------------------------------
+
+    def rows(self, meta: Meta) -> Iterator[Row]:
+        """Yield the rows of a generation, and check their order and their number."""
+        count, previous = 0, b""
+        for _keys, rows in self.leaves(meta.root):
+            for key, value in rows:
+                if key <= previous:
+                    raise DamagedFileError(f"{self.path} is damaged in the row {key!r}")
+                count, previous = count + 1, key
+                yield key, value
+        if count != meta.rows:
+            raise DamagedFileError(f"{self.path} is damaged: it has {count} of {meta.rows} rows")
+
+    def leaves(
+        self, root: int, on_damage: Callable[[KeyRange], None] | None = None
+    ) -> Iterator[tuple[KeyRange, list[Row]]]:
+        """Yield the rows of each leaf of a tree, in order.
+
+        Args:
+            on_damage: takes the keys of each unreadable subtree, which is then skipped.
+        """
+        stack, seen = [] if root == _NO_PAGE else [(root, KeyRange())], set[int]()
+        while stack:
+            number, keys = stack.pop()
+            try:
+                if number in seen:
+                    raise self._damaged(number)
+                seen.add(number)
+                children, rows = self._parse(number)
+            except DamagedFileError:
+                if on_damage is None:
+                    raise
+                on_damage(keys)
+                continue
+            high = keys.high
+            for position, (low, child) in reversed([*enumerate(children)]):
+                stack.append((child, KeyRange(low if position else keys.low, high)))
+                high = low
+            if rows:
+                yield keys, rows
+
+    def carve(self) -> Iterator[Row]:
+        """Yield the rows of every page that looks like a leaf, including the free pages."""
+        for number in range(_META_PAGES, os.fstat(self._descriptor).st_size // PAGE_BYTES):
+            with contextlib.suppress(DamagedFileError):
+                _children, rows = self._parse(number)
+                yield from rows
+
+    def _parse(self, number: int) -> tuple[list[tuple[bytes, int]], list[Row]]:
+        """Return the children of a branch page with their first keys, or the rows of a leaf."""
+        page = self._read(number * PAGE_BYTES, PAGE_BYTES)
+        own_number, kind, end = _PAGE_HEADER.unpack_from(page)
+        if own_number != number or kind not in (_BRANCH, _LEAF) or end % 2:
+            raise self._damaged(number)
+        children, rows = list[tuple[bytes, int]](), list[Row]()
+        try:
+            for node in memoryview(page)[_PAGE_HEADER.size : end].cast("H"):
+                nbytes, flags, key_bytes = _NODE.unpack_from(page, node)
+                at = node + _NODE.size + key_bytes
+                key = page[node + _NODE.size : at]
+                if kind == _BRANCH:
+                    children.append((key, nbytes | flags << 32))
+                elif flags == _OVERFLOW_NODE:
+                    (first,) = _WORD.unpack_from(page, at)
+                    rows.append((key, self._read(first * PAGE_BYTES + _PAGE_HEADER.size, nbytes)))
+                else:
+                    rows.append((key, page[at : at + nbytes]))
+        except struct.error:
+            raise self._damaged(number) from None
+        return children, rows
