@@ -39,6 +39,11 @@ class ActorCall(Struct, eq=False):
     retries: int = 0
     """The number of retries for retry_exceptions so far."""
 
+    def row(self) -> tuple[Any, ...]:
+        """Return the call as a journal has it."""
+        row = (self.client, self.number, self.method, self.returns, self.arguments)
+        return row if self.oldest is None else (*row, self.oldest)
+
 
 Delivery = list[ActorCall]
 """One or more consecutive calls from one caller to one incarnation."""

@@ -16,10 +16,12 @@ from typing import Any, Protocol
 from zray.client.core_worker import CoreWorker
 from zray.protocol.deadlines import local_time
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
+from zray.session.routes import ActorRoute
 from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task, load_failures
 from .generators import GeneratorRunner
+from .methods.early_ready import EarlyReady
 from .result_batcher import ResultBatcher
 from .telemetry.events import CoalescedSpan, EventReporter
 from .values import ValueIO
@@ -43,7 +45,9 @@ class Journaled(Protocol):
     def has_pending(self) -> bool:
         """Whether on_idle() may have to record more answers."""
 
-    def before_outgoing_call(self) -> None:
+    def before_outgoing_call(
+        self, route: ActorRoute, method: str | bytes, arguments: object
+    ) -> None:
         """Prepare for a call to another actor, which cannot be undone."""
 
     def on_sent(self, actor: bytes, number: int) -> None:
@@ -70,6 +74,7 @@ class ExecutionContext(ABC):
         self.dequeue_lock = threading.Lock()
         """Held while a thread moves calls from the queue to a mailbox, in a shared worker."""
         self.outbound = ResultBatcher(runtime)
+        self.early_ready = EarlyReady(self.outbound)
         self.events = EventReporter(runtime)
         self.values = ValueIO(runtime)
         self.values.on_error = self.events.record_error

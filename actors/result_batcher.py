@@ -238,7 +238,11 @@ class ResultBatcher:
 
     def begin_stream(self, client: bytes, number: int) -> None:
         """Start the flow control of a generator, or reset it for a retry."""
-        self._credit[(client, number)] = 0
+        self._credit[(client, number)] = min(0, self._credit.get((client, number), 0))
+
+    def abandon_stream(self, client: bytes, number: int) -> None:
+        """Record that the consumer of a generator has gone, even before that begins."""
+        self._credit[(client, number)] = -1
 
     def send_item(self, client: bytes, number: int, index: int, outcome: bytes) -> None:
         """Send one item at once, because its consumer may be waiting for it."""

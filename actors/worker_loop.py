@@ -449,6 +449,8 @@ class WorkerLoop(Worker):
             self._enqueue(
                 deliveries_of(sender, message.calls, message.incarnation, time.monotonic())
             )
+            if self.context.early_ready.actors:
+                self.context.early_ready.answer()
         elif isinstance(message, messages.Run):
             self._on_run(sender, message, payloads)
         elif isinstance(message, messages.StartActor):

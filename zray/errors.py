@@ -26,6 +26,7 @@ ZrayError
 │   │   ├── ActorDiedError
 │   │   │   ├── ActorPlacementGroupRemovedError
 │   │   │   └── ReplayError         a journaled actor cannot be recovered
+│   │   │       ├── CallRecoveryError one call cannot be repeated; the actor goes on
 │   │   │       └── DurabilityError a durable actor's files cannot be used
 │   │   ├── UpgradeError            zray.upgrade() has failed; the old class still runs
 │   │   └── ActorUnavailableError
@@ -449,6 +450,16 @@ class ReplayError(ActorDiedError):
 
     Who acts: the class's author. What to do: read `reason`. If the class's results depend on files,
     the network or datetime.now(), use recovery="state".
+    """
+
+
+class CallRecoveryError(ReplayError):
+    """A call keeps killing its worker, or has sent something else when it ran again.
+
+    Only this call has failed: unlike after any other ReplayError, the journaled actor goes on.
+
+    Who acts: the class's author. What to do: read `reason`, and check what the call has sent to
+    other actors, which is not undone.
     """
 
 

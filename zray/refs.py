@@ -119,8 +119,6 @@ class ObjectRef(Generic[T_co]):
         """Add the ref to ``refs``, the references contained in the value that is being pickled."""
         if self.client.connection.closed:
             self.client.connection.check_usable()
-        if self.client.session.timers:
-            self.client.session.on_passed(self.key)
         refs.append(self)
 
     def escape(self) -> bool:
@@ -132,8 +130,6 @@ class ObjectRef(Generic[T_co]):
         client = self.client
         if client.connection.closed:
             client.connection.check_usable()
-        if client.session.timers:
-            client.session.on_passed(self.key)
         if contained_refs.record(self):
             return True
         client.connection.refuse_reentry()

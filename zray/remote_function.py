@@ -327,6 +327,8 @@ class RemoteFunction(CalledWithOptions):
             deadline = None
             if self._timeout_s is not None or runtime.hooks.deadline is not None:
                 deadline = runtime.deadlines.new(self._timeout_s)
+            if runtime.hooks.recorder is not None:
+                runtime.hooks.recorder.before_output()
             number = runtime.tasks.submit(
                 task_class, call_args, kwargs, streaming=streaming, name=name, deadline=deadline
             )

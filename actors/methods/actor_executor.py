@@ -64,6 +64,9 @@ class ActorExecutor:
         self.creating: dict[ExecutionInfo, Instance] = {}
         """The actors whose __init__ or recovery is running."""
         self.dispatcher = Dispatcher(self.calls, self.incarnations, self._on_stopped)
+        context.early_ready.undelivered = lambda: (
+            self.incarnations.waiting() + context.queue.calls()
+        )
         self._self_waits = SelfWaits(self)
         self.threads = ThreadPools(self.dispatcher)
         self.loop: EventLoop | None = None

@@ -24,7 +24,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 def batch_of(members: list[ActorCall], method: str | bytes, *, is_logged: bool) -> ActorCall:
     """Return the batch of these calls. No caller's number is its own, so none can cancel it."""
     first = members[0]
-    rows = [(m.client, m.number, m.method, m.returns, m.arguments) for m in members]
+    rows = [each.row() for each in members]
     arguments = pickle.dumps(rows if is_logged else None, 5)
     if is_logged:  # A journal pins the stored objects among the entries of a record.
         stored = {key: at for m in members for key, at in stored_inputs(m.arguments).items()}

@@ -76,6 +76,8 @@ class CallExecutor:
         self.record_event = context.events.record
         self.reply: Reply = context.outbound.reply if reply is None else reply
         self._exits = exits
+        self.filter_items: Callable[[Any], Any] = lambda generator: generator
+        """A journal sees the items of a generator before they are sent."""
 
     def entered(self, running: Execution) -> _Entered:
         """Return a context manager that makes this the calling thread's execution."""
@@ -121,6 +123,7 @@ class CallExecutor:
                     if call.returns == 1:
                         break
                     if call.returns == STREAMING:
+                        value = self.filter_items(value)
                         value = self.context.streams.run_call(value, call, method.backlog)
                     elif call.returns > 1:
                         yielded = []

@@ -19,7 +19,7 @@ The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
@@ -109,12 +109,15 @@ class LateCalls:
 
     __slots__ = ("_accepted", "_prune_at")
 
-    def __init__(self) -> None:
-        self._accepted: set[int] = set()
+    def __init__(self, accepted: Iterable[int] = ()) -> None:
+        self._accepted = set(accepted)
         self._prune_at = _LATE_MIN
 
     def __contains__(self, number: int) -> bool:
         return number in self._accepted
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._accepted)
 
     @property
     def highest(self) -> int:
@@ -196,7 +199,7 @@ class Mailbox:
                     target.waiting[batch] = None
                     continue
             call = self.inbox.popleft()
-            if not self._admit(call):
+            if not self.admit(call):
                 return Skip(call, Reason.DUPLICATE)
             may_skip = call.is_cancelled or call.deadline or callers.early_cancels
             if may_skip and (reason := self._reason_to_skip(call, now)):
@@ -308,7 +311,7 @@ class Mailbox:
             return None if self._is_running(call) else _member(call, client, number)
         for call in self.inbox:
             if call.number == number and call.client == client:
-                return call if self._is_new(call) else None
+                return call if self.is_new(call) else None
         return None
 
     def find_running(self, client: bytes, number: int) -> ActorCall | None:
@@ -349,12 +352,21 @@ class Mailbox:
 
     # -- Admission -------------------------------------------------------------------------------
 
-    def _is_new(self, call: ActorCall) -> bool:
+    def late_numbers(self) -> list[tuple[bytes, list[int]]]:
+        """Return the admitted late calls of each caller, for a checkpoint."""
+        return [(client, [*late]) for client, late in self._late.items()] if self._late else []
+
+    def set_admitted(self, last_numbers: Mapping[bytes, int], late: Iterable[Any]) -> None:
+        """Replace the record of admitted calls with that of a checkpoint."""
+        self.last_numbers = dict(last_numbers)
+        self._late = {client: LateCalls(numbers) for client, numbers in late}
+
+    def is_new(self, call: ActorCall) -> bool:
         if call.oldest is not None:
             return call.number not in self._late.get(call.client, ())
         return call.number > self.last_numbers.get(call.client, 0)
 
-    def _admit(self, call: ActorCall) -> bool:
+    def admit(self, call: ActorCall, *, is_replayed: bool = False) -> bool:
         """Record the number of a call, and return False if it is a duplicate."""
         client, number = call.client, call.number
         if call.oldest is not None:
@@ -364,7 +376,7 @@ class Mailbox:
             self.last_numbers[client] = number
         else:
             return False
-        if client in (unanswered := self._callers.unanswered):
+        if client in (unanswered := self._callers.unanswered) and not is_replayed:
             unanswered[client][number] = None
         return True
 
@@ -415,16 +427,16 @@ class Mailbox:
         inbox, is_repeat = self.inbox, self.is_repeat
         if inbox[0].returns == BATCHED:  # An earlier incarnation has started it.
             for each in members_of(inbox[0]):
-                self._admit(each)
+                self.admit(each)
             return inbox.popleft()
         if policy is None or not policy.batch_size:
             self._due_len = self._batch_len = 0
             return None
         members, keys = list[ActorCall](), set[Any]()
-        while len(members) < self._due_len and self._is_new(call := inbox[0]):
+        while len(members) < self._due_len and self.is_new(call := inbox[0]):
             if is_repeat and (self._reason_to_skip(call, now) or is_repeat(call, keys)):
                 break
-            self._admit(call)
+            self.admit(call)
             members.append(inbox.popleft())
         self._due_len -= len(members) or 1
         if not members:

@@ -6,6 +6,8 @@ Files (P = pure state machine, S = does I/O):
     restore.py             S  creates, restarts or resumes an actor
     journaled_executor.py  S  logs, executes and commits each call
     call_log.py            S  writes calls to the journal before they run
+    attempts.py            P  what the attempts of an unfinished call have read and sent
+    attempt_log.py         S  journals those attempts, and fails poison calls
     running_cell.py        P  the flags in the journal's cell for the running call
     replayer.py            S  reruns the logged calls and checks their results
     checksums.py           P  the checksums of results, which detect divergence

@@ -74,7 +74,7 @@ class CallLog:
         if len(replies.unconfirmed) > replies.trim_at and not replies.recovered:
             replies.trim(self.completed)
         self.started_at = _now()
-        row = (call.client, call.number, call.method, call.returns, call.arguments)
+        row = call.row()
         if self.is_replayed:
             rows = [row]
             if call.arguments[0] == outcome.RECORD:
@@ -97,13 +97,13 @@ class CallLog:
         for position in range(min(BATCH_MAX - 1, len(queue))):
             each = queue[position]  # Other threads only append to the queue.
             pending.append(each)
-            rows.append((each.client, each.number, each.method, each.returns, each.arguments))
+            rows.append(each.row())
             if each.arguments[0] == outcome.RECORD:
                 self.pins.pin_arguments(each.arguments)
 
     def mark_sending(self) -> None:
         """Record that the running call must finish after a crash, even if its caller has died."""
-        for *_fields, arguments in self.unlogged:
+        for _client, _number, _method, _returns, arguments, *_oldest in self.unlogged:
             self.pins.pin_arguments(arguments)
         self.pins.retain_created()
         self.archive.write_code()

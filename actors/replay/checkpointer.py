@@ -236,6 +236,8 @@ class Checkpointer:
             timers,
             database=self._instance.place.database.version,
             key_count=self._instance.place.database.key_count,
+            late=self._instance.mailbox.late_numbers(),
+            attempts=self._outgoing.attempts.checkpoint(),
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])

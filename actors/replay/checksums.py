@@ -1,8 +1,11 @@
-"""Checksums of results, with which a replay detects that it has diverged.
+"""Checksums of results and outputs, with which a replay or a retry detects that it has diverged.
 
 A checksum covers a result's content and ignores the identity of its parts, on which a pickle would
-depend. Plain data, arrays and tensors count in full. Of any other object only the arrays and
-tensors among its attributes count, because its other parts may differ without harm.
+depend. Plain data, arrays, tensors and values such as dates count in full. So do the public
+attributes of records and of the user's own classes. Other objects of libraries do not count,
+because their parts may differ without harm.
+
+Release 0.2 counted only the arrays and tensors of a record, and nothing else of any object.
 """
 
 from __future__ import annotations
@@ -10,7 +13,11 @@ from __future__ import annotations
 import marshal
 import pickle
 import sys
+from collections import deque
 from collections.abc import Callable
+from enum import Enum
+from functools import lru_cache
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
@@ -20,10 +27,14 @@ from zray.serialization import blob
 
 if TYPE_CHECKING:
     from ..values import ValueIO
+    from .attempt_log import AttemptLog
 
 ATOMS = frozenset((int, float, bool, type(None)))
 """The types whose checksum is that of their pickle, which is identical for equal values."""
 _PLAIN = ATOMS | {str, bytes, bytearray, complex}
+_VALUE_MODULES = frozenset(("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid"))
+"""The modules whose objects are equal if their str() is."""
+_RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
 _DEPTH_MAX = 32
 _dumps = pickle.dumps
 
@@ -33,9 +44,18 @@ class ChecksummedValues:
 
     Args:
         encode: replaces ValueIO.make_outcome().
+        attempts: checks the outputs of a repeated call. A replay has none.
     """
 
-    def __init__(self, values: ValueIO, encode: Callable[[Any, bytes, int], bytes]) -> None:
+    def __init__(
+        self,
+        values: ValueIO,
+        encode: Callable[[Any, bytes, int], bytes],
+        attempts: AttemptLog | None = None,
+    ) -> None:
+        self._attempts = attempts
+        self.digest_0_2 = 0
+        """In a replay, the checksum that release 0.2 would have written."""
         self.load_arguments = values.load_arguments
         self._make_error, self._encode = values.make_error, encode
         self.digest = 0
@@ -44,6 +64,10 @@ class ChecksummedValues:
         """The text of the last ClusterError, such as the loss of an argument."""
 
     def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+        if self._attempts is None:
+            self.digest_0_2 = checksum_of(value, self.digest_0_2, has_objects=False)
+        elif self._attempts.is_repeat:
+            self._attempts.check_result()
         if type(value) in ATOMS:  # Inlines the fast path of ValueIO.
             result = _dumps(value, 5)
             self.digest = crc32(result, self.digest)
@@ -54,18 +78,19 @@ class ChecksummedValues:
     def make_error(self, error: BaseException, where: str) -> bytes:
         # A result that could not be stored counts as that result, because a replay stores none.
         self.digest = self.digest or checksum_of_error(error)
+        self.digest_0_2 = self.digest_0_2 or self.digest
         if isinstance(error, ClusterError):
             self.cluster_error = f"{type(error).__name__}: {error}"
         return self._make_error(error, where)
 
 
-def checksum_of(value: Any, initial: int = 0) -> int:
+def checksum_of(value: Any, initial: int = 0, *, has_objects: bool = True) -> int:
     """Return the checksum of a result. `initial` is that of the call's earlier results."""
     if type(value) in ATOMS:
         return crc32(_dumps(value, 5), initial)
     if type(value) is blob.EncodedSnapshot:
         value = value.value
-    checksum = _Checksum(initial or 1)
+    checksum = _Checksum(initial or 1, has_objects=has_objects)
     checksum.add(value, 0, has_data=True)
     return checksum.value
 
@@ -75,10 +100,12 @@ def checksum_of_error(error: BaseException) -> int:
 
 
 class _Checksum:
-    def __init__(self, initial: int) -> None:
-        self.value = initial
+    def __init__(self, initial: int, *, has_objects: bool) -> None:
+        self.value, self._has_objects = initial, has_objects
         self._numpy: Any = sys.modules.get("numpy")
         self._torch: Any = sys.modules.get("torch")
+        self._records: dict[int, tuple[object, int]] = {}
+        """The checksum of each record by its id(), so that a shared one is walked only once."""
         self._entered: set[int] = set()
         """The containers that enclose the current value, and all objects seen so far."""
 
@@ -88,7 +115,8 @@ class _Checksum:
 
     def add(self, value: Any, depth: int, *, has_data: bool) -> None:
         """Add a value. Plain data counts only if `has_data` is true."""
-        kind, numpy = type(value), self._numpy
+        kind: Any = type(value)
+        numpy = self._numpy
         if kind in _PLAIN:
             if has_data:
                 self._add_data(value)
@@ -96,9 +124,15 @@ class _Checksum:
             self._add_array(numpy.asarray(value), depth)
         elif self._torch is not None and issubclass(kind, self._torch.Tensor):
             self._add_tensor(value)
+        elif self._has_objects and _is_value(kind):
+            self._add_data(value.name if isinstance(value, Enum) else str(value))
+        elif self._has_objects and _is_record(kind) and depth < _DEPTH_MAX:
+            self._add_record(value, depth + 1)
         elif depth < _DEPTH_MAX and id(value) not in self._entered:
             self._entered.add(id(value))
-            if issubclass(kind, (list, tuple, dict, set, frozenset)):
+            if issubclass(kind, (list, tuple, dict, set, frozenset)) or (
+                kind is deque and self._has_objects
+            ):
                 self._add_container(value, depth + 1, has_data=has_data)
                 self._entered.discard(id(value))
             elif not kind.__module__.startswith(("zray.", "builtins")):
@@ -113,6 +147,14 @@ class _Checksum:
         elif not is_unordered:
             for member in members:
                 self.add(member, depth, has_data=has_data)
+
+    def _add_record(self, value: Any, depth: int) -> None:
+        if id(value) not in self._records:
+            outer, self.value = self.value, 1
+            self._records[id(value)] = value, 0  # For a cycle.
+            self._add_container(_public_values(value), depth, has_data=True)
+            self._records[id(value)], self.value = (value, self.value), outer
+        self._add_data(self._records[id(value)][1])
 
     def _add_object(self, value: Any, depth: int) -> None:
         if type(value).__module__.startswith("jax") and hasattr(value, "__array__"):
@@ -147,6 +189,43 @@ class _Checksum:
         flat.copy_(tensor.reshape(-1))
         if flat.numel():
             self.value = crc32(flat.view(torch.uint8).numpy(), self.value)
+
+
+@lru_cache(maxsize=256)
+def _is_value(kind: Any) -> bool:
+    modules = {base.__module__.partition(".")[0] for base in kind.__mro__}
+    return issubclass(kind, Enum) or bool(
+        modules & _VALUE_MODULES and kind.__str__ is not object.__str__
+    )
+
+
+@lru_cache(maxsize=256)
+def _is_record(kind: Any) -> bool:
+    """Return whether the public attributes of a class's instances are their content."""
+    if kind.__module__.startswith("zray.") or issubclass(kind, dict | list | tuple):
+        return False
+    if kind is SimpleNamespace or any(hasattr(kind, mark) for mark in _RECORD_MARKS):
+        return True
+    for base in kind.__mro__:
+        package = base.__module__.partition(".")[0]
+        if base is object or package in ("abc", "typing", "__main__"):
+            continue
+        path = getattr(sys.modules.get(base.__module__), "__file__", None) or ""
+        if package in sys.stdlib_module_names or "-packages/" in path:
+            return False
+    return True
+
+
+def _public_values(value: Any) -> list[Any]:
+    """Return the attributes of a record, but no cache and no field that == ignores."""
+    kind = type(value)
+    if (fields := getattr(kind, "__dataclass_fields__", None)) is not None:
+        names = [name for name, field in fields.items() if field.compare]
+    else:
+        slots = (name for base in kind.__mro__ for name in vars(base).get("__slots__", ()))
+        attributes = sorted({*getattr(value, "__dict__", ()), *slots})
+        names = [name for name in attributes if not name.startswith("_")]
+    return [getattr(value, name, None) for name in names]
 
 
 def checksum_of_release_0_1(value: Any, result: bytes) -> int:

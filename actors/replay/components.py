@@ -19,6 +19,7 @@ from zray.store.journal_reader import DatabaseAnchor
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
+from .attempt_log import AttemptLog
 from .call_log import CallLog
 from .checkpointer import Checkpointer
 from .context_switch import ContextSwitcher
@@ -79,8 +80,9 @@ class Components:
         )
         self.deduplicator = deduplicator = Deduplicator(context, journal, instance)
         instance.mailbox.is_repeat = deduplicator.is_repeat
+        self.attempts = attempts = AttemptLog(context, instance, log, commit)
         self.outgoing = outgoing = OutgoingCalls(
-            context, log, deduplicator, commit, is_actor_thread=is_actor_thread
+            context, log, deduplicator, attempts, commit, is_actor_thread=is_actor_thread
         )
         self.timers = TimerTable(
             context,
@@ -91,7 +93,7 @@ class Components:
         self.checkpointer = checkpointer = Checkpointer(
             runtime, instance, log, deduplicator, outgoing, self.timers, self.durability
         )
-        self.determinants = DeterminantLog(log, checkpointer)
+        self.determinants = DeterminantLog(log, checkpointer, attempts)
         self.recorder = recorder = InteractionLog(
             context,
             log,

@@ -30,7 +30,7 @@ class ActorContext(Protocol):
     rng_state: RngState | None
     keys: KeyGenerator
 
-    def read_determinant(self, source: Callable[[], Any]) -> Any:
+    def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
         """Record or replay a nondeterministic value for the running call."""
 
     def mark_unreplayable(self) -> None:
@@ -91,9 +91,9 @@ class ContextSwitcher:
         if self.is_active_thread():
             self.reads += 1
 
-    def _read_determinant(self, source: Callable[[], Any]) -> Any:
+    def _read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
         assert self._active is not None
-        return self._active.read_determinant(source)
+        return self._active.read_determinant(name, source)
 
     def _mark_unreplayable(self) -> None:
         assert self._active is not None

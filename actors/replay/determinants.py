@@ -10,6 +10,7 @@ from zray.protocol.packing import packb
 from zray.store import journal_reader
 from zray.store.journal import RUNNING
 
+from .attempt_log import AttemptLog
 from .call_log import CallLog
 from .checkpointer import Checkpointer
 from .running_cell import NUMBER_MASK
@@ -20,8 +21,8 @@ _DETERMINANTS_PER_CALL_MAX = 100_000
 class DeterminantLog:
     """Records clock readings and random bytes in the journal, and returns them during replay."""
 
-    def __init__(self, log: CallLog, checkpointer: Checkpointer) -> None:
-        self._log, self._checkpointer = log, checkpointer
+    def __init__(self, log: CallLog, checkpointer: Checkpointer, attempts: AttemptLog) -> None:
+        self._log, self._checkpointer, self._attempts = log, checkpointer, attempts
         self.is_paused = False
         """The running code is not part of a replay."""
         self._replayed: deque[Any] = deque()
@@ -33,19 +34,23 @@ class DeterminantLog:
         """Serve the next reads from `values`, and record the reads after those if `record`."""
         self._replayed, self._is_recording = deque(values), record
 
-    def read(self, source: Callable[[], Any]) -> Any:
+    def read(self, name: str, source: Callable[[], Any]) -> Any:
         """Return the next replayed value, or a new value from `source`."""
         if self.is_paused:
             return source()
         if self._replayed and not self._log.is_rerun:
             return self._replayed.popleft()
         if not self._is_recording:
-            return source()
+            return self._attempts.read(name, source)
         number = self._log.journal.cells[RUNNING] & NUMBER_MASK
         if number <= self._log.completed and self._log.running:
             return source()  # The call has finished, so the reader is zray itself.
         # A rerun has a new record in the journal, which needs the old values too.
-        value = self._replayed.popleft() if self._replayed else source()
+        if self._replayed:
+            value = self._replayed.popleft()
+            self._attempts.read(name, lambda: value)
+        else:
+            value = self._attempts.read(name, source)
         if number != self._last_call:
             self._last_call, self._count = number, 0
         self._count += 1

@@ -28,6 +28,7 @@ _LIST_OF_THREE, _EIGHT_BYTES = b"\x93", b"\xcf"
 POSITION_BYTES = 8
 """The position ends a keyed name. The prefix is the same for all of a parent's calls to one method,
 so neither side packs or parses it for each call."""
+_KEY_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
 
 
 class IdempotencyKey(Struct):
@@ -70,6 +71,11 @@ def split_key(method: str | bytes) -> tuple[str | bytes, IdempotencyKey | None]:
     if overrides:
         return packb((name, group, overrides)), key
     return f"{name}@{group}" if group else name, key
+
+
+def key_bytes_of(wire_name: bytes) -> bytes:
+    """Return the parent and position at the end of a wire name, or b"" if it has no key."""
+    return wire_name[-_KEY_BYTES:] if wire_name[:1] == _LIST_OF_FOUR else b""
 
 
 def parent_id_of(actor: bytes, caller: bytes, number: int, key: IdempotencyKey | None) -> ParentId:

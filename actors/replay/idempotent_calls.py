@@ -15,9 +15,10 @@ from typing import Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
+from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
 from zray.protocol.deadlines import Deadline
-from zray.session.routes import RETRY_UNTIL_DELETED, ActorRoute
+from zray.session.routes import ActorRoute, persistent
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -107,8 +108,11 @@ class IdempotentCalls:
                 self.keys.skip(route.identity)
                 self.has_unreported = True
                 return 0
-            journaled.before_outgoing_call()
-            retries = RETRY_UNTIL_DELETED if route.durable else retries
+            values: object = (args, kwargs) if kwargs else args
+            if args and isinstance(args[0], Arguments):
+                values = args[0].plain
+            journaled.before_outgoing_call(route, method, values)
+            retries = persistent(retries) if route.durable else retries
         key = self._next_key(parent, route.identity)
         try:
             number = call(route, with_key(method, key), returns, args, kwargs, retries, *rest)

@@ -96,8 +96,7 @@ class InteractionLog:
 
     def pin_earlier(self, call: JournaledCall) -> None:
         """Pin the objects that an earlier attempt has read."""
-        *_fields, arguments = call.row
-        self._pins.pin_arguments(arguments)
+        self._pins.pin_arguments(call.arguments)
         for key, result in call.interactions:
             if key == _GET:
                 self._pins.pin(each for each, stored in result.items() if stored == _IN_STORE)
@@ -105,9 +104,15 @@ class InteractionLog:
     # -- The Recorder protocol -------------------------------------------------------------------
 
     def is_recording(self) -> bool:
-        log = self._log
-        is_running = self._pins.is_replaying or log.running > log.completed
-        return is_running and log.is_replayed and not self.is_paused and self._is_actor_thread()
+        return self._log.is_replayed and self.is_in_call()
+
+    def is_in_call(self) -> bool:
+        is_running = self._pins.is_replaying or self._log.running > self._log.completed
+        return is_running and not self.is_paused and self._is_actor_thread()
+
+    def before_output(self) -> None:
+        if self._log.running > self._log.completed and self._is_actor_thread():
+            self._outgoing.attempts.before_output()
 
     def track(self, ref: Ref) -> None:
         if not self._is_actor_thread():
@@ -170,7 +175,14 @@ class InteractionLog:
         return [refs[position] for position in positions], others
 
     def observe(self, key: str, read: Callable[[], Any]) -> Any:
-        result = self._earlier[key].popleft() if self._earlier[key] else self._inside(read)
+        attempts = self._outgoing.attempts
+        if not self._log.is_replayed:
+            return attempts.read(key, read)
+        if self._earlier[key]:
+            result = self._earlier[key].popleft()
+            attempts.read(key, lambda: result)
+        else:
+            result = attempts.read(key, lambda: self._inside(read))
         self._record(key, result)
         self._after_wait()
         return result

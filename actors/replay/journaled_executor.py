@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from sys import modules
+from typing import Any
 
 from zray.protocol.outcome import RECORD
 from zray.serialization.stored_code import used as used_code
@@ -52,11 +53,16 @@ class JournaledExecutor:
         self._checkpointer, self._policy = checkpointer, checkpointer.policy
         self._pins, self._archive = log.pins, log.archive
         self._outgoing, self._recorder, self._sent = outgoing, recorder, outgoing.calls.pending
-        self._values = values = ChecksummedValues(context.values, context.values.make_outcome)
+        self._values = values = ChecksummedValues(
+            context.values, context.values.make_outcome, outgoing.attempts
+        )
+        self._make_error = context.values.make_error
         self._execute = CallExecutor(context, exits, values=values, reply=self._commit).execute
         self._buffering = CallExecutor(context, exits, values=values, reply=self._buffer)
+        self._attempts = outgoing.attempts
+        self._buffering.filter_items = self._attempts.checked_items
         self._orphans = OrphanCalls(context.values, log.interactions)
-        self._reply_unlogged = CallExecutor(context, exits).reply_all
+        self._reply_unlogged = CallExecutor(context, exits, reply=self._release).reply_all
         self._buffered: list[Reply] = []
         self._has_key = False
         """Whether the running call may have an idempotency key."""
@@ -70,9 +76,11 @@ class JournaledExecutor:
         if type(call.method) is bytes and (call.arguments[0] == RECORD or self._orphans.attempts):
             refusal, _held = (None, None) if log.is_rerun else self._orphans.check(call)
             if refusal is not None:
-                self.skip(call, cancelled=True)
-                self._reply_unlogged(call, refusal)
+                self._refuse(call, refusal)
                 return
+        if (poison := self._attempts.begin(call)) is not None:
+            self._refuse(call, self._make_error(poison, self._instance.class_name))
+            return
         pending = log.pending
         if pending and pending[0] is call:
             pending.popleft()
@@ -80,7 +88,7 @@ class JournaledExecutor:
             pending.clear()
             log.append(call)
         if self._replies.recovered and not log.is_rerun:
-            self._replies.recovered.pop(call.client, None)  # The caller has finished its retries.
+            self._replies.on_new_call(call)
         if type(call.method) is bytes:
             self._has_key = True
         elif self._has_key:
@@ -97,6 +105,14 @@ class JournaledExecutor:
             log.busy_s += _now() - log.started_at
             if log.busy_s > REPLAY_S_MAX or log.nbytes + self._pins.nbytes > LOG_BYTES_MAX:
                 self._checkpoint_if_due()
+
+    def _refuse(self, call: ActorCall, error: bytes) -> None:
+        """Fail a call without running it, and without using up its idempotency key."""
+        self.skip(call, cancelled=True)
+        self._reply_unlogged(call, error)
+
+    def _release(self, *reply: Any) -> None:
+        self._replies.release([reply], self._log.completed)
 
     def _rerun(self, span: CoalescedSpan | None) -> None:
         log = self._log

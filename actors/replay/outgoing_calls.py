@@ -7,15 +7,15 @@ from typing import Any
 
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb
+from zray.session.routes import ActorRoute, retries_of
 from zray.store import journal_reader
-from zray.store.journal import RUNNING
 
 from ..execution_context import ExecutionContext
+from .attempt_log import AttemptLog
 from .call_log import CallLog
 from .deduplication import Deduplicator
 from .idempotency_keys import ParentId
 from .output_commit import OutputCommit
-from .running_cell import SENDING
 from .sent_calls import SentCalls
 
 
@@ -27,11 +27,12 @@ class OutgoingCalls:
         context: ExecutionContext,
         log: CallLog,
         deduplicator: Deduplicator,
+        attempts: AttemptLog,
         output_commit: OutputCommit | None,
         *,
         is_actor_thread: Callable[[], bool],
     ) -> None:
-        self._runtime, self._log = context.runtime, log
+        self._runtime, self._log, self.attempts = context.runtime, log, attempts
         self._deduplicator, self._output_commit = deduplicator, output_commit
         self._is_actor_thread = is_actor_thread
         self.calls = SentCalls(has_replica=output_commit is not None)
@@ -51,17 +52,20 @@ class OutgoingCalls:
     def has_pending(self) -> bool:
         return bool(self.calls.pending) and not self.calls.has_resubmitted
 
-    def before_outgoing_call(self) -> None:
+    def before_outgoing_call(
+        self, route: ActorRoute, method: str | bytes, arguments: object
+    ) -> None:
         log = self._log
-        if log.running <= log.completed or self._last_sender == log.running:
+        if log.running <= log.completed:
             return
-        is_marked = self._is_actor_thread()  # No other thread may write to the journal.
-        if is_marked:
-            self._last_sender = log.running
-            log.mark_sending()
-            log.journal.cells[RUNNING] |= SENDING
-        if self._output_commit is not None:
-            self._output_commit.await_started(log.running, is_sending=is_marked)
+        if self._is_actor_thread():  # No other thread may write to the journal.
+            is_first, self._last_sender = self._last_sender != log.running, log.running
+            if is_first:
+                log.mark_sending()
+            self.attempts.add_call(route, method, arguments)
+            self.attempts.before_output(has_record=is_first)
+        elif self._output_commit is not None:
+            self._output_commit.await_started(log.running)
 
     def on_sent(self, actor: bytes, number: int) -> None:
         with self._runtime.lock:
@@ -81,11 +85,21 @@ class OutgoingCalls:
             log.pins.protect_results(answered)
             log.journal.append(journal_reader.ANSWERED, packb([*map(id_of, answered)]))
 
-    def abandon(self, numbers: set[int]) -> None:
-        """Journal that these calls to the actor itself have crashed it, and must not be resent."""
-        references = self._runtime.session.references
+    def abandon(self, numbers: set[int], failures: int) -> None:
+        """Give up those of these calls to the actor itself that have crashed it too often.
+
+        Their sender dies with the actor, so it cannot count their retries as other callers do.
+        """
+        references, routes = (
+            self._runtime.session.references,
+            self._runtime.session.actors.by_number,
+        )
         with self._runtime.lock:
-            own = numbers.intersection(self.calls.pending_numbers())
+            own = {
+                each
+                for each in numbers.intersection(self.calls.pending_numbers(), routes)
+                if 0 <= retries_of(routes[each].pending[each].retries_left) < failures
+            }
             earlier = [old for old, number in references.recreated.items() if number in own]
         if own:
             ids = [*map(references.id_of, own), *earlier]

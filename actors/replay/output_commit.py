@@ -1,14 +1,17 @@
 """Output commit: withholds an actor's replies until another node could recover them.
 
 With survives="node", a reply leaves after another node has the journal up to its call, and every
-object that the reply or the journal names is stored on two nodes. The items of a generator are not
-withheld. One request about the journal is in flight at a time, and its acknowledgement covers all
+object that the reply or the journal names is stored on two nodes. The items of a generator wait
+only for the journal.
+
+One request about the journal is in flight at a time, and its acknowledgement covers all
 calls that had finished by then. The node chooses the replica
 (brokers/actor_manager/journal_replication.py).
 """
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -17,10 +20,11 @@ from weakref import WeakValueDictionary
 from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.ids import ActorId, ObjectId, object_id
+from zray.store.journal import RUNNING, Journal
 
 from ..methods.instance import Instance
 from .deduplication import Reply
-from .running_cell import NUMBER_MASK, SENDING
+from .running_cell import MARK_MASK, MARK_UNIT, NUMBER_MASK
 
 _POLL_S = 0.5
 _NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
@@ -54,8 +58,9 @@ class OutputCommit:
         self._is_in_flight = False
         self.replicated_start = 0
         """The last call whose start the replica has."""
-        self._is_sending = False
-        """Whether the replica knows that this call sends to other actors."""
+        self._mark = self._replicated_mark = int.from_bytes(os.urandom(8), "big") & MARK_MASK
+        """The last mark of the RUNNING cell, and the replica's. It starts at random, because an
+        acknowledgement for an earlier incarnation may still arrive."""
         self._unrequested: dict[ObjectId, None] = {}
         """The objects that no request has listed yet."""
         self._request_id = self._acknowledged = instance.incarnation << 32
@@ -94,11 +99,20 @@ class OutputCommit:
             messages.Journaled(self._actor, self._request_id, objects or [])
         )
 
-    def await_started(self, call: int, *, is_sending: bool) -> None:
-        """Block until the replica has the start of this call, and perhaps its SENDING record."""
+    def await_started(self, call: int) -> None:
+        """Block until the replica has the start of this call (any thread)."""
+        self._await(lambda: self.replicated_start >= call)
+
+    def await_journal(self, journal: Journal) -> None:
+        """Block until the replica has every record so far."""
+        self._mark = mark = (self._mark + MARK_UNIT) & MARK_MASK or MARK_UNIT
+        journal.cells[RUNNING] = journal.cells[RUNNING] & ~MARK_MASK | mark
+        self._await(lambda: self._replicated_mark == mark)
+
+    def _await(self, is_replicated: Callable[[], bool]) -> None:
         connection = self._runtime.connection
         with self._progress:
-            while (self.replicated_start, self._is_sending) < (call, is_sending):
+            while not is_replicated():
                 if connection.node_died is not None:
                     return
                 if not self._is_in_flight:
@@ -128,7 +142,7 @@ class OutputCommit:
         self._is_in_flight = False
         with self._progress:
             self.replicated_start = started & NUMBER_MASK
-            self._is_sending = bool(started & SENDING)
+            self._replicated_mark = started & MARK_MASK
             self._progress.notify_all()
         if waiting:
             self._request()

@@ -21,12 +21,14 @@ from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
+from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
 from zray.session.reference_counter import Key
+from zray.session.routes import from_timer
 from zray.supervision import watch_route
 
 from ..values import ValueIO
@@ -49,6 +51,8 @@ class Row(NamedTuple):
     """[id, positions] of each reference that the arguments still lack."""
     inputs: list[ObjectId]
     """The objects that the submission keeps alive."""
+    is_timed: bool = False
+    """As ActorCall.is_timed."""
 
 
 def refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
@@ -104,7 +108,9 @@ class PendingSubmissions:
             session.references.share(each)
         unresolved = [[id_of(each), positions] for each, positions in ref_args.items()]
         ids = [*map(id_of, inputs)]
-        rows[number] = Row(id_of(number), returns, spec, call, arguments, unresolved, ids)
+        route = session.actors.by_number.get(number)
+        is_timed = route is not None and route.pending[number].is_timed
+        rows[number] = Row(id_of(number), returns, spec, call, arguments, unresolved, ids, is_timed)
 
     def _describe_task(self, number: int) -> tuple[Any, ...] | None:
         waiting = self._session.resolver.tasks.get(number)
@@ -176,7 +182,8 @@ class PendingSubmissions:
             if row.call is None:
                 number = self._resubmit_task(row, inputs)
             else:
-                number = self._resubmit_call(row, inputs, values, sent)
+                with from_timer(row.is_timed):
+                    number = self._resubmit_call(row, inputs, values, sent)
             with runtime.lock:
                 for index in range(max(1, row.returns)):
                     key = return_number(number, index)
@@ -261,6 +268,16 @@ def outlives_run(row: Row) -> bool:
         return True
     _data_only, is_journaled, *_others = flags
     return bool(is_journaled)
+
+
+def calls_without_arguments(rows: list[Row], finished: Container[ObjectId]) -> list[str]:
+    """Return the methods of the calls that wait for a result which has ended with its run."""
+    kept = {row.result: row for row in rows if outlives_run(row) and row.result not in finished}
+    return [
+        name_of(row.call[2])
+        for row in kept.values()
+        if any(each not in kept and each not in finished for each, _positions in row.unresolved)
+    ]
 
 
 def _has_key(row: Row) -> bool:

@@ -1,7 +1,7 @@
 """Routes the clocks and os.urandom() through the determinant log of a journaled actor.
 
-During a replay, the clocks of the `time` module and os.urandom() return their recorded values. So
-does everything that is built on urandom: uuid4, secrets, random.SystemRandom and numpy's seeds.
+In a replay or a retry, the clocks of the `time` module and os.urandom() return their recorded
+values. So does everything that is built on urandom: uuid4, secrets and numpy's seeds.
 datetime.now() and an unseeded random.Random() bypass these functions and are not recorded. Threads
 other than the actor's are unaffected.
 """
@@ -20,8 +20,8 @@ from zray.host.stdlib_patches import CLOCKS, patch
 
 _UNRECORDED_MODULES = ("zray.", "asyncio.")
 """Modules that read clocks for their timeouts, which differ in a replay. They are not recorded."""
-ReadDeterminant = Callable[[Callable[[], Any]], Any]
-"""Takes a function that reads a value, and returns the new or the recorded value."""
+ReadDeterminant = Callable[[str, Callable[[], Any]], Any]
+"""Takes a name for the source and a function that reads it. Returns a new or recorded value."""
 
 
 def install(
@@ -44,16 +44,22 @@ def install(
 
     def watched(source: Callable[..., Any]) -> Callable[..., Any]:
         def patched(*arguments: Any) -> Any:
-            if get_ident() != running_thread() or not is_running() or not _is_user_caller():
+            if (
+                get_ident() != running_thread()
+                or not is_running()
+                or not (module := _user_module())
+            ):
                 return source(*arguments)
-            return recorded(lambda: source(*arguments))
+            return recorded(
+                f"{source.__name__}{arguments or ''} in {module}", lambda: source(*arguments)
+            )
 
         return patched
 
     real_getpid = os.getpid
 
     def getpid() -> int:
-        if is_running() and _is_user_caller():
+        if is_running() and _user_module():
             mark_unreplayable()
         return real_getpid()
 
@@ -73,7 +79,7 @@ def _exempt_zray() -> None:
             vars(module)["time"] = unpatched
 
 
-def _is_user_caller() -> bool:
-    """Return whether the patched function was called by user code."""
-    name: str = sys._getframe(2).f_globals.get("__name__") or ""
-    return not name.startswith(_UNRECORDED_MODULES)
+def _user_module() -> str:
+    """Return the module that has called the patched function, or "" if that is no user code."""
+    name: str = sys._getframe(2).f_globals.get("__name__") or "__main__"
+    return "" if name.startswith(_UNRECORDED_MODULES) else name

@@ -17,6 +17,8 @@ inputs. All three are in its *journal*, a memory-mapped file that outlives the w
 - Restart. The new incarnation loads the latest checkpoint, replays the finished calls with their
   determinants and without their output, and then reruns the interrupted call before all others
   (restore.py).
+- Attempts. A call that runs again gets the values on which its earlier outputs depended, and must
+  repeat those outputs. One that has killed three incarnations fails alone (attempts.py).
 - Call deduplication. Callers resend unanswered calls, which are recognized by their numbers and
   answered from the recovered replies (reply_log.py). A caller that is itself retried numbers its
   calls differently, so those carry idempotency keys (idempotency_keys.py, dedup_table.py).
@@ -26,7 +28,7 @@ The invariant is that every reply a caller has seen can be reproduced from the j
 The state consists of the instance's attributes and the global random generators. Class attributes,
 globals and threads are not part of it, and datetime.now(), an unseeded random.Random(), files and
 the network are not recorded. The journal therefore has a checksum of each result. Recovery fails
-with ReplayError if a replayed result differs, if the same call has killed
+with ReplayError if a replayed result differs, if a replay has killed
 three incarnations in a row, if the journal is damaged, or if a call needed a checkpoint and the
 state could not be pickled.
 """
@@ -81,13 +83,10 @@ class Recovery:
         self.is_restored = False
         if switcher is None:
             self.install_hooks()
-            if self.log.is_replayed:
-                running = instance.running
-                recorded_clocks.install(
-                    self.read_determinant,
-                    lambda: current_task.main is running,
-                    self.mark_unreplayable,
-                )
+            running = instance.running
+            recorded_clocks.install(
+                self.read_determinant, lambda: current_task.main is running, self.mark_unreplayable
+            )
 
     def restore(self, construct: Construct, start: ActorStart) -> None:
         """Create the actor's instance, or restore it from the journal."""
@@ -108,7 +107,8 @@ class Recovery:
         journal = self.log.journal
         journal.append(ABORTED, packb([[call.client, call.number] for call in calls]))
         process = self._context.runtime.connection.process
-        self.parts.outgoing.abandon({call.number for call in calls if call.client == process})
+        own = {call.number for call in calls if call.client == process}
+        self.parts.outgoing.abandon(own, self.parts.attempts.count_failure())
         journal.cells[RUNNING] = 0
         if self.parts.durability is not None:
             self.parts.durability.sync()
@@ -152,8 +152,8 @@ class Recovery:
         hooks.recorder, hooks.on_unreplayable = parts.recorder, self.mark_unreplayable
         hooks.before_passing = parts.log.pins.await_replicas if parts.output_commit else None
 
-    def read_determinant(self, source: Callable[[], Any]) -> Any:
-        return self.parts.determinants.read(source)
+    def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
+        return self.parts.determinants.read(name, source)
 
     def mark_unreplayable(self) -> None:
         self.log.interactions.mark_unreplayable()

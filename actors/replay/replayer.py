@@ -20,6 +20,7 @@ from zray.store.journal_reader import JournalContents, JournaledCall
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.call_executor import CallExecutor
+from .attempts import POISON_CRASHES, call_id_of
 from .checksums import ChecksummedValues
 from .deduplication import Reply
 from .reply_log import DEFERRED
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
     from ..methods.instance import Instance
     from .components import Components
 
-_POISON_CRASHES = 3
+_UNREPLAYED = ("__zray_checkpoint__", "__zray_upgrade__", "__zray_upgrade_failure__")
+"""The system calls whose outcome depends on more than the state. A checkpoint has their effects."""
 
 ErrorFactory = Callable[[str, str], errors.ReplayError]
 """Creates a ReplayError from a message and a reason."""
@@ -62,27 +64,34 @@ class Replayer:
         calls, at = self._contents.calls, number - self._contents.first
         return calls[at] if 0 <= at < len(calls) else None
 
-    def is_poisoned(self) -> bool:
-        """Return whether the next call has crashed several incarnations in a row."""
-        cells = self._journal.cells
-        return cells[FATAL_COUNT] >= _POISON_CRASHES and cells[FATAL] > cells[DONE]
+    def count_crash(self, instance: Instance) -> None:
+        """Blame the last incarnation's death on its running call. Raise if a replay keeps dying."""
+        cells, running, attempts = self._journal.cells, self._running, self._parts.attempts
+        attempts.earlier.load(self._contents.attempt_records)
+        number, is_restarted = running & NUMBER_MASK, instance.place.is_restarted
+        # An actor that can always restart has ended with its program, which is no call's fault.
+        if running & BLOCKED or not (is_restarted or instance.details["restarts"] >= 0):
+            return
+        call = self._call_at(number)
+        if running & REPLAYING and call is not None:
+            is_same = is_restarted and cells[FATAL] == number
+            cells[FATAL], cells[FATAL_COUNT] = number, cells[FATAL_COUNT] + 1 if is_same else 1
+            if cells[FATAL_COUNT] >= POISON_CRASHES:
+                label = f"{instance.class_name}.{name_of(call.method)}"
+                reason = (
+                    f"the replay of its call {number}, of {label}, has killed"
+                    f" {POISON_CRASHES} incarnations"
+                )
+                raise self._error(f"is not restarted: {reason}{self._way_forward()}", reason)
+        elif number > cells[DONE]:
+            attempts.count_crash(call_id_of(*call.identity, call.method) if call else cells[FATAL])
+            cells[RUNNING] |= BLOCKED
 
-    def check_poison_call(self, instance: Instance) -> None:
-        """Raise ReplayError if the same call has crashed several incarnations in a row."""
-        cells, running = self._journal.cells, self._running
-        number = running & NUMBER_MASK
-        if not number or running & BLOCKED or (not running & REPLAYING and number <= cells[DONE]):
-            return  # No call was running.
-        cells[FATAL_COUNT] = cells[FATAL_COUNT] + 1 if cells[FATAL] == number else 1
-        cells[FATAL] = number
-        # With recovery="state" the journal has a call only if it has called other actors.
-        call = self._call_at(number) or next(reversed(self._contents.sending_calls()), None)
-        if cells[FATAL_COUNT] >= _POISON_CRASHES and call is not None:
-            label = f"{instance.class_name}.{name_of(call.method)}"
-            reason = (
-                f"its call {number}, of {label}, has killed {_POISON_CRASHES} incarnations in a row"
-            )
-            raise self._error(f"is not restarted: {reason}", reason)
+    def _way_forward(self) -> str:
+        durability = self._parts.durability
+        return (
+            f". To go on, {durability.salvage_advice(last_checkpoint=True)}" if durability else ""
+        )
 
     def run(self, context: ExecutionContext, instance: Instance) -> None:
         """Replay the finished calls."""
@@ -98,18 +107,18 @@ class Replayer:
                 if logged.digest is None:  # The next record of calls will have the checksum.
                     logged.digest = cells[DIGESTS + sequence % DIGESTS_MAX]
                     log.digests.append(logged.digest)
-                values.digest, values.cluster_error = 0, ""
+                values.digest, values.digest_0_2, values.cluster_error = 0, 0, ""
                 if instance.crashes is not None:
                     instance.crashes.replay_error = None
                 has_run = self._replay_call(executor, instance, logged, sequence)
-                if has_run and logged.digest != values.digest:
+                if has_run and logged.digest not in (values.digest, values.digest_0_2):
                     # An exception that the restart_policy lists may be gone at the next attempt.
                     listed = instance.crashes and instance.crashes.replay_error
                     raise listed or self._divergence(
                         instance, logged, sequence, values.cluster_error
                     )
                 log.completed = sequence
-        cells[RUNNING] = 0
+        cells[RUNNING] = cells[FATAL_COUNT] = 0
         parts.recorder.answered = set()
         parts.recorder.load(None)
 
@@ -119,13 +128,14 @@ class Replayer:
         """Replay a call, and return whether it ran."""
         parts, deduplicator = self._parts, self._parts.deduplicator
         client, number, *rest = logged.row
-        if logged.is_cancelled and number <= instance.mailbox.last_numbers.get(client, 0):
-            return False  # It was a duplicate.
         call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
-        for each in members_of(call):
-            instance.mailbox.last_numbers[each.client] = each.number
+        are_new = [instance.mailbox.admit(each, is_replayed=True) for each in members_of(call)]
+        if logged.is_cancelled and not any(are_new):
+            return False  # It was a duplicate.
+        if parts.attempts.earlier and not logged.is_cancelled:
+            parts.attempts.earlier.pop(call_id_of(client, number, call.method), None)
         duplicate = deduplicator.enter_replayed(call)
-        if logged.is_cancelled:
+        if logged.is_cancelled or name_of(call.method) in _UNREPLAYED:
             if duplicate is True:
                 executor.reply_cancelled(call)
             elif self._keeps_reply:
@@ -146,12 +156,12 @@ class Replayer:
         label = f"{instance.class_name}.{name_of(logged.method)}"
         if failure:
             reason = f"call {sequence}, of {label}, failed during replay with {failure}"
-            return self._error(f"can't be recovered: {reason}", reason)
+            return self._error(f"can't be recovered: {reason}{self._way_forward()}", reason)
         reason = f"call {sequence}, of {label}, returned a different result during replay"
         return self._error(
             f"can't be recovered: {reason}. Its state depends on something that is not"
             " recorded, such as datetime.now(), files or the network: use"
-            ' recovery="state" for such a class',
+            f' recovery="state" for such a class{self._way_forward()}',
             reason,
         )
 

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Generator
 from typing import Any
 
-from zray.protocol.ids import return_number
+from zray.protocol.ids import return_number, task_number_of
 from zray.serialization import blob
 from zray.store.journal import SENT, Journal
 
@@ -73,6 +73,12 @@ class ReplyLog:
                 self.outbound.reply(*reply)
             else:
                 self.output_commit.withhold(completed, reply)
+
+    def on_new_call(self, call: ActorCall) -> None:
+        """Drop a caller's recovered replies if it has resent all calls that they could answer."""
+        recovered = self.recovered.get(call.client)
+        if recovered and call.oldest is None and call.number > max(map(task_number_of, recovered)):
+            del self.recovered[call.client]
 
     def resend(self, call: ActorCall, completed: int) -> bool:
         """Send the recovered replies to a retried call, and return whether there were any."""

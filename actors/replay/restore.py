@@ -21,20 +21,20 @@ from itertools import chain
 from typing import Any
 
 from zray import errors
+from zray.client.actor_client import STREAMING
 from zray.protocol.arguments import copied_inputs
-from zray.protocol.ids import ObjectId, number_of, owner_of, task_number_of
-from zray.protocol.method_names import name_of
+from zray.protocol.ids import ObjectId, number_of, owner_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
 from zray.serialization import earlier_run, sources, stored_code
 from zray.serialization.module_sources import imported
-from zray.store.journal import DONE, FATAL_COUNT, DamagedJournalError
+from zray.store.journal import DONE, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall
 
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
-from ..methods.batches import BATCHED
+from ..methods.batches import BATCHED, members_of
 from ..methods.code_changes import Reload
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
@@ -44,7 +44,7 @@ from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
 from .code_selection import CodeSelection, load_requested
 from .components import Components
-from .pending_refs import Row, outlives_run
+from .pending_refs import Row, calls_without_arguments, outlives_run
 from .replayer import Replayer
 
 Construct = Callable[[type, bytes], Any]
@@ -156,8 +156,7 @@ class Restorer:
         version, changes = selection.select(self._start), instance.code_changes
         imported.add_packages_of(version.cls)
         imported.store()
-        if instance.place.is_restarted:
-            self._replayer.check_poison_call(instance)
+        self._replayer.count_crash(instance)
         if selection.is_resumed:
             is_saved = self._resume(version, construct)
         else:
@@ -202,7 +201,7 @@ class Restorer:
         """Return the archived objects with the large arguments of logged and of pending calls."""
         contents = self._contents
         rows = [call.row for call in (*contents.calls, *contents.sending_calls())]
-        packed = [arguments for *_fields, returns, arguments in rows if returns != BATCHED]
+        packed = [row[4] for row in rows if row[3] != BATCHED]
         pending = (
             [Row(*each) for each in contents.checkpoint.pending] if contents.checkpoint else []
         )
@@ -227,8 +226,8 @@ class Restorer:
         parts.deduplicator.rebind_objects()
         with self._log.replies.muted():
             with sources.without_fetch():
-                self._finish_orphans(is_same_code=True)
-            instance.mailbox.last_numbers.clear()  # Only idempotency keys outlast an actor's id.
+                self._finish_orphans()
+            instance.mailbox.set_admitted({}, ())  # Only idempotency keys outlast an actor's id.
             return parts.checkpointer.write_optional(may_postpone=False)
 
     def _recover(self, version: ClassVersion, construct: Construct, *, is_resumed: bool) -> None:
@@ -264,11 +263,14 @@ class Restorer:
         assert checkpoint is not None
         log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
         instance.place.database.restore(checkpoint)
-        instance.mailbox.last_numbers.update(checkpoint.last_numbers)
+        instance.mailbox.set_admitted(checkpoint.last_numbers, checkpoint.late)
         self._replayer.replies += map(tuple, checkpoint.replies)
         rows = [Row(*each) for each in checkpoint.pending]
         if is_resumed:
             finished = contents.answered | contents.objects.keys()
+            for method in calls_without_arguments(rows, finished):
+                text = f"can't call {method}: an argument was to come from a task of the last run"
+                print(f"{instance.description} {text}", file=sys.stderr)
             rows = [row for row in rows if outlives_run(row) and row.result not in finished]
             held = list[Any]()
         else:
@@ -293,24 +295,22 @@ class Restorer:
             attempts.append(JournaledCall(running.row))
         for attempt in attempts:
             client, number, *rest = attempt.row
-            if task_number_of(number) > instance.mailbox.last_numbers.get(client, 0):
-                call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
+            call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
+            if instance.mailbox.is_new(members_of(call)[0]):
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
 
-    def _finish_orphans(self, *, is_same_code: bool) -> None:
+    def _finish_orphans(self) -> None:
         """Finish the calls of an earlier run that have already called other journaled actors."""
         instance, log = self._instance, self._log
         self._queue_interrupted(None)
-        if log.interrupted and is_same_code and self._replayer.is_poisoned():
-            name = name_of(log.interrupted[-1].call.method)
-            text = f"drops its call of {name}, which kills it. What that call has sent has happened"
-            print(f"{instance.description} {text}", file=sys.stderr)
-            log.interrupted.clear()
-        if not instance.incarnation:
-            log.journal.cells[FATAL_COUNT] = 0
+        if not log.interrupted:
+            return
         self._parts.determinants.load(record=log.is_replayed)
-        while log.interrupted:
-            call = log.interrupted[0].call
-            instance.mailbox.last_numbers[call.client] = call.number
-            self._parts.executor.run(call, None)
+        with self._context.early_ready.answering(instance.actor):
+            while log.interrupted:
+                call = log.interrupted[0].call
+                instance.mailbox.admit(call, is_replayed=True)
+                if call.returns == STREAMING:
+                    self._context.outbound.abandon_stream(call.client, call.number)
+                self._parts.executor.run(call, None)

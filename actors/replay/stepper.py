@@ -111,7 +111,7 @@ class Stepper:
         if segment.rng_state:
             rng_state.load_rng_state(segment.rng_state)
 
-    def _read_determinant(self, source: Callable[[], Any]) -> Any:
+    def _read_determinant(self, _name: str, source: Callable[[], Any]) -> Any:
         return self._determinants.popleft() if self._determinants else source()
 
     def _create(self, segment: JournalContents) -> ReplayStep:
@@ -164,7 +164,7 @@ class Stepper:
         step.args, step.kwargs = columns_of(method, loaded) if returns == BATCHED else loaded[0]
         self._call(step, method, call.values)
         if call.digest is not None and (returns == 1 or step.error is not None):
-            step.differs = _digest(step, is_legacy=is_legacy) != call.digest
+            step.differs = call.digest not in _digests(step, is_legacy=is_legacy)
 
     def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
         self._determinants, self._is_running = deque(determinants), True
@@ -176,10 +176,11 @@ class Stepper:
             self._is_running = False
 
 
-def _digest(step: ReplayStep, *, is_legacy: bool) -> int:
+def _digests(step: ReplayStep, *, is_legacy: bool) -> list[int]:
+    """Return the checksums that releases may have written for a step's result."""
     if step.error is not None:
-        return 0 if is_legacy else checksum_of_error(step.error)
+        return [0 if is_legacy else checksum_of_error(step.error)]
     if not is_legacy:
-        return checksum_of(step.value)
+        return [checksum_of(step.value), checksum_of(step.value, has_objects=False)]
     encoded = blob.encode(step.value)
-    return 0 if encoded.refs else checksum_of_release_0_1(step.value, blob.to_bytes(encoded))
+    return [0 if encoded.refs else checksum_of_release_0_1(step.value, blob.to_bytes(encoded))]

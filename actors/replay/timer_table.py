@@ -21,7 +21,7 @@ from zray.client.call_timers import Timer
 from zray.protocol.ids import ObjectId
 from zray.refs import restore
 from zray.serialization.instance_state import StateCodec
-from zray.session.routes import ActorRoute
+from zray.session.routes import ActorRoute, from_timer
 from zray.supervision import watch_route
 
 from ..execution_context import ExecutionContext
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     """A weak method, its arguments, and a weak method of the watched actor if there is one."""
 
 _FIRE, _END = "__zray_timer__", "__zray_end_timer__"
+_CLOCK_STEP_S = 0.1
 
 
 class TimerRecord(NamedTuple):
@@ -73,18 +74,6 @@ class _JournaledTimer(Timer):
     def fire(self) -> None:
         self.table.request_call(self)
 
-    def check_argument_of(self, route: ActorRoute) -> None:
-        # The journal records this actor's calls in order, so none can go before an earlier one.
-        if (
-            self.result is None
-            and route.has_order
-            and route in (self.route, self.table.own_route())
-        ):
-            raise errors.DeadlockError(
-                f"this call would wait for the timer of {self.method_name}, whose calls would queue"
-                f" behind it: make the call from {self.method_name} instead"
-            )
-
     def on_ending(self, error: bytes) -> bool:
         return self.table.request_end(self, error)
 
@@ -103,6 +92,7 @@ class TimerTable:
         self._outgoing, self._is_in_call = outgoing, is_in_call
         self._timers: dict[ObjectId, _JournaledTimer] = {}
         self._is_started = False
+        self._clock_offset = 0.0
 
     @property
     def codec(self) -> StateCodec:
@@ -159,7 +149,8 @@ class TimerTable:
             return
         method, args, kwargs, _watched = self.codec.loads(timer.payload)
         try:
-            result = method._call_now((*ends, *args), kwargs)
+            with from_timer():
+                result = method._call_now((*ends, *args), kwargs)
         except errors.PendingCallsLimitError:
             self._runtime.hooks.on_unreplayable()
             self._runtime.call_timers.retry_soon(timer)
@@ -216,7 +207,8 @@ class TimerTable:
         runtime, route = self._runtime, self.own_route()
         limit, route.pending_calls_max = route.pending_calls_max, -1
         try:
-            number = runtime.actors.call(route, name, 1, args, {}, 0, None)
+            with from_timer():
+                number = runtime.actors.call(route, name, 1, args, {}, 0, None)
         finally:
             route.pending_calls_max = limit
         runtime.garbage.append(number)
@@ -258,7 +250,8 @@ class TimerTable:
     def start(self) -> None:
         """Schedule the timers, once the actor has been created or restored."""
         self._is_started = True
-        for timer in self._timers.values():
+        # Another thread fires an overdue timer as soon as it is scheduled.
+        for timer in sorted(self._timers.values(), key=lambda each: each.due):
             if timer.result is None:
                 self._schedule(timer)
 
@@ -267,4 +260,10 @@ class TimerTable:
         if timer.watched is not None:
             timers.schedule_on(timer, watch_route(self._runtime, timer.watched))
         else:
-            timers.schedule(timer, time.monotonic() + timer.due - time.time())
+            # The difference of two readings jitters, which would reorder timers with close times.
+            if (
+                abs((offset := -time.time() + time.monotonic()) - self._clock_offset)
+                > _CLOCK_STEP_S
+            ):
+                self._clock_offset = offset
+            timers.schedule(timer, timer.due + self._clock_offset)

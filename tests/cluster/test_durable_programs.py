@@ -261,3 +261,23 @@ def test_the_replay_command_reads_a_durable_journal_whose_class_is_in_a_module(p
     assert place.run("replay", str(journal), "--export", "calls").returncode == 0
     for path in (str(journal), "calls"):
         assert place.run("replay", path).stdout.endswith("-> None\nthe state after that: n=7\n")
+
+
+def test_a_failed_last_checkpoint_does_not_block_the_resume(place):
+    text = """
+import threading
+
+class Counter:
+    total = 0
+    def add(self):
+        self.lock, self.total = threading.Lock(), self.total + 1
+        return self.total
+
+zray.init("local", num_cpus=1)
+counter = create(Counter, "counter")
+show(zray.get(counter.add.remote()))
+"""
+    for expected in "12":
+        child = place.launch(PRELUDE + text, "replay", "exit", embedded=True)
+        out, err = child.communicate(timeout=60)
+        assert (out.split()[0], "without a last checkpoint" in err) == (expected, True)

@@ -135,13 +135,13 @@ def test_many_calls_wait_for_timers_that_fire_in_another_order():
 
 
 @pytest.mark.parametrize("options", JOURNALED[:3], ids=str)
-def test_a_journaled_actor_cannot_queue_a_call_ahead_of_its_own_timer(options):
+def test_a_journaled_actor_can_queue_a_call_that_needs_its_own_timer(options):
     clock = Clock.options(**options).remote()
-    zray.get(clock.set.remote("later", after=NEVER_S))
-    with pytest.raises(DeadlockError, match="make the call from add"):
-        zray.get(clock.chain.remote("later"), timeout=30)
+    clock.set.remote("later", after=0.3)
+    clock.chain.remote("later")
+    wait_until(lambda: len(seen(clock)) == 2)
     crash(clock, options)
-    assert seen(clock) == []
+    assert seen(clock) == ["later", "later"]
 
 
 def test_timers_fire_in_the_order_of_their_times():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.fault import Fault
 
+_REPEATED = "tests/cluster/test_repeated_calls.py::"
 _RECOVERY = "tests/cluster/test_recovery.py::"
 _SHARED = "tests/cluster/test_recovery_shared.py::"
 _CALLERS = "tests/cluster/test_recovery_callers.py::"
@@ -108,15 +109,36 @@ RECOVERY = (
     Fault(
         "replay accepts a different outcome",
         "actors/replay/replayer.py",
-        "logged.digest != values.digest:",
+        "logged.digest not in (values.digest, values.digest_0_2):",
         "logged.digest == -1:",
         _RECOVERY + "test_replay_detects_an_unrecorded_clock_and_names_the_call",
     ),
     Fault(
+        "an output precedes the values that it depends on",
+        "actors/replay/interaction_log.py",
+        "self._outgoing.attempts.before_output()",
+        "pass",
+        _REPEATED + "test_a_second_attempt_sends_the_values_of_the_first",
+    ),
+    Fault(
+        "a repeated call may have other arguments",
+        "actors/replay/attempts.py",
+        "earlier_checksum != checksum",
+        "False",
+        _REPEATED + "test_a_second_attempt_that_sends_something_else_is_an_error",
+    ),
+    Fault(
+        "a timer waits behind a blocked call",
+        "zray/session/actor_submitter.py",
+        "is_from_timer.get()",
+        "False",
+        _REPEATED + "test_timers_overtake_a_call_that_waits_for_its_argument",
+    ),
+    Fault(
         "a call may crash every incarnation",
-        "actors/replay/replayer.py",
-        "_POISON_CRASHES and call is not None",
-        "1000 and call is not None",
+        "actors/replay/attempt_log.py",
+        "attempts.crashes >= POISON_CRASHES",
+        "attempts.crashes >= 1000",
         _RECOVERY + "test_a_call_that_kills_three_incarnations_in_a_row_is_named",
     ),
     Fault(
@@ -247,7 +269,7 @@ RECOVERY = (
     Fault(
         "the last outcomes are not compared after a replay",
         "actors/replay/replayer.py",
-        "logged.digest != values.digest:",
+        "logged.digest not in (values.digest, values.digest_0_2):",
         "logged.digest != values.digest and sequence + DIGESTS_MAX < cells[DONE]:",
         _RECOVERY + "test_replay_detects_an_unrecorded_clock_and_names_the_call",
     ),

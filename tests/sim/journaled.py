@@ -28,7 +28,15 @@ from zray.actors import current_task
 from zray.actors.execution_context import ExecutionContext
 from zray.actors.methods import dispatcher
 from zray.actors.methods.actor_executor import ActorExecutor
-from zray.actors.replay import call_log, checkpointer, components, journaled_executor, recovery
+from zray.actors.methods.early_ready import EarlyReady
+from zray.actors.replay import (
+    attempt_log,
+    call_log,
+    checkpointer,
+    components,
+    journaled_executor,
+    recovery,
+)
 from zray.actors.replay.idempotent_calls import IdempotentCalls
 from zray.brokers.failover import disk_jobs
 from zray.client.core_worker import CoreWorker
@@ -76,6 +84,7 @@ def system(world: World) -> Iterator[None]:
     world.directory = tempfile.mkdtemp(prefix="sim-", dir=base)
     with contextlib.ExitStack() as changed:
         for owner, name, value in (
+            (attempt_log, "time", SimpleNamespace(time=lambda: world.now)),
             (call_log, "_now", lambda: world.now),
             (dispatcher, "_now", lambda: world.now),
             (checkpointer, "_now", lambda: world.now),
@@ -240,6 +249,7 @@ class SimExecutionContext(ExecutionContext):
         self.queue = worker.queue
         self.dequeue_lock = threading.Lock()
         self.outbound = worker.outbound
+        self.early_ready = EarlyReady(self.outbound)
         self.events = cast("Any", SimpleNamespace(span=None, record=lambda *_all, **_more: None))
         self.values = cast("Any", _Values())
         self.streams = cast("Any", None)

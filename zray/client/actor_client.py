@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
@@ -124,6 +124,8 @@ class ActorClient:
     ) -> tuple[ObjectRef[Any], ActorRoute]:
         """Ask the node to create an actor. Raise NameTakenError if its name is taken."""
         self._connection.refuse_reentry()
+        if self._hooks.recorder is not None:
+            self._hooks.recorder.before_output()
         arguments = encode_arguments(self._client, args, kwargs)
         record, ref_args = arguments.place(self._client), arguments.ref_args
         dependencies = [*ref_args, *(ref.key for ref in arguments.encoded.refs)]
@@ -331,14 +333,12 @@ class ActorClient:
         deadline: Deadline | None = None,
         ref_args: RefArgs | None = None,
         may_flush: bool = True,
-        timer: int = 0,
     ) -> int:
-        """Submit a call whose arguments are encoded and placed, and return its number.
-
-        `timer` is the number of the timer that makes this call, if one does.
-        """
+        """Submit a call whose arguments are encoded and placed, and return its number."""
         if self._connection.closed:
             self._connection.check_usable()
+        if self._hooks.recorder is not None:
+            self._hooks.recorder.before_output()
         session, lock, number, reserved = self._session, self._lock, 0, 0
         resolver = session.resolver
         try:
@@ -347,11 +347,8 @@ class ActorClient:
                 if route.successor is not None:
                     route = route.destination()
                 route.check_limits()
-                spare = None
-                if session.timers:
-                    reserved, spare = self._order_with_timers(route, method, ref_args, timer)
                 try:
-                    reserved = reserved or session.tasks.take_numbers()
+                    reserved = session.tasks.take_numbers()
                     if returns == STREAMING:
                         session.streams.start(reserved)
                     data: bytes | None = None
@@ -365,8 +362,6 @@ class ActorClient:
                     )
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
-                        if spare is not None:
-                            route.spare_numbers[reserved] = spare
                     if deadline is not None:
                         self._deadlines.add(reserved, deadline)
                 except BaseException:
@@ -386,18 +381,3 @@ class ActorClient:
             self.after_interrupt()
             drop_returns(self._client, number, returns)
             raise
-
-    def _order_with_timers(
-        self, route: ActorRoute, method: str | bytes, ref_args: RefArgs | None, timer: int
-    ) -> tuple[int, Iterator[int] | None]:
-        """Return a call's number (0: the next one), and the numbers left below it for timers."""
-        session = self._session
-        if timer and (number := session.actors.number_for_timer(route, method, timer)):
-            return number, None
-        for key in ref_args or ():
-            if type(key) is int and key in session.timers:
-                session.timers[key].check_argument_of(route)
-        if not (ref_args and (count := len(route.awaited_timers))):
-            return 0, None
-        first = session.tasks.take_numbers(count)
-        return 0, iter(range(first, first + count))

@@ -38,6 +38,9 @@ class Arguments:
 
     __slots__ = ("arrays", "encoded", "keepalive", "ref_args")
 
+    plain: object = None
+    """The values themselves if they are known, for the checksum of a journaled sender."""
+
     def __init__(self) -> None:
         self.encoded: blob.Encoded
         """The arguments that have no entry of their own. The buffers may be the caller's memory."""
@@ -132,8 +135,6 @@ def encode_arguments(
         if isinstance(value, ObjectRef):
             if value.client is not client:
                 value.check_session(client)
-            if client.session.timers:
-                client.session.on_passed(value.key)
             ref_args.setdefault(value.key, []).append(position)
             arguments.keepalive.append(value)
             (positional if type(position) is int else keywords)[position] = None

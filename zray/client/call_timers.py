@@ -26,7 +26,7 @@ from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import TASK_NUMBER_MAX
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception
-from zray.session.routes import DEAD, ActorRoute
+from zray.session.routes import DEAD, ActorRoute, from_timer
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -78,9 +78,6 @@ class Timer(ABC):
     @abstractmethod
     def fire(self) -> None:
         """Send the call and report it with CallTimers.on_sent(). This must not block."""
-
-    def check_argument_of(self, route: ActorRoute) -> None:  # noqa: B027
-        """Raise DeadlockError if a call on this route that takes the result would wait forever."""
 
     def on_ending(self, _error: bytes) -> bool:
         """Return whether the timer may end now. Otherwise it calls CallTimers.finish() later."""
@@ -186,7 +183,6 @@ class CallTimers:
         with self._lock:
             if self.timers.pop(timer.number, None) is None:
                 return
-            timer.route.awaited_timers.pop(timer.number, None)
             if timer.trigger is not None:
                 self._session.callbacks.pop(timer.trigger.key, None)
                 timer.trigger = None
@@ -198,7 +194,6 @@ class CallTimers:
     def _forward(self, timer: Timer, result: ObjectRef[Any]) -> None:
         with self._lock:
             if self.timers.pop(timer.number, None) is not None:
-                timer.route.awaited_timers.pop(timer.number, None)
                 placeholders.forward(self._client, timer.number, result)
                 self._has_outcomes = True
 
@@ -260,7 +255,8 @@ class CallTimers:
             if timer.tick in self._session.actors.by_number:
                 return
         try:
-            timer.fire()
+            with from_timer():
+                timer.fire()
         except errors.PendingCallsLimitError:
             self.retry_soon(timer)
 

@@ -99,6 +99,13 @@ class Recorder(Protocol):
         """Return whether the calling thread's interactions must go through this object."""
         ...
 
+    def is_in_call(self) -> bool:
+        """Return whether the calling thread runs a call, so that it may use observe()."""
+        ...
+
+    def before_output(self) -> None:
+        """Journal the values that the running call has read, before it submits anything."""
+
     def track(self, ref: Any) -> None:
         """Take note of a reference that has been unpickled."""
 

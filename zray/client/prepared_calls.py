@@ -76,6 +76,5 @@ class PreparedCall(Timer):
             runtime.deadlines.new(target.timeout_s, inherits=False),
             self._ref_args and {**self._ref_args},
             may_flush=False,
-            timer=self.number,
         )
         runtime.call_timers.on_sent(self, ObjectRef(runtime, number))

@@ -137,6 +137,8 @@ class TaskClient:
             encoder.add_sequence(items)
         else:
             encoder.add_iterable(items)
+        if self._hooks.recorder is not None:
+            self._hooks.recorder.before_output()
         batches: list[TaskBatch] = []
         for mode, count, calls, keepalive in encoder.chunks:
             with self._lock:

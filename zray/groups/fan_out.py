@@ -43,6 +43,7 @@ class SharedArguments:
     """The arguments of several calls, serialized once and written to the store once."""
 
     def __init__(self, client: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.plain = (args, kwargs) if kwargs else args
         self.arguments = encode_arguments(client, args, kwargs)
         arrays = self.arguments.arrays.values()
         self.nbytes = self.arguments.encoded.nbytes + sum(each.nbytes for each in arrays)
@@ -56,11 +57,11 @@ class SharedArguments:
 class _CallArguments(Arguments):
     """One call's copy of shared arguments, because the dependency resolver modifies them."""
 
-    __slots__ = ("_shared",)
+    __slots__ = ("_shared", "plain")
 
     def __init__(self, shared: SharedArguments) -> None:
         source = shared.arguments
-        self._shared = shared
+        self._shared, self.plain = shared, shared.plain
         self.encoded, self.arrays, self.keepalive = source.encoded, source.arrays, source.keepalive
         self.ref_args = {key: [*positions] for key, positions in source.ref_args.items()}
 
@@ -141,12 +142,12 @@ def observe(
     to_data: Callable[[T], Any] = _same,
     from_data: Callable[[Any], T] = _same,
 ) -> T:
-    """Return read(), and journal its result as plain data if the caller is a replayed actor.
+    """Return read(), and journal its result as plain data if the caller is a journaled actor.
 
-    A replay does not call read(). It rebuilds the result from that data.
+    A replay or a retry does not call read(). It rebuilds the result from that data.
     """
     recorder = runtime.hooks.recorder
-    if recorder is None or not recorder.is_recording():
+    if recorder is None or not recorder.is_in_call():
         return read()
     results: list[T] = []
 

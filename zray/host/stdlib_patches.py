@@ -78,7 +78,7 @@ PATCHES = (
     Patch(
         (*CLOCKS, "os.urandom", "random._urandom"),
         _JOURNALED,
-        "A replay gets the values that the first run has read.",
+        "A replay or a retry gets the values that the first run has read.",
     ),
     Patch(
         ("os.getpid",),

@@ -6,9 +6,8 @@ straight to its worker. The caller numbers them, so that the worker can drop dup
 A call with unresolved arguments blocks the later calls of the same caller and concurrency group,
 which wait in a queue. Calls to async or threaded actors have no order and block nothing.
 
-A blocked call may depend on a timer whose own call goes to the same actor, and must not block that
-one. A journaled actor needs rising numbers, so the blocked call leaves a gap below its number, and
-the timer's call takes a number from that gap.
+The call of a timer has a queue of its own, so that it leaves on time. A blocked call may even
+depend on its result.
 
 The node decides whether an actor restarts, and reports which calls had started in the dead
 incarnation. Those use up a retry; the others simply go to the next incarnation. If only the
@@ -21,11 +20,9 @@ If a served object dies, the calls that it has certainly not run move to an unbo
 there to the route of the name's next holder (zray/client/name_lookup.py).
 """
 
-from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from operator import attrgetter
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -59,12 +56,14 @@ from .routes import (
     CALL_BATCH_SIZE,
     DEAD,
     PENDING,
+    PERSISTENT,
     REMOTE_CALL_BATCH_SIZE,
-    RETRY_UNTIL_DELETED,
     UNBOUND,
     ActorCall,
     ActorName,
     ActorRoute,
+    is_from_timer,
+    retries_of,
 )
 
 _ALL = slice(None)
@@ -129,29 +128,16 @@ class ActorSubmitter:
 
     def _enqueue(self, route: ActorRoute, call: ActorCall) -> None:
         """Queue a call if it is unresolved or follows a blocked call; otherwise send it."""
+        call.is_timed = is_from_timer.get()
         name = _queue_key(route, call)
         queue = route.wait_queues.get(name)
-        if queue and call.number < queue[-1].number:  # It has a spare number.
-            route.pending = dict(sorted(route.pending.items()))
-            insort(queue, call, key=attrgetter("number"))
-            self._drain_queue(route, name)
-        elif queue is not None:
+        if queue is not None:
             queue.append(call)
         elif call.arguments is None:
             route.wait_queues[name] = deque((call,))
         else:
             route.highest_overtaking = call.number
             self._ready(route, call)
-
-    @staticmethod
-    def number_for_timer(route: ActorRoute, method: str | bytes, timer: int) -> int:
-        """Return a number below all blocked calls that may depend on a timer, or 0 if none does."""
-        first = route.awaited_timers.pop(timer, None)
-        if first is not None:
-            for call in route.wait_queues.get(group_of(method), ()):
-                if call.number >= first and call.number in route.spare_numbers:
-                    return next(route.spare_numbers[call.number], 0)
-        return 0
 
     def arguments_ready(self, route: ActorRoute, number: int, arguments: bytes) -> None:
         """Give a waiting call its resolved arguments."""
@@ -195,7 +181,6 @@ class ActorSubmitter:
                     else:
                         route.highest_overtaking = number
                     self._ready(route, ready)
-            route.spare_numbers.pop(number, None)
             queue.popleft()
         route.wait_queues.pop(name, None)
 
@@ -450,9 +435,11 @@ class ActorSubmitter:
             call = route.pending.get(number)
             if call is None:
                 continue
-            if not may_retry or call.retries_left in (0, RETRY_UNTIL_DELETED):
+            if not may_retry or not retries_of(call.retries_left):
                 self.fail(route, number, error)
                 self._cancel_resend(route, number)
+            elif call.retries_left < PERSISTENT:
+                call.retries_left += 1
             elif route.is_journaled and call.retries_left > 0:
                 call.retries_left -= 1  # _on_restart() does not count for a journaled actor.
 
@@ -573,7 +560,7 @@ class ActorSubmitter:
         """Fail these calls of an unbound route with the cause of the actor's death."""
         for number in numbers:
             call = route.pending.get(number)
-            if call is not None and (even_persistent or call.retries_left != RETRY_UNTIL_DELETED):
+            if call is not None and (even_persistent or call.retries_left > PERSISTENT):
                 self.fail(route, number, route.cause)
             elif call is not None and number in self.cancelled:
                 self.fail(route, number, self.cancelled[number])
@@ -747,7 +734,7 @@ class ActorSubmitter:
 def _queue_key(route: ActorRoute, call: ActorCall) -> str | int:
     """Return the key of a call's wait queue. Calls with the same key must run in order."""
     method = call.method
-    if not route.has_order:
+    if not route.has_order or call.is_timed:
         return call.number
     return "" if type(method) is str and "@" not in method else group_of(method)
 

@@ -1,7 +1,9 @@
 """A caller's record of one actor and of its pending calls."""
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from zray.errors import PendingCallsLimitError
@@ -22,8 +24,31 @@ UNBOUND = "UNBOUND"
 bound to the new id. Any other stands for the name, and passes its calls to the holder's route."""
 ActorName = tuple[str, str]
 """A namespace and a name."""
-RETRY_UNTIL_DELETED = -2
-"""The retries of a persistent call, which waits for a durable actor as long as it has state."""
+PERSISTENT = -2
+"""A call with this number of retries, or a lower one, waits for a durable actor as long as that has
+state. The distance below counts the retries after a listed exception. Checkpoints store both."""
+_ENDLESS = 1 << 40
+is_from_timer: ContextVar[bool] = ContextVar("zray_is_from_timer", default=False)
+"""Set while a timer submits its call, which neither waits for blocked calls nor blocks others."""
+
+
+def persistent(retries: int) -> int:
+    """Return the `retries_left` of a persistent call with this max_task_retries."""
+    return PERSISTENT - (_ENDLESS if retries < 0 else retries)
+
+
+def retries_of(retries_left: int) -> int:
+    """Return the retries that any call has left after a listed exception; -1 means unlimited."""
+    return PERSISTENT - retries_left if retries_left <= PERSISTENT else retries_left
+
+
+@contextmanager
+def from_timer(is_timer: bool = True) -> Generator[None]:
+    token = is_from_timer.set(is_timer)
+    try:
+        yield
+    finally:
+        is_from_timer.reset(token)
 
 
 class ActorCall:
@@ -35,6 +60,7 @@ class ActorCall:
             "arrived",
             "deadline",
             "is_late",
+            "is_timed",
             "keepalive",
             "method",
             "number",
@@ -64,6 +90,8 @@ class ActorCall:
         """The number of return values that have arrived. They arrive in order."""
         self.is_late = False
         """Later calls of other wait queues were sent before this one."""
+        self.is_timed = False
+        """A timer has made the call while it, or another one, lacked an argument."""
 
 
 class ActorRoute:
@@ -72,7 +100,6 @@ class ActorRoute:
     __slots__ = (
         "__weakref__",
         "actor",
-        "awaited_timers",
         "batch_size",
         "batch_size_min",
         "cause",
@@ -96,7 +123,6 @@ class ActorRoute:
         "process",
         "reconnected",
         "resent",
-        "spare_numbers",
         "state",
         "successor",
         "transferred",
@@ -142,11 +168,6 @@ class ActorRoute:
         self.outgoing: list[MethodCall] = []
         self.wait_queues: dict[str | int, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""
-        self.awaited_timers: dict[int, int] = {}
-        """The timers whose results were passed on before they fired, each with the lowest number
-        of a call that may depend on it."""
-        self.spare_numbers: dict[int, Iterator[int]] = {}
-        """For a blocked call, the unused numbers just below its own, one for each such timer."""
         self.highest_overtaking = 0
         """The highest call number that was sent while lower ones were waiting."""
         self.batch_size = self.batch_size_min = CALL_BATCH_SIZE

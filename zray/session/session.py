@@ -91,12 +91,6 @@ class Session:
         """Called with the lock held. The arguments are number, force and recursive."""
         self.unhandled = 0
 
-    def on_passed(self, key: Key) -> None:
-        """Note that later calls may depend on a reference, in case it is the result of a timer."""
-        timer = self.timers.get(key) if type(key) is int else None
-        if timer is not None and timer.result is None:
-            timer.route.awaited_timers.setdefault(key, self.tasks.next_number)
-
     @property
     def is_needed(self) -> bool:
         """Whether this process has tasks, calls or results that would be lost if it exited."""

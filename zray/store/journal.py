@@ -71,7 +71,8 @@ START, END, FILE_ID = 1, 2, 8
 """The cells with the start offset, the end offset and the file id."""
 RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
 """The cells that belong to the writer: the running call, the last finished call, the last call
-whose reply has been sent, and the call that last killed the actor, with how often in a row it did.
+whose reply has been sent, and the call whose replay last killed the actor, with how often it did.
+With recovery="state", FATAL has the id of the running call (actors/replay/attempts.py).
 """
 DIGESTS, DIGESTS_MAX = 64, 64
 """The first cell and the size of the ring of outcome checksums that are in no record yet."""

@@ -22,7 +22,7 @@ CREATION = 1
 CALLS = 2
 """Calls that are about to run: [number of the first, [[client, client's call number, method,
 returns, arguments], ...], checksums of the outcomes of the preceding calls]. A batch is one call
-(actors/methods/batches.py)."""
+(actors/methods/batches.py). The row of a call that others have overtaken ends with its `oldest`."""
 VALUE = 3
 """[call number, a nondeterministic value that the call read, such as the time]. Call 0 is
 __init__."""
@@ -57,6 +57,8 @@ OBJECT = 16
 ABORTED = 20
 """[[client, client's call number], ...]: these calls raised an exception that crashed the actor.
 They do not run again unless their callers retry them, even if they have a SENDING record."""
+ATTEMPT = 25
+"""An AttemptRecord (actors/replay/attempts.py)."""
 
 _PENDING_TASKS_0_1 = 10
 _OUT_OF_BAND_0_1, _FORMAT = 0, 1
@@ -103,6 +105,17 @@ class DatabaseAnchor:
         self.version, self.key_count = checkpoint.database_version, checkpoint.key_count
 
 
+class AttemptRecord(NamedTuple):
+    """News about the attempts of one call."""
+
+    call_id: int
+    time: float
+    crashes: int
+    failures: int
+    entries: Any
+    """[sequence, entry] for each value and output since the call's previous record."""
+
+
 class Checkpoint(NamedTuple):
     """The fields of a CHECKPOINT before its state."""
 
@@ -125,6 +138,10 @@ class Checkpoint(NamedTuple):
     """A row of DatabaseVersion, if the actor is a shard of KeyedActors."""
     key_count: int | None = None
     """The number of a shard's keys, in the database or in the state."""
+    late: Any = ()
+    """[client, numbers] of the finished calls that later ones had overtaken."""
+    attempts: Any = ()
+    """The AttemptRecords of unfinished calls."""
 
     @property
     def database_version(self) -> DatabaseVersion | None:
@@ -171,6 +188,10 @@ class JournaledCall:
         _client, _number, method, *_rest = self.row
         return cast("str | bytes", method)
 
+    @property
+    def arguments(self) -> bytes:
+        return cast("bytes", self.row[4])
+
 
 class JournalContents:
     """The parsed contents of a journal."""
@@ -192,6 +213,7 @@ class JournalContents:
         """The calls after the checkpoint. The last ones may not have finished, or even started."""
         self.answered: set[ObjectId] = set()
         self.unrecoverable_reason = ""
+        self.attempt_records: list[AttemptRecord] = []
         self._attempts: dict[tuple[bytes, int], JournaledCall] = {}
         # A checkpoint does not reset the following.
         self.dedup_records: list[tuple[int, Any]] = []
@@ -248,6 +270,7 @@ class JournalContents:
         self.first = checkpoint.completed + 1
         self.unrecoverable_reason = ""
         self.calls, self.answered, self._attempts = [], set(), {}
+        self.attempt_records = [*map(AttemptRecord._make, checkpoint.attempts)]
 
     def _read_calls(self, fields: list[Any]) -> None:
         first, rows, packed = fields
@@ -282,6 +305,9 @@ class JournalContents:
         for identity in aborted:
             self._attempts.pop(identity, None)
 
+    def _read_attempt(self, fields: list[Any]) -> None:
+        self.attempt_records.append(AttemptRecord(*fields))
+
     def _read_answered(self, ids: list[ObjectId]) -> None:
         self.answered.update(ids)
 
@@ -306,4 +332,5 @@ class JournalContents:
         ANSWERED: _read_answered,
         CODE: _read_code,
         ABORTED: _read_aborted,
+        ATTEMPT: _read_attempt,
     }

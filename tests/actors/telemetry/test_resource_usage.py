@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 from typing import Any
 
 import pytest
@@ -103,7 +104,7 @@ def test_usage_is_reported_for_leased_tasks_and_per_actor_class():
 def test_reading_the_process_returns_and_resets_its_peak_memory():
     read_process()
     before = read_process()
-    taken = bytearray(64 * MIB)
+    taken = mmap.mmap(-1, 64 * MIB, mmap.MAP_PRIVATE)  # The heap may have resident free space.
     taken[::4096] = b"1" * len(taken[::4096])
     del taken
     after = read_process()

@@ -1,0 +1,57 @@
+"""Tests which differences of results and outputs a checksum notices."""
+
+import collections
+import copy
+import dataclasses
+import datetime
+import decimal
+import http
+import logging
+import pathlib
+import types
+import uuid
+
+import pytest
+
+from zray.actors.replay.checksums import checksum_of
+
+
+@dataclasses.dataclass
+class Record:
+    value: object
+    note: object = dataclasses.field(default=None, compare=False)
+
+
+class Plain:
+    def __init__(self, value):
+        self.value, self._cache = value, id(self)
+
+
+VALUES = [
+    datetime.datetime.fromtimestamp,
+    datetime.timedelta,
+    decimal.Decimal,
+    http.HTTPStatus,
+    lambda number: uuid.UUID(int=number),
+    lambda number: pathlib.Path(str(number)),
+    lambda number: collections.deque([number]),
+    lambda number: types.SimpleNamespace(value=number),
+    lambda number: Record(number, note=uuid.uuid4()),
+    lambda number: Plain(Record(Plain(number))),
+]
+
+
+@pytest.mark.parametrize("make", VALUES)
+def test_the_content_of_an_object_counts_and_its_identity_does_not(make):
+    value = make(200)
+    assert (
+        checksum_of({"a": value}) == checksum_of({"a": make(200)}) != checksum_of({"a": make(201)})
+    )
+    assert checksum_of([value, value]) == checksum_of([value, copy.deepcopy(value)])
+    assert checksum_of(value, has_objects=False) == checksum_of(make(201), has_objects=False)
+
+
+def test_the_objects_of_libraries_do_not_count():
+    assert checksum_of(logging.Formatter(datefmt="a")) == checksum_of(
+        logging.Formatter(datefmt="b")
+    )
