@@ -99,7 +99,7 @@ class WorkerLoop(Worker):
         """Whether the exit waits until no other process depends on this one."""
         self._waiting_threads = 0
         """The number of the user's own threads that are blocked in get()."""
-        sources.set_fetch(runtime.functions.fetch)
+        sources.set_fetch(partial(runtime.functions.fetch, is_optional=True))
         child_processes.install()
         runtime.connection.control_handlers.update(
             {

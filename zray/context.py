@@ -327,15 +327,15 @@ def fencing_token() -> int:
 
     Attach the token to writes to external systems, and have those systems reject a token lower than
     the highest that they have seen. This stops delayed writes from an earlier incarnation of the
-    actor. The token keeps growing if the actor moves to another node. A new actor starts at 1, even
-    if it reuses a name.
+    actor. The token keeps growing if the actor moves to another node, and if a durable actor
+    resumes. A new actor starts at 1, even if it reuses a name.
 
     Raises:
         UserError: the calling thread is not running an actor method.
     """
     place = _context._require_actor("fencing_token()").info
     _runtime_unreplayable()
-    return place.incarnation + 1
+    return place.incarnation + 1 if place.fencing_token is None else place.fencing_token()
 
 
 # exit_actor() is listed because stored pickles may name it here.

@@ -11,10 +11,12 @@ from typing import Any
 from zray import api, errors
 from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
 from zray.actor.special_methods import with_special_methods
-from zray.client.method_signature import check_arguments
+from zray.client.method_signature import ANY, check_arguments
 from zray.options.table import ActorOptions
 from zray.protocol.packing import unpackb
 from zray.protocol.routing_keys import Key, hash_key, pack_key
+from zray.protocol.specs import MethodSpec
+from zray.serialization import bindings, earlier_run
 
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "survives", "get_if_exists")
 _RETRY_OPTIONS = ("retry_exceptions", "max_task_retries")
@@ -45,6 +47,8 @@ class KeyedActors:
 
     _retry_options: Mapping[str, dict[str, Any]] = MappingProxyType({})
     """The retry options of @zray.method, by method. The pickles of release 0.2 have none."""
+    _is_stored = False
+    """A stored copy may know an older class, so it leaves the check of a call to the shard."""
 
     def __init__(
         self,
@@ -74,6 +78,16 @@ class KeyedActors:
         others = [shard.options(name=f"{name}/{each}").remote(shards) for each in range(1, shards)]
         self._shards: list[ActorHandle] = [first, *others]
         api.get([each.shard_count.remote() for each in others])
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._is_stored = self._is_stored or bool(bindings.load.kind) or earlier_run.is_loading()
+
+    def _spec_of(self, name: str) -> MethodSpec | None:
+        spec = self._methods.get(name)
+        if not self._is_stored or (spec is None and name[:1] == "_"):
+            return spec
+        return MethodSpec(1, 0, "") if spec is None else spec._replace(parameters=ANY)
 
     def __getitem__(self, key: Key) -> KeyedHandle:
         """Return the handle of an instance. A key is a str, bytes, an int or a tuple of them."""
@@ -117,9 +131,9 @@ class KeyedHandle:
         if name in self.__slots__:  # __init__ has not run yet.
             raise AttributeError(name)
         actors = self._actors
-        if name not in actors._methods:
+        if (spec := actors._spec_of(name)) is None:
             raise AttributeError(f"class {actors._class_name} has no method {name!r}")
-        call, spec = actors._shard_of(self._key).call, actors._methods[name]
+        call = actors._shard_of(self._key).call
         options = actors._retry_options.get(name, {})
         if spec.returns != 1 or spec.timeout_s is not None:
             returns = "streaming" if spec.returns < 0 else spec.returns

@@ -14,7 +14,7 @@ A cache has the recently used instances. Evicting one loses nothing, so no call 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from types import GeneratorType
 from typing import Any, ClassVar, NamedTuple
 
@@ -22,7 +22,8 @@ from zray import errors
 from zray.client import global_state
 from zray.protocol.packing import unpackb
 from zray.serialization import bindings, stored_code
-from zray.serialization.instance_state import StateCodec, run_start_hook
+from zray.serialization.instance_state import StateCodec
+from zray.serialization.start_hook import Transient, run_start_hook
 
 from .database import StateDatabase
 
@@ -35,7 +36,7 @@ _ENTRY_BYTES = 24
 
 class _Cached(NamedTuple):
     value: Any
-    transient: Mapping[str, Any]
+    transient: Transient
     state: bytes | None
     """The state as it is stored, or None for a new instance."""
 
@@ -137,7 +138,7 @@ class Shard:
             value = self.instance_class(unpackb(key, use_list=False))
         else:
             value = self._codec.decode(state)
-        return _Cached(value, run_start_hook(value) or {}, state)
+        return _Cached(value, run_start_hook(value), state)
 
     def _save(self, key: bytes, cached: _Cached) -> None:
         """Store an instance's state and cache it. If that fails, the call has had no effect."""

@@ -29,7 +29,7 @@ from zray.protocol.ids import number_of, owner_of
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import NEW, CodeChange, RestartSpec
 from zray.serialization.exceptions import encode_exception
-from zray.serialization.instance_state import START_HOOK
+from zray.serialization.start_hook import START_HOOK
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -314,7 +314,7 @@ class ActorExecutor:
         hook = getattr(cls, START_HOOK, None)
         if hook is not None and (instance.init_coroutine or inspect.iscoroutinefunction(hook)):
             instance.init_coroutine = _start_async(instance.init_coroutine, instance.value)
-        elif hook is not None:
+        else:
             instance.run_start_hook()
 
     @contextmanager

@@ -24,7 +24,7 @@ from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import bindings
-from zray.serialization.instance_state import START_HOOK, run_start_hook
+from zray.serialization.start_hook import START_HOOK, Transient, has_start_hook, run_start_hook
 
 from ..actor_call import ActorCall
 from ..replay.idempotency_keys import split_key
@@ -139,13 +139,12 @@ class Instance:
         self.value: Any = None
         self.version: ClassVersion | None = None
         """The class of `value`, if the actor has a journal or has been upgraded."""
-        self.transient: Mapping[str, Any] = {}
-        """The attributes that __zray_start__ has set, with their earlier values."""
         self.code_changes = CodeChanges(start)
         self.has_started = False
         """Whether __zray_start__ has returned."""
         self.start_numbers = range(0)
         """The numbers of the timers and actors that __zray_start__ has created."""
+        self.transient = Transient()
         self.init_coroutine: Coroutine[Any, Any, None] | None = None
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
@@ -197,7 +196,7 @@ class Instance:
 
     def adopt(self, version: ClassVersion, value: Any) -> None:
         """Replace the instance and its class."""
-        self.version, self.value, self.transient = version, value, {}
+        self.version, self.value, self.transient = version, value, Transient()
         self.methods.clear()
         self.set_policies(version.cls)
         if self.recovery is not None:
@@ -215,11 +214,10 @@ class Instance:
     def run_start_hook(self) -> bool:
         """Run a synchronous __zray_start__, and return whether the class has one."""
         tasks = global_state.runtime().session.tasks
-        first, transient = tasks.next_number, run_start_hook(self.value)
+        first, self.transient = tasks.next_number, run_start_hook(self.value)
         self.start_numbers = range(first, tasks.next_number)
-        self.transient = transient or {}
         self.has_started = True
-        return transient is not None
+        return has_start_hook(self.value)
 
     def stop_started(self) -> None:
         """Let an instance that is being replaced release what its __zray_start__ has acquired."""

@@ -22,6 +22,8 @@ Files (P = pure state machine, S = does I/O):
     reply_log.py           S  retains replies until a crash can no longer lose them
     output_commit.py       S  withholds replies until another node has the journal
     durability.py          S  withholds all messages until the journal is on the disk
+    fencing.py             S  keeps the fencing token growing across resumes
+    hook_runner.py         S  runs __zray_start__ without letting it disturb a replay
     reference_pins.py      S  pins the objects that the journal refers to
     object_archive.py      S  copies code and objects into the journal
     pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint

@@ -30,6 +30,7 @@ from ..methods.versions import ClassVersion
 from .call_log import BATCH_MAX, CallLog
 from .deduplication import Deduplicator
 from .durability import Durability
+from .fencing import FencingToken
 from .object_archive import Ref
 from .outgoing_calls import OutgoingCalls
 from .pending_refs import PendingSubmissions, Row
@@ -109,6 +110,7 @@ class Checkpointer:
         self._runtime, self._instance, self._log = runtime, instance, log
         self._deduplicator, self._outgoing, self._durability = deduplicator, outgoing, durability
         self._timers = timers
+        self.fencing = FencingToken(instance, log.journal, durability)
         self.pending = PendingSubmissions(runtime)
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
@@ -153,7 +155,10 @@ class Checkpointer:
             self._write(encoded, started_at)
             return
         if self._durability is not None:
-            advice = "set such attributes in __zray_start__, and create the actor again"
+            advice = (
+                "set such attributes in __zray_start__ or list them in __zray_transient__, and"
+                " create the actor again"
+            )
             self._durability.abort(self.failure, advice)
         # A later incarnation cannot recover the call that has just finished.
         self._log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
@@ -213,6 +218,7 @@ class Checkpointer:
         begin = journal.end
         if moves_start:
             archive.forget()
+            self.fencing.write(again=True)
         if moves_start and table.parents:
             table.write_snapshot()
         else:
@@ -238,6 +244,7 @@ class Checkpointer:
             key_count=self._instance.place.database.key_count,
             late=self._instance.mailbox.late_numbers(),
             attempts=self._outgoing.attempts.checkpoint(),
+            transient=[*self._instance.transient.substitutes],
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
@@ -289,7 +296,7 @@ class Checkpointer:
         if self.failure:
             return
         instance = self._instance
-        transient = tuple(f"self.{name}" for name in instance.transient)
+        transient = tuple(f"self.{name}" for name in instance.transient.substitutes)
         paths = [
             each for each in culprits(instance.value, "self") if not each.startswith(transient)
         ]

@@ -44,6 +44,7 @@ from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
 from .code_selection import CodeSelection, load_requested
 from .components import Components
+from .hook_runner import HookRunner
 from .pending_refs import Row, calls_without_arguments, outlives_run
 from .replayer import Replayer
 
@@ -78,6 +79,8 @@ class Restorer:
                 raise parts.durability.damage_error(str(error)) from None
             raise self._error(f"can't be recovered: {error}", str(error)) from None
         self._replayer = Replayer(self._error, self._contents, parts)
+        self._hook = HookRunner(context.runtime.call_timers, instance, parts)
+        parts.checkpointer.fencing.load(self._contents)
 
     def loading(self) -> AbstractContextManager[None]:
         """Return the context in which the values of this journal are unpickled."""
@@ -128,7 +131,7 @@ class Restorer:
 
     def _finish_creation(self) -> None:
         checkpointer, log = self._parts.checkpointer, self._log
-        has_started = self._run_start_hook()
+        has_started = self._hook.run()
         log.archive.write_code()
         if self._parts.durability is not None:
             if checkpointer.encode() is None:
@@ -140,10 +143,6 @@ class Restorer:
             checkpointer.write_optional(may_postpone=False)
         else:
             checkpointer.write_if_small()
-
-    def _run_start_hook(self) -> bool:
-        with self._parts.outside_journal():
-            return self._instance.run_start_hook()
 
     # -- An actor with a past --------------------------------------------------------------------
 
@@ -193,7 +192,7 @@ class Restorer:
         self._queue_interrupted(self._replayer.running_call())
         if contents.checkpoint is None and not contents.calls:
             self._finish_creation_again()
-        elif self._parts.outgoing.calls.has_resubmitted:
+        elif self._parts.outgoing.calls.has_resubmitted or self._hook.has_changed_state:
             log.busy_s += REPLAY_S_MAX  # If interrupted calls delay the checkpoint, it stays due.
             self._parts.checkpointer.write_optional(may_postpone=False)
 
@@ -243,7 +242,7 @@ class Restorer:
             parts.determinants.load(contents.values, record=not contents.calls)
             with log_prefix.silent() if instance.incarnation else nullcontext():
                 instance.value = construct(version.cls, contents.arguments)
-            self._run_start_hook()
+            self._hook.run()
         else:
             self._load_checkpoint(version, is_resumed=is_resumed)
         # Without replay, the calls after the latest checkpoint are lost.
@@ -252,7 +251,8 @@ class Restorer:
         tables = parts.deduplicator.table.parents.values()
         # Later checkpoints must keep the classes of the outcomes, which are not unpickled here.
         stored_code.used.update(stored_code.named_in(chain(*map(dict.values, tables))))
-        with log_prefix.silent():
+        has_calls = bool(self._replayer.finished_calls())
+        with self._hook.undone(contents.checkpoint, has_calls=has_calls), log_prefix.silent():
             self._replayer.run(self._context, instance)
         if not is_resumed:
             log.replies.restore(self._replayer.replies)
@@ -282,7 +282,7 @@ class Restorer:
             parts.timers.load(checkpoint.timers)
             log.pins.retain_created()
         held.clear()  # The state has its own references now.
-        self._run_start_hook()
+        self._hook.run()
         rng_state.load_rng_state(contents.rng_state)
 
     # -- Interrupted calls -----------------------------------------------------------------------

@@ -16,7 +16,7 @@ from msgspec import Struct
 from zray import errors
 from zray.protocol.method_names import name_of
 from zray.serialization import bindings, blob, stored_code
-from zray.serialization.instance_state import run_start_hook
+from zray.serialization.start_hook import run_start_hook
 from zray.store.journal_reader import JournalContents, JournaledCall
 
 from ..actor_call import ActorCall

@@ -27,6 +27,7 @@ _log = logging.getLogger(__name__)
 
 _OWNER_TIMEOUT_S = 1.0
 """The time to wait for the job's owner node before falling back to the GCS."""
+OPTIONAL_CODE_WAIT_S = 2 * _OWNER_TIMEOUT_S
 _REQUEST_EXPIRY_S = 5.0
 """Another node's request expires after this time. A node that still needs the code asks again."""
 _TRIES_MAX = 5
@@ -66,6 +67,12 @@ class RemoteFunctions:
             self._outgoing_requests[function, job] = self._loop.now
             if not self._request_from_owner(function, job):
                 self._loop.spawn(self._request_from_gcs(function, job))
+
+    def cancel(self, function: bytes) -> None:
+        """Stop requesting code for which no process waits."""
+        for key in [key for key in self._outgoing_requests if key[0] == function]:
+            del self._outgoing_requests[key]
+            self._tries.pop(key, None)
 
     def put(self, function: bytes, code: bytes, job: str) -> None:
         """Send code that a local worker has defined to the job's owner node, which serves it."""

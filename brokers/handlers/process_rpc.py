@@ -17,6 +17,7 @@ from zray.protocol.specs import ActorSpec
 
 from ..actor_manager.termination import KILLED
 from ..failover import object_recovery
+from ..gcs_client.function_table import OPTIONAL_CODE_WAIT_S
 from ..objects.allocator import Extent
 from ..objects.types import LocateTicket
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, with_job_and_owner
@@ -108,6 +109,20 @@ def _get_function(node: Node, process: Process, rpc: messages.GetFunction) -> No
         _reply_with_code(node, process, function, code)
     else:
         _wait_for_code(node, process, function)
+        if rpc.is_optional:
+            give_up = partial(_stop_waiting_for_code, node, process, function)
+            node.loop.call_at(node.loop.now + OPTIONAL_CODE_WAIT_S, give_up)
+
+
+def _stop_waiting_for_code(node: Node, process: Process, function: bytes) -> None:
+    waiters = node.processes.waiting_for_function.get(function, [])
+    if process in waiters:
+        waiters.remove(process)
+        node.sender.reply(process, None, errors.ClusterError(f"no node has {function.hex()}"))
+    if not waiters:
+        node.processes.waiting_for_function.pop(function, None)
+        if node.cluster is not None:
+            node.cluster.remote_functions.cancel(function)
 
 
 def code_arrived(node: Node, function: bytes, code: bytes) -> None:

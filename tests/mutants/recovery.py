@@ -95,8 +95,8 @@ RECOVERY = (
     Fault(
         "random generators restart after a checkpoint",
         "actors/replay/restore.py",
-        "self._run_start_hook()\n        rng_state.load_rng_state(contents.rng_state)",
-        "self._run_start_hook()\n        rng_state.seed_rngs(1)",
+        "self._hook.run()\n        rng_state.load_rng_state(contents.rng_state)",
+        "self._hook.run()\n        rng_state.seed_rngs(1)",
         _RECOVERY + "test_replay_reproduces_random_numbers_and_clocks",
     ),
     Fault(

@@ -117,7 +117,12 @@ class ActorMethod(CalledWithOptions):
             TypeError: the arguments do not match the method's signature.
         """
         if kwargs or not self._args_min <= len(args) <= self._args_max:
-            check_arguments(self._name, self._parameters, len(args), *kwargs)
+            try:
+                check_arguments(self._name, self._parameters, len(args), *kwargs)
+            except TypeError:
+                if not self._update_signature():
+                    raise
+                return self.remote(*args, **kwargs)
         if self._schedule is not None:
             ref = self._renewed()._set_timer(args, kwargs, *self._schedule)
             _after_s, every_s = self._schedule
@@ -150,6 +155,15 @@ class ActorMethod(CalledWithOptions):
             return refused(error, returns)
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
+
+    def _update_signature(self) -> bool:
+        """Take the signature from the actor's current class, and return whether it differs."""
+        spec = _current_spec(self._runtime, self._route, self._name)
+        if spec is None or spec.parameters == self._parameters:
+            return False
+        self._parameters = spec.parameters
+        self._args_min, self._args_max = positional_range(spec.parameters)
+        return True
 
     def _set_timer(
         self,
@@ -366,6 +380,8 @@ class ActorHandle:
 
     def __getattr__(self, name: str) -> ActorMethod:
         spec: Any = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
+        if spec is None and name[:1] != "_" and "_route" in self.__dict__:
+            spec = _current_spec(self._runtime, self._route, name)
         if spec is None:
             text = f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"
             raise AttributeError(
@@ -405,7 +421,7 @@ class ActorHandle:
         route = self._route
         if self._packed is None:
             parts: tuple[Any, ...] = (self._class_name, self._specs, route.pending_calls_max)
-            if route.data_only or route.is_journaled or route.is_served or not route.has_order:
+            if route.data_only or route.is_journaled or route.name or not route.has_order:
                 parts = (*parts, *route.flags())
             self._packed = packb(parts)
         return restore_packed, (route.actor, self._packed)
@@ -440,12 +456,13 @@ def restore_handle(
     has_order: bool = True,
     durable: Sequence[Any] | None = None,
     served_name: Sequence[str] | None = None,
+    name: Sequence[str] | None = None,
     *,
     is_current: bool = False,
 ) -> ActorHandle:
     """Create the handle of an actor. Pickles of earlier releases name this function."""
     runtime = global_state.runtime()
-    flags = (data_only, is_journaled, has_order, durable, served_name)
+    flags = (data_only, is_journaled, has_order, durable, served_name, name)
     route = runtime.actors.route_to(actor, pending_calls_max, *flags, is_current=is_current)
     return ActorHandle(runtime, restore(actor), class_name, specs, route)
 
@@ -514,6 +531,27 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
         handle = restore_handle(actor, *class_fields, *flags, is_current=True)
     handle._route.name = effective_namespace, name
     return handle
+
+
+def _current_spec(runtime: CoreWorker, route: ActorRoute, method: str) -> MethodSpec | None:
+    """Look a method up for a handle in a journaled actor, which may be older than its class."""
+    durable = route.durable
+    if runtime.hooks.recorder is None or not (durable or route.is_served):
+        return None
+    own = global_state.execution()
+    if own is not None and own.info.identity == route.identity:
+        spec = own.info.methods.get(method)
+        return None if spec is None else MethodSpec(*spec)
+    runtime.hooks.on_unreplayable()
+    namespace, name = (
+        (durable.stable_namespace, durable.name) if durable else route.name or ("", "")
+    )
+    current = named_handle(name, namespace or None)
+    if current is None or (durable and current._route is not route):
+        # The call waits for an absent durable actor, which then checks the name.
+        return MethodSpec(1, -1, "") if durable else None
+    spec = current._specs.get(method)
+    return None if spec is None else MethodSpec(*spec)
 
 
 def _is_replaced(runtime: CoreWorker) -> bool:

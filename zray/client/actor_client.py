@@ -22,7 +22,7 @@ from zray.protocol.ids import object_id
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef, drop_returns
-from zray.serialization import blob
+from zray.serialization import blob, earlier_run
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
 from zray.session.routes import ActorCall, ActorRoute
@@ -202,6 +202,7 @@ class ActorClient:
         has_order: bool = True,
         durable: Sequence[Any] | None = None,
         served_name: Sequence[str] | None = None,
+        name: Sequence[str] | None = None,
         *,
         is_current: bool = False,
     ) -> ActorRoute:
@@ -214,14 +215,18 @@ class ActorClient:
             route = self.durable.route(DurableSpec(*durable), actor, is_current=is_current)
             route.pending_calls_max = pending_calls_max
             return route
-        route = self.watch(actor, pending_calls_max)
+        with self._lock:  # The route has its name before the notice of a death arrives.
+            route = self.watch(actor, pending_calls_max)
+            if full_name := served_name or name:
+                namespace, own_name = full_name
+                is_earlier = not is_current and earlier_run.is_loading()
+                if is_earlier or route.name is None:
+                    route.name = earlier_run.current_namespace(namespace), own_name
+                route.is_served = route.is_served or is_earlier or served_name is not None
         # An actor's handle to itself passes the defaults, which must not reset the flags.
         route.data_only = route.data_only or data_only
         route.is_journaled = route.is_journaled or is_journaled
         route.has_order = route.has_order and has_order
-        if served_name is not None:
-            namespace, name = served_name
-            route.name, route.is_served = (namespace, name), True
         return route
 
     @interrupt_safe

@@ -63,9 +63,9 @@ class FunctionTable:
         """Store data before the next export. A program that only calls actors never sends it."""
         self._postponed = {**self._postponed, digest: data}
 
-    def fetch(self, digest: bytes) -> bytes:
+    def fetch(self, digest: bytes, *, is_optional: bool = False) -> bytes:
         """Return the data that any process has stored under this hash."""
-        data, job = self._rpc.request(messages.GetFunction(digest))
+        data, job = self._rpc.request(messages.GetFunction(digest, is_optional))
         if job is not None and self._hooks.worker is not None:
             self._hooks.worker.on_job(job)
         return bytes(data)

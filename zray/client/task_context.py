@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +24,7 @@ class ExecutionInfo:
         "class_name",
         "database",
         "durable",
+        "fencing_token",
         "gpus",
         "group",
         "has_ended",
@@ -58,6 +59,8 @@ class ExecutionInfo:
         self.journal_path = ""
         self.database: DatabaseAnchor
         """Only an actor with a journal has this attribute."""
+        self.fencing_token: Callable[[], int] | None = None
+        """Returns the token of a journaled actor, which outlasts its id."""
 
     @property
     def identity(self) -> bytes:

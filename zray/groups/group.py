@@ -158,7 +158,7 @@ class ActorGroup:
         return isinstance(other, ActorGroup) and other._membership.coordinator == coordinator
 
     def __hash__(self) -> int:
-        return hash(self._membership.coordinator)
+        return hash(self._membership.name or self._membership.coordinator)
 
     def __repr__(self) -> str:
         coordinator, name = self._membership.coordinator, self._membership.name
@@ -208,7 +208,7 @@ class GroupMethods:
 
     def __getattr__(self, name: str) -> GroupMethod:
         membership: Membership | None = self.__dict__.get("_membership")
-        if membership is None or not (name in membership.methods or name.startswith("__ray_")):
+        if membership is None or not (membership.has_method(name) or name.startswith("__ray_")):
             raise AttributeError(f"the members of this group have no method {name!r}")
         method = GroupMethod(membership, self._choice, name, {})
         if name not in SHADOWED:

@@ -12,12 +12,14 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
-from zray.actor.handle import ActorHandle, restore_packed
+from zray.actor.handle import ActorHandle, named_handle, restore_packed
 from zray.client.hooks import Library
 from zray.groups.fan_out import Poller, observe, unmetered
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
+from zray.protocol.specs import GROUP_CLASS_PREFIX
 from zray.refs import ObjectRef
+from zray.serialization import bindings, earlier_run
 from zray.session.routes import RESTARTING
 
 if TYPE_CHECKING:
@@ -29,6 +31,7 @@ Choice = Callable[["View"], Sequence[ActorHandle]]
 _WAIT_S = 60.0
 """An embedding loop refuses a wait without a timeout, so a request waits in steps of this time."""
 _NOTICE_S = 1.0
+_LOOKUPS_MAX, _LOOKUP_PAUSE_S = 100, 0.1
 _turns = itertools.count(os.getpid())
 """Breaks ties in turn. Processes start at different members."""
 
@@ -70,6 +73,10 @@ class Membership:
     def __init__(self, coordinator: ActorHandle, name: str | None, methods: Sequence[str]) -> None:
         self.name, self.methods = name, methods
         self._attach(coordinator)
+        self._is_stored = name is not None and (
+            earlier_run.is_loading() or bool(bindings.load.kind)
+        )
+        """Whether the group comes from a stored value, and so stands for the holder of its name."""
 
     def _attach(self, coordinator: ActorHandle) -> None:
         self.coordinator, self.runtime = coordinator, coordinator._runtime
@@ -95,6 +102,8 @@ class Membership:
         runtime = self.runtime
         view: View = self.request("view", dead)
         self.methods = tuple(view.members[-1]._specs)  # An upgrade reaches that member last.
+        if self.coordinator._route.is_served:  # The call may have reached a later coordinator.
+            self._attach(self.coordinator._renewed())
         for member in view.members:
             route = member._route
             if route.durable is not None:  # A pickled handle does not know that its id is current.
@@ -114,7 +123,32 @@ class Membership:
         self._cache.views.pop(self._id, None)
 
     def request(self, method: str, *args: Any) -> Any:
+        try:
+            return call(self.coordinator, method, *args)
+        except errors.ActorDiedError:
+            if not (self._is_stored and self._follow_name()):
+                raise
         return call(self.coordinator, method, *args)
+
+    def _follow_name(self) -> bool:
+        """Attach to the group that has this name now, and return whether there is one."""
+        route, receiver = self.coordinator._route, self.runtime.receiver
+        namespace, name = route.name or (None, self.name or "")  # Release 0.2 stored no namespace.
+        # A resumed actor's timer may fire before its program has created the group again.
+        for _attempt in range(_LOOKUPS_MAX if route.is_served or route.name is None else 1):
+            found = named_handle(name, namespace)
+            if found is not None and found._class_name.startswith(GROUP_CLASS_PREFIX):
+                self._attach(found)
+                return True
+            receiver.wait_until(bool, _LOOKUP_PAUSE_S)
+        return False
+
+    def has_method(self, name: str) -> bool:
+        """Return whether the members have a method. A stored group may know an older class."""
+        if name not in self.methods and self._is_stored and name[:1] != "_":
+            self.runtime.hooks.on_unreplayable()
+            self.fetch([])
+        return name in self.methods
 
     def choose(self, choice: Choice) -> Sequence[ActorHandle]:
         """Return members of the current view. A replay of the calling actor gets the same ones."""

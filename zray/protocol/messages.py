@@ -779,11 +779,13 @@ class GetFunction(Request, tag=35):
     """Requests code by its hash.
 
     The reply, [code, job], is sent once the code is available. On a worker's first request, job has
-    the import path of its driver.
+    the import path of its driver. A request for optional data, such as the source text of an
+    earlier run, fails after a short time.
     """
 
     sender = "worker"
     function: bytes
+    is_optional: bool = False
 
 
 class Allocate(Request, tag=36):

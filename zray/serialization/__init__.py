@@ -33,6 +33,7 @@ The state of an actor:
     bindings.py           the symbol table in which an actor binds those names
     script_catalog.py     sends a script's definitions along with a durable actor's class
     earlier_run.py        marks the handles and topics that an earlier run has stored
+    start_hook.py         runs __zray_start__, and finds the transient attributes
     aliasing.py           keeps the views and gradients of arrays and tensors
     module_sources.py     records, compares and imports the source of the user's modules
     fingerprint.py        checks the code of a journal of release 0.2

@@ -282,16 +282,17 @@ def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str |
     label, table = Label(*fields), active
     *_rest, class_id, _extra = arguments
     same = _cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)
+    members = arguments[3] if make is _cloudpickle()._make_skeleton_enum else {}
     own = None
     if table is not None:
-        own = _in_table(table, label)
-    elif same is None and script is not None and script in ("", script_name()):
+        own = _in_table(table, label, members)
+    elif same is None and script is not None:
         own = resolve(sys.modules.get(label.module), label.qualname)
+        own = own if script in ("", script_name()) or _is_same_enum(own, members) else None
     if same is not None and own is same:
         return same
     if isinstance(own, type):
-        is_enum = make is _cloudpickle()._make_skeleton_enum
-        conflict = is_enum and _enum_conflict(own, arguments[3])
+        conflict = _enum_conflict(own, members)
         if not conflict:
             rebound.add(own)
             return own
@@ -308,12 +309,19 @@ def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str |
     return cls
 
 
-def _in_table(table: Bindings, label: Label) -> Any:
+def _in_table(table: Bindings, label: Label, members: dict[str, Any]) -> Any:
     name = table.name_of(label)
     own = table.find(name) if load.kind == STORED else table.known(name)
+    if own is None and members and name.script:  # The script may have another file name now.
+        own = table.find(name._replace(script=""))
+        own = own if _is_same_enum(own, members) else None
     other = labels.get(own) if isinstance(own, type) and name not in table.pinned else None
     # One program may have two classes of one name, as a notebook does after a cell has run again.
     return None if other is not None and other.run == label.run else own
+
+
+def _is_same_enum(own: Any, members: dict[str, Any]) -> bool:
+    return isinstance(own, EnumType) and own._member_names_ == [*members]
 
 
 def _enum_conflict(own: type, members: dict[str, Any]) -> SerializationError | None:

@@ -23,7 +23,7 @@ import struct
 import sys
 from collections.abc import Mapping
 from enum import Enum
-from functools import cache
+from functools import cache, partial
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -31,13 +31,10 @@ from zray.errors import SerializationError
 
 from . import aliasing, bindings, blob, contained_refs, earlier_run, stored_names
 from .blob import PLAIN
-from .fingerprint import is_users_class
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
+from .start_hook import UNSET, Transient
 
-START_HOOK = "__zray_start__"
-UNSET: Any = object()
-"""The earlier value of a transient attribute that did not exist before."""
 _TAG, _TAG_1 = b"S2", b"S1"
 REDUCE_STORED = "_reduce_stored"
 """The method with which one of zray's own types replaces __reduce__ in stored values."""
@@ -94,19 +91,36 @@ class StateCodec:
     def __init__(self, cls: type, table: bindings.Bindings | None = None) -> None:
         self.cls, self.table = cls, table or bindings.Bindings(cls)
         self.names = stored_names.StoredNames(self.table, is_migrating=hasattr(cls, "__setstate__"))
-        self.imported: dict[type, None] = {}
-        """The user's importable classes that a state has had."""
 
-    def encode(self, value: Any, transient: Mapping[str, Any] = {}) -> EncodedState:
-        """Encode the state of an instance.
-
-        Args:
-            transient: the attributes that are not part of the state, each with the value to save
-                in its place, or UNSET.
+    def encode(self, value: Any, transient: Transient | None = None) -> EncodedState:
+        """Encode the state of an instance, without its transient attributes.
 
         Raises:
             SerializationError: a part of the state cannot be pickled.
         """
+        if transient is None or not transient.replaced:
+            return self._encode(value, transient.substitutes if transient else {})
+        can_save = partial(self._can_save, value)
+        transient.update(value, can_save, has_failed=False)
+        try:
+            encoded = self._encode(value, transient.substitutes)
+        except SerializationError:
+            transient.update(value, can_save, has_failed=True)
+            encoded = self._encode(value, transient.substitutes)
+        transient.on_saved(value)
+        return encoded
+
+    def _can_save(self, instance: Any, attribute: Any) -> bool:
+        kind = type(attribute)
+        try:
+            encoded = self.dumps(attribute, instance)
+            if hasattr(kind, "__getattr__") and not hasattr(kind, "__setstate__"):
+                self._load(b"".join(encoded.parts))  # A proxy recurses while it is unpickled.
+        except (SerializationError, RecursionError):
+            return False
+        return True
+
+    def _encode(self, value: Any, transient: Mapping[str, Any]) -> EncodedState:
         refs = contained_refs.start()  # __getstate__ may pickle references by itself.
         try:
             reduced = value.__reduce_ex__(5)
@@ -136,12 +150,14 @@ class StateCodec:
         parts = [_HEADER.pack(_TAG, len(head), len(body)) + head, body, *regions]
         return EncodedState(parts, sum(map(len, parts)), (*refs,), table.has_graph)
 
-    def dumps(self, value: Any) -> EncodedState:
-        """Encode any value, or raise SerializationError."""
+    def dumps(self, value: Any, instance: Any = None) -> EncodedState:
+        """Encode any value, or raise SerializationError. `instance` is left out of it."""
         refs = contained_refs.start()
         try:
-            return self._dump(value, None, refs)
+            return self._dump(value, instance, refs)
         except Exception as error:
+            if instance is not None:  # The search for the member at fault is slow.
+                raise SerializationError(str(error)) from error
             from .inspect import pickling_error
 
             raise pickling_error({"value": value}, "a stored value", error) from error
@@ -222,13 +238,10 @@ def _pickler() -> Any:
                 return _own_class, ()
             reduced = None
             if kind is FunctionType or (issubclass(kind, type) and value.__module__ != "builtins"):
-                if is_by_reference(value):
-                    if kind is FunctionType:
-                        return NotImplemented
-                    if is_users_class(value):
-                        self.codec.imported[value] = None
-                else:
+                if not is_by_reference(value):
                     reduced = self.codec.names.reduce(value, self.refs)
+                elif kind is FunctionType:
+                    return NotImplemented
             elif kind is MethodType:
                 reduced = stored_names.reduce_method(value)
             elif kind in custom_reducers:
@@ -260,7 +273,7 @@ class _Unpickler(pickle.Unpickler):
         self._replacements: dict[Any, Any] = {
             _own_class: lambda: cls,
             _new_instance: new_instance,
-            _own_instance: lambda: instances[0],
+            _own_instance: lambda: instances[0] if instances else None,
             _stored_class: codec.names.load_unlabelled,
             stored_names.unlabelled: codec.names.load_unlabelled,
             stored_names.named: codec.names.load,
@@ -304,26 +317,6 @@ class _Format1Unpickler(_Unpickler):
         replacements = {"_make_function": make, "_function_setstate": fill, "_comes": fill}
         is_loader = module.startswith(("cloudpickle.", "zray."))
         return replacements.get(name, loaded) if is_loader else loaded
-
-
-def run_start_hook(value: Any) -> dict[str, Any] | None:
-    """Run __zray_start__, and return the attributes that it has set, for StateCodec.encode().
-
-    Returns None if the class has no such method.
-    """
-    if not hasattr(type(value), START_HOOK):
-        return None
-    before = _attributes_of(value)
-    getattr(value, START_HOOK)()
-    after = _attributes_of(value)
-    earlier = {name: before.get(name, UNSET) for name in after}
-    return {name: old for name, old in earlier.items() if old is not after[name]}
-
-
-def _attributes_of(value: Any) -> dict[str, Any]:
-    names: list[str] = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
-    slots = {name: getattr(value, name) for name in names if hasattr(value, name)}
-    return {**getattr(value, "__dict__", {}), **slots}
 
 
 def build_instance(content: tuple[Any, ...]) -> Any:

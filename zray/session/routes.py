@@ -140,7 +140,7 @@ class ActorRoute:
         self.name: ActorName | None = None
         """The name under which a handle was created or looked up."""
         self.is_served = False
-        """A program serves the actor, so the route's calls follow its name after its death."""
+        """Calls follow the name after a death: the actor is served, or is of an earlier run."""
         self.successor: ActorRoute | None = None
         """The unbound route that takes a dead route's calls, or the route that takes those."""
         self.reconnected: tuple[object, ActorRoute] | None = None
@@ -183,6 +183,8 @@ class ActorRoute:
         flags = self.data_only, self.is_journaled, self.has_order
         if self.is_served and self.name is not None:
             return (*flags, None, self.name)
+        if self.name is not None and self.durable is None:
+            return (*flags, None, None, self.name)
         return flags if self.durable is None else (*flags, self.durable)
 
     def destination(self) -> "ActorRoute":

@@ -59,6 +59,8 @@ ABORTED = 20
 They do not run again unless their callers retry them, even if they have a SENDING record."""
 ATTEMPT = 25
 """An AttemptRecord (actors/replay/attempts.py)."""
+FENCING = 40
+"""A row of Fencing (actors/replay/fencing.py)."""
 
 _PENDING_TASKS_0_1 = 10
 _OUT_OF_BAND_0_1, _FORMAT = 0, 1
@@ -116,6 +118,14 @@ class AttemptRecord(NamedTuple):
     """[sequence, entry] for each value and output since the call's previous record."""
 
 
+class Fencing(NamedTuple):
+    """The fencing token of an incarnation, which is `offset` plus its number from 1."""
+
+    actor: ActorId
+    offset: int
+    token: int
+
+
 class Checkpoint(NamedTuple):
     """The fields of a CHECKPOINT before its state."""
 
@@ -142,6 +152,9 @@ class Checkpoint(NamedTuple):
     """[client, numbers] of the finished calls that later ones had overtaken."""
     attempts: Any = ()
     """The AttemptRecords of unfinished calls."""
+    transient: Any = None
+    """The attributes that the state lacks, or has with their values from before __zray_start__.
+    None in earlier releases, where that applies to all that the hook sets."""
 
     @property
     def database_version(self) -> DatabaseVersion | None:
@@ -216,6 +229,7 @@ class JournalContents:
         self.attempt_records: list[AttemptRecord] = []
         self._attempts: dict[tuple[bytes, int], JournaledCall] = {}
         # A checkpoint does not reset the following.
+        self.fencing: Fencing | None = None
         self.dedup_records: list[tuple[int, Any]] = []
         self.code: dict[bytes, bytes] = {}
         self.objects: dict[ObjectId, bytes | memoryview] = {}
@@ -311,6 +325,9 @@ class JournalContents:
     def _read_answered(self, ids: list[ObjectId]) -> None:
         self.answered.update(ids)
 
+    def _read_fencing(self, fields: list[Any]) -> None:
+        self.fencing = Fencing(*fields)
+
     def _read_code(self, fields: list[bytes]) -> None:
         digest, data = fields
         self.code[digest] = data
@@ -330,6 +347,7 @@ class JournalContents:
         INTERACTION: _read_interaction,
         SENDING: _read_sending,
         ANSWERED: _read_answered,
+        FENCING: _read_fencing,
         CODE: _read_code,
         ABORTED: _read_aborted,
         ATTEMPT: _read_attempt,

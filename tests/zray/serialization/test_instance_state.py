@@ -1,6 +1,5 @@
 """Tests that a checkpoint restores an actor's state in its next incarnation."""
 
-import threading
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,7 +9,7 @@ from hypothesis import strategies as st
 
 from zray.errors import ReplayError, SerializationError
 from zray.serialization import contained_refs
-from zray.serialization.instance_state import StateCodec, run_start_hook
+from zray.serialization.instance_state import StateCodec
 
 
 class Refers:
@@ -44,7 +43,7 @@ class Numbers(list):
 
 
 def encode(value, transient=None):
-    return b"".join(StateCodec(type(value)).encode(value, transient or {}).parts)
+    return b"".join(StateCodec(type(value)).encode(value, transient).parts)
 
 
 def next_life(value):
@@ -134,18 +133,6 @@ def test_tensors_keep_their_storage_and_gradients_but_not_a_graph():
     assert restored.loss.item() == 12
     with pytest.raises(ReplayError, match="without its history"):
         restored.loss.backward()
-
-
-def test_attributes_of_the_start_hook_are_saved_with_their_earlier_values():
-    class Client(Slots):
-        def __zray_start__(self):
-            self.count, self.model, self.lock = threading.Lock(), [self.model], threading.Lock()
-
-    client = Client()
-    client.model = "plain"
-    restored = StateCodec(Client).decode(encode(client, run_start_hook(client)))
-    assert vars(restored) == {"model": "plain"}
-    assert not hasattr(restored, "count")
 
 
 def test_the_reader_supplies_the_classes_that_it_knows_by_name():

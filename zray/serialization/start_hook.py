@@ -1,0 +1,165 @@
+"""Runs __zray_start__, and decides which of the attributes that it has set are transient.
+
+- An attribute that the hook creates, or that `__zray_transient__` lists, is transient.
+- An attribute that has existed before stays in the state, unless it holds a *resource*: a value
+  that cannot be saved, or that belongs to one process. The state then has its earlier value.
+
+Only a resource in place of None is the expected pattern. Any other is reported, because it may
+contain data. A container whose data has been saved never becomes a resource.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import gc
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import cache
+from types import FunctionType, ModuleType
+from typing import Any
+
+from .blob import PLAIN
+from .fingerprint import is_users_class
+
+START_HOOK, DECLARATION = "__zray_start__", "__zray_transient__"
+UNSET: Any = object()
+"""The value of an attribute that does not exist."""
+_CONTAINERS = (dict, list, set, frozenset, tuple, deque)
+_WRAPPER_DEPTH = 3
+_log = logging.getLogger("zray")
+
+
+class _Replaced:
+    """A saved attribute to which the hook has assigned another value."""
+
+    def __init__(self, earlier: Any, value: Any) -> None:
+        self.earlier = earlier
+        self.is_resource = False
+        self.is_silent = earlier is None and not isinstance(value, _CONTAINERS)
+        self._from_hook = _identity(value)
+        self._checked: tuple[int, type] | None = None
+        self._has_data = False
+
+    def check(self, value: Any, can_save: Callable[[Any], bool], *, has_failed: bool) -> None:
+        is_container, identity = isinstance(value, _CONTAINERS), _identity(value)
+        if type(value) in PLAIN:
+            self.is_resource = False
+        elif self._has_data:
+            return
+        elif is_container:
+            self.is_resource = (has_failed or self.is_resource) and not can_save(value)
+        elif identity != self._checked or has_failed:
+            self.is_resource = self._is_local(value) or not can_save(value)
+        self._checked = identity
+
+    def _is_local(self, value: Any) -> bool:
+        kind, is_from_hook = type(value), _identity(value) == self._from_hook
+        if self.earlier is not None:  # A saved wrapper would get another one at each start.
+            return is_from_hook and _wraps(value, self.earlier)
+        if kind.__module__.startswith("zray."):  # The hook's timers and actors end with it.
+            return is_from_hook
+        is_client = hasattr(kind, "close") and not is_users_class(kind)
+        return is_client and kind.__module__ != "_io"
+
+    def on_saved(self, value: Any) -> None:
+        if self.is_resource or type(value) in PLAIN:
+            return
+        self.is_silent = False
+        # A client in place of None may become unpicklable only when it connects.
+        self._has_data |= (
+            bool(value) if isinstance(value, _CONTAINERS) else self.earlier is not None
+        )
+
+
+class Transient:
+    """The attributes of one instance that its state leaves out."""
+
+    def __init__(self) -> None:
+        self.substitutes: dict[str, Any] = {}
+        """The value that the state has in place of each such attribute, or UNSET."""
+        self.replaced: dict[str, _Replaced] = {}
+
+    def update(self, value: Any, can_save: Callable[[Any], bool], *, has_failed: bool) -> None:
+        """Find the resources before a state is encoded, and again if that has failed."""
+        for name, each in self.replaced.items():
+            each.check(getattr(value, name, None), can_save, has_failed=has_failed)
+            if each.is_resource:
+                self.substitutes[name] = each.earlier
+            else:
+                self.substitutes.pop(name, None)
+
+    def on_saved(self, value: Any) -> None:
+        for name, each in self.replaced.items():
+            each.on_saved(getattr(value, name, None))
+            if each.is_resource and not each.is_silent:
+                _warn(type(value).__name__, name)
+
+
+@cache
+def _warn(cls: str, name: str) -> None:
+    _log.warning(
+        "zray: %s.%s is saved with its value from before __zray_start__, because its new value"
+        " wraps that one or can't be pickled. Keep data in another attribute, or confirm this with"
+        " `%s = [%r]` in the class",
+        *(cls, name, DECLARATION, name),
+    )
+
+
+def _identity(value: Any) -> tuple[int, type]:
+    """Identify a value without keeping it alive."""
+    return id(value), type(value)
+
+
+def _wraps(value: Any, inner: Any) -> bool:
+    if type(inner) in PLAIN or isinstance(inner, _CONTAINERS) or type(value) is type(inner):
+        return False
+    level = [value]
+    for _depth in range(_WRAPPER_DEPTH):
+        level = gc.get_referents(*level)
+        if any(each is inner for each in level):
+            return True
+        level = [each for each in level if not isinstance(each, type | ModuleType | FunctionType)]
+    return False
+
+
+def has_start_hook(value: Any) -> bool:
+    return hasattr(type(value), START_HOOK)
+
+
+def run_start_hook(value: Any) -> Transient:
+    """Run __zray_start__ if the class has it, and return the argument for StateCodec.encode()."""
+    transient, declared = Transient(), getattr(type(value), DECLARATION, ())
+    if not (declared or has_start_hook(value)):
+        return transient
+    declared = [declared] if isinstance(declared, str) else declared
+    before = _attributes_of(value)
+    if has_start_hook(value):
+        getattr(value, START_HOOK)()
+    for name in declared:
+        earlier = before.get(name, UNSET)
+        transient.substitutes[name] = earlier if type(earlier) in PLAIN else UNSET
+    for name, new in _attributes_of(value).items():
+        earlier = before.get(name, UNSET)
+        if earlier is new:
+            continue
+        if earlier is UNSET or name in declared:
+            transient.substitutes[name] = earlier
+        else:
+            transient.replaced[name] = _Replaced(earlier, new)
+    return transient
+
+
+def _attributes_of(value: Any) -> dict[str, Any]:
+    names: list[str] = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
+    slots = {name: getattr(value, name) for name in names if hasattr(value, name)}
+    return {**getattr(value, "__dict__", {}), **slots}
+
+
+def set_attributes(value: Any, attributes: dict[str, Any]) -> None:
+    """Set attributes without the class's __setattr__. UNSET deletes one."""
+    for name, each in attributes.items():
+        if each is not UNSET:
+            object.__setattr__(value, name, each)
+        elif name in _attributes_of(value):
+            object.__delattr__(value, name)
