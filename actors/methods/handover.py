@@ -53,10 +53,8 @@ class Handover:
     def __init__(self, context: ExecutionContext, instance: Instance) -> None:
         self._context, runtime = context, context.runtime
         version = instance.version or ClassVersion(type(instance.value), b"")
-        encoded, sources = (
-            version.codec.encode(instance.value, instance.transient),
-            imported.store(),
-        )
+        encoded = version.codec.encode(instance.value, instance.transient)
+        sources = imported.store()
         rng = b"" if context.shared else rng_state.dump_rng_state()
         snapshot = _Snapshot(b"".join(encoded.parts), rng, stored_code.used.copy(), sources)
         self._snapshot: Ref = runtime.objects.put((*snapshot,), lambda key: ObjectRef(runtime, key))
@@ -77,7 +75,7 @@ class Handover:
         (route, *method), arguments, ref_args, keepalive = timer.describe()
         id_of = self._context.runtime.session.references.id_of
         unresolved = [[id_of(key), positions] for key, positions in ref_args.items()]
-        self.refs += (*refs_in(keepalive), *(restore(id_of(key)) for key in ref_args))
+        self.refs += refs_in(keepalive)
         due = timer.due_at - time.monotonic() + time.time()
         trigger = None if timer.trigger is None or due != inf else timer.trigger.id
         call = (route.actor, route.flags(), method, arguments, unresolved)
@@ -85,13 +83,16 @@ class Handover:
 
     def pack(self, own_calls: list[int]) -> bytes:
         """Return what restore_handover() needs, given the actor's unstarted calls to itself."""
-        runtime, rows = self._context.runtime, list[Row]()
+        runtime, keys = self._context.runtime, [ref.key for ref in self.refs]
         with runtime.lock:
-            if not self._context.shared:  # A shared worker goes on, and finishes its submissions.
+            if self._context.shared:  # That worker stays until its tasks and calls have finished.
+                keys = [key for key in keys if key in runtime.session.watches.pending]
+            else:
+                keys = [*own_calls, *keys]
                 for number in own_calls:
                     call = runtime.session.actors.by_number[number].pending[number]
                     call.retries_left = call.retries_left or 1  # Otherwise it gets no row.
-                rows = PendingSubmissions(runtime).rows([*own_calls, *(r.key for r in self.refs)])
+            rows = PendingSubmissions(runtime).rows(keys)
             self.refs += [restore(each) for row in rows for each in row.inputs]
             for ref in self.refs:
                 runtime.session.references.share(ref.key)

@@ -267,7 +267,7 @@ def _probe(python: str, variables: Mapping[str, str], changed: list[str]) -> Non
     """Raise RuntimeEnvSetupError if no worker can start. After exec() it could not be reported."""
     from .pip_environments import PROBE
 
-    own = sorted(item for item in variables.items() if item[0] != JOB_VARIABLE)
+    own = sorted(item for item in variables.items() if item[0] not in (JOB_VARIABLE, CODE_VARIABLE))
     digest = hashlib.blake2b(ascii([python, own]).encode(), digest_size=_DIGEST_BYTES).digest()
     slot = slice(digest[0] * _DIGEST_BYTES, (digest[0] + 1) * _DIGEST_BYTES)
     if _probed[slot] == digest:
