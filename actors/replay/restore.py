@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
 from typing import Any
 
@@ -28,6 +28,7 @@ from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
 from zray.serialization import earlier_run, sources, stored_code
+from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
 from zray.store.journal import DONE, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall
@@ -105,7 +106,8 @@ class Restorer:
         else:
             if reason := contents.unrecoverable_reason:
                 raise self._error(f"can't be recovered: {reason}", reason)
-            self._bring_back(construct)
+            with self._blaming_stored_code():
+                self._bring_back(construct)
         if self._parts.checkpointer.failure and not log.is_replayed:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)
@@ -145,6 +147,22 @@ class Restorer:
             checkpointer.write_if_small()
 
     # -- An actor with a past --------------------------------------------------------------------
+
+    @contextmanager
+    def _blaming_stored_code(self) -> Generator[None]:
+        """Name the way forward if the stored code fails, because no edit can repair that code."""
+        instance, durability = self._instance, self._parts.durability
+        try:
+            yield
+        except (errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError):
+            raise
+        except Exception as error:
+            is_stored = instance.code_changes.current.stage == REPLAY
+            if not is_stored or durability is None or instance.is_crash(error):
+                raise
+            reason = f"the stored code, which must replay its calls, raised {one_line(error)}"
+            advice = f"Remove the cause, or {durability.salvage_advice(last_checkpoint=True)}"
+            raise self._error(f"can't be recovered: {reason}. {advice}", reason) from error
 
     def _bring_back(self, construct: Construct) -> None:
         contents, instance, checkpointer = self._contents, self._instance, self._parts.checkpointer

@@ -9,7 +9,7 @@ import pytest
 import zray
 from tests.cluster.test_recovery_exact import get
 from tests.waiting import wait_until
-from zray.errors import UpgradeError
+from zray.errors import ReplayError, UpgradeError
 
 SHOP = """
 import enum, os, pathlib, socket, time
@@ -32,6 +32,7 @@ class Till:
         self.total, self.kind, self.address = 0, Kind.TEA, b"\\0" + os.urandom(8)
     def __zray_start__(self):
         crash_point("start")
+        assert not takes_mark(f"refuse {{PRICES['tea']}}"), "no database"
         assert PRICES["tea"] > 0, "no price"
         self.socket = socket.socket(socket.AF_UNIX)
         self.socket.bind(self.address)
@@ -140,6 +141,9 @@ def test_the_stored_code_finishes_an_interrupted_call(shop, is_resumed):
     zray.kill(till, no_restart=is_resumed)
     if is_resumed:
         zray.wait([interrupted])
+        shop.mark("refuse 1")
+        with pytest.raises(ReplayError, match=r"the stored code.*no database.*--last-checkpoint"):
+            get(shop.create(name="till", **options).read.remote())
         till = shop.create(name="till", **options)
     assert (sell(till), get(other.read.remote())) == (102, 1)
 

@@ -17,6 +17,7 @@ from zray.cli.state_salvage import salvage
 from zray.cli.status import format_size
 from zray.host import durable_directory, durable_files
 from zray.protocol.packing import packb
+from zray.serialization.module_sources import code_version
 from zray.store.durable_journal import IntactJournal
 from zray.store.journal import DATABASE_SUFFIX, DONE, END, PAGE_BYTES, START
 from zray.store.journal_reader import JournalContents
@@ -119,6 +120,8 @@ def _describe_database(row: ActorRow, path: str, intact: IntactJournal) -> None:
 def _code_version(contents: JournalContents) -> str | None:
     if contents.origin is None:
         return None
+    if not contents.origin.fingerprints:  # Only release 0.2 has stored those.
+        return code_version(contents.origin.sources, contents.code)
     packed = packb(sorted(contents.origin.fingerprints.items()))
     return hashlib.blake2b(packed, digest_size=6).hexdigest()
 

@@ -1,4 +1,6 @@
-"""A fingerprint of the code that an actor class can run, so that no other code replays its calls.
+"""The fingerprint that release 0.2 has stored in a journal instead of the source of its modules.
+
+Only the first replay of such a journal computes it, so the hash must never change.
 
 The fingerprint hashes the bytecode of the class's methods and of the user's functions and classes
 that they refer to, transitively. Comments, docstrings and line numbers do not count. A library
@@ -13,16 +15,14 @@ from __future__ import annotations
 import dis
 import hashlib
 import importlib.util
-import site
 import sys
-import sysconfig
 from collections.abc import Iterator
 from functools import cache, cached_property, partial, partialmethod, reduce
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
-ClassName = tuple[str, str]
-"""A module and a qualified name."""
+from .module_sources import is_installed, is_library
+
 _CONSTANTS = (int, float, complex, bool, str, bytes, tuple, type(None))
 _WRAPPERS = (
     staticmethod,
@@ -37,33 +37,12 @@ _WRAPPED = ("__func__", "fget", "fset", "fdel", "func")
 _IMPORT_NAME = dis.opmap["IMPORT_NAME"]
 
 
-class CodeInfo(NamedTuple):
-    """The code that one class can reach."""
-
-    fingerprint: bytes
-    classes: dict[ClassName, type]
-    """The user's classes among it. A name that two of them share is left out."""
-    modules: list[str]
-    """The user's importable modules among it."""
-
-
-def name_of_class(cls: type) -> ClassName:
-    return cls.__module__, cls.__qualname__
-
-
-def is_users_class(cls: type) -> bool:
-    """Return whether a class is neither zray's nor that of an installed library."""
-    package = cls.__module__.partition(".")[0]
-    return package != "zray" and not _is_library(package)
-
-
-def inspect_code(cls: type) -> CodeInfo:
+def fingerprint_of(cls: type) -> bytes:
     walk = _Walk(cls)
     walk.pending.append(cls)
     while walk.pending:
         walk.visit(walk.pending.pop())
-    classes = {name: each[0] for name, each in walk.classes.items() if len(each) == 1}
-    return CodeInfo(walk.hash.digest(), classes, sorted(walk.modules))
+    return walk.hash.digest()
 
 
 def changed_class(cls: type, fingerprints: dict[str, bytes]) -> str:
@@ -81,7 +60,7 @@ def changed_class(cls: type, fingerprints: dict[str, bytes]) -> str:
                 found = getattr(found, "__wrapped__", found)
         except (ImportError, AttributeError):
             return f"{module}.{qualified}"
-        if inspect_code(found).fingerprint != fingerprint:
+        if fingerprint_of(found) != fingerprint:
             return f"{module}.{qualified}" if name else cls.__name__
     return ""
 
@@ -90,8 +69,6 @@ class _Walk:
     def __init__(self, root: type) -> None:
         self.hash = hashlib.blake2b(digest_size=16)
         self.pending: list[Any] = []
-        self.classes: dict[ClassName, list[type]] = {}
-        self.modules: set[str] = set()
         self._seen: dict[int, Any] = {}
         self._own_package = root.__module__.partition(".")[0]
         """The class's own package is user code, even if it is installed like a library."""
@@ -102,13 +79,11 @@ class _Walk:
     def _is_users(self, module_name: str) -> bool:
         """Return whether a module holds user code. A library's version goes into the hash."""
         package = module_name.partition(".")[0]
-        if package == "zray" or (package in sys.stdlib_module_names and _is_library(package)):
+        if package == "zray" or (package in sys.stdlib_module_names and is_library(package)):
             return False
-        if package != self._own_package and _is_library(package):
+        if package != self._own_package and is_library(package):
             self._add(package, vars(sys.modules[package]).get("__version__"))
             return False
-        if module_name != "__main__" and module_name in sys.modules:
-            self.modules.add(module_name)
         return True
 
     def visit(self, value: Any) -> None:
@@ -130,7 +105,6 @@ class _Walk:
     def _visit_class(self, cls: type) -> None:
         if not self._is_users(cls.__module__):
             return
-        self.classes.setdefault(name_of_class(cls), []).append(cls)
         self.pending += cls.__bases__
         module = _importable_module(cls)
         for name, member in sorted(vars(cls).items()):
@@ -197,7 +171,7 @@ class _Walk:
             name = instruction.argval if instruction.opcode == _IMPORT_NAME else ""
             package = name.partition(".")[0]
             spec = _find_spec(package) if package not in ("", "zray") else None
-            if spec is None or not spec.has_location or _is_installed(spec.origin):
+            if spec is None or not spec.has_location or is_installed(spec.origin):
                 continue
             spec = _find_spec(name)
             if spec is not None and spec.has_location:
@@ -246,21 +220,3 @@ def _module_constants(module: ModuleType) -> tuple[set[str], set[str]]:
             if instruction.opname in ("STORE_GLOBAL", "STORE_ATTR"):
                 assigned.add(instruction.argval)
     return literals, assigned
-
-
-def _is_library(package: str) -> bool:
-    module = None if package == "__main__" else sys.modules.get(package)
-    if module is None:
-        return False
-    path = vars(module).get("__file__") or next(iter(vars(module).get("__path__", ())), None)
-    return _is_installed(path) if path else package in sys.stdlib_module_names
-
-
-def _is_installed(path: str) -> bool:
-    return "-packages/" in path or path.startswith(_library_directories())
-
-
-@cache
-def _library_directories() -> tuple[str, ...]:
-    paths = sysconfig.get_paths()
-    return (paths["stdlib"], paths["platstdlib"], *site.getsitepackages())

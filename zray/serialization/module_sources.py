@@ -259,6 +259,20 @@ def _is_newer_than_bytecode(path: str) -> bool:
         return False
 
 
+def is_users_class(cls: type) -> bool:
+    """Return whether a class is neither zray's nor that of an installed library."""
+    package = cls.__module__.partition(".")[0]
+    return package != "zray" and not is_library(package)
+
+
+def is_library(package: str) -> bool:
+    module = None if package == "__main__" else sys.modules.get(package)
+    if module is None:
+        return False
+    path = vars(module).get("__file__") or next(iter(vars(module).get("__path__", ())), None)
+    return is_installed(path) if path else package in sys.stdlib_module_names
+
+
 def is_installed(path: str) -> bool:
     return "-packages/" in path or path.startswith(_library_directories())
 

@@ -20,7 +20,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from .blob import PLAIN
-from .fingerprint import is_users_class
+from .module_sources import is_users_class
 
 START_HOOK, DECLARATION = "__zray_start__", "__zray_transient__"
 UNSET: Any = object()

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from zray.serialization.fingerprint import inspect_code
+from zray.serialization.fingerprint import fingerprint_of
 
 SOURCE = """
 import functools, time
@@ -44,7 +44,7 @@ def fingerprint(tmp_path, monkeypatch):
         (tmp_path / f"{name}.py").write_text(source)
         importlib.invalidate_caches()
         try:
-            return inspect_code(importlib.import_module(name).Till).fingerprint
+            return fingerprint_of(importlib.import_module(name).Till)
         finally:
             del sys.modules[name]
 
