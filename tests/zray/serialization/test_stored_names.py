@@ -1,0 +1,116 @@
+"""Tests how a state of one version of a script loads into another.
+
+stored_format_1.pickle has [state, blob, code] for `Shop()` and `Step.PAID` of SCRIPT with RATE = 1,
+as release 0.2 has encoded them on Python 3.11. stored_format_2.pickle has the same in format 2.
+"""
+
+import os
+import pickle
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from zray.errors import SerializationError
+from zray.serialization import bindings, script_catalog, stored_code
+from zray.serialization.instance_state import StateCodec
+
+SCRIPT = """
+import enum, functools
+RATE = 1
+class Step(enum.Flag):
+    NEW = 1; PAID = 2
+def doubled(function): return functools.wraps(function)(lambda: 2 * function())
+def tax(): return RATE
+@doubled
+def toll(): return RATE
+def rebate(): return RATE
+class Shop:
+    def __init__(self): self.step, self.rules = Step.NEW | Step.PAID, [self.price, tax]
+    def price(self): return RATE
+    @classmethod
+    def fee(cls): return toll()
+"""
+EDITED = SCRIPT.replace("RATE = 1", "RATE = 5")
+
+
+@pytest.fixture
+def start(monkeypatch):
+    """Return a function that runs a script as __main__, and returns it with a codec."""
+    monkeypatch.setattr(stored_code, "used", {})
+    monkeypatch.setattr(stored_code, "provided", {})
+
+    def run(text):
+        monkeypatch.setitem(sys.modules, "__main__", main := ModuleType("__main__"))
+        monkeypatch.setattr(bindings, "_RUN", os.urandom(8))
+        exec(compile(text, "shop.py", "exec"), vars(main))
+        script_catalog.attach(main.Shop)
+        return main, StateCodec(main.Shop)
+
+    return run
+
+
+def saved(start, more=lambda _main: []):
+    main, codec = start(SCRIPT)
+    shop = main.Shop()
+    shop.rules += more(main)
+    return b"".join(codec.encode(shop).parts)
+
+
+def prices(shop):
+    return [rule() for rule in shop.rules]
+
+
+def test_only_what_has_a_name_gets_the_new_code(start):
+    state = saved(start, lambda old: [old.Shop.fee, old.toll, old.rebate, old.toll.__wrapped__])
+    main, codec = start(EDITED.replace("NEW = 1", "NEW = 8"))
+    shop = codec.decode(state)
+    assert shop.step is main.Step.NEW | main.Step.PAID
+    assert prices(shop) == [5, 5, 10, 10, 5, 1]
+
+
+@pytest.mark.parametrize("name", ["Step", "PAID", "price", "tax"])
+def test_a_name_that_is_gone_is_an_error_and_an_alias_helps(start, name):
+    state, renamed = saved(start), EDITED.replace(name, "other")
+    with pytest.raises(SerializationError, match=f"`{name} = <its new name>`"):
+        start(renamed)[1].decode(state)
+    aliased = {
+        "PAID": renamed.replace("other = 2", "other = 2; PAID = other"),
+        "price": f"{renamed}    price = other",
+    }.get(name, f"{renamed}{name} = other")
+    main, codec = start(aliased)
+    shop = codec.decode(state)
+    assert (shop.step, prices(shop)) == (main.Shop().step, [5, 5])
+
+
+def test_a_migration_gets_the_stored_definitions(start):
+    state = saved(start)
+    migration = "    def __setstate__(self, old): self.rules = old['rules']"
+    assert prices(start(EDITED.replace("tax", "other") + migration)[1].decode(state)) == [5, 1]
+
+
+def test_an_imported_name_that_is_gone_is_an_error(start, monkeypatch):
+    state = saved(start, lambda _old: [prices])
+    monkeypatch.delattr(sys.modules[__name__], "prices")
+    with pytest.raises(SerializationError, match=f"prices, which module {__name__} no longer"):
+        start(SCRIPT)[1].decode(state)
+
+
+def test_a_definition_that_is_too_large_for_the_catalog_is_reported(start, caplog):
+    state = saved(start, lambda old: [old.rebate])
+    _main, codec = start(EDITED + "TABLE = bytes(1 << 20)\ndef rebate(): return len(TABLE)")
+    assert prices(codec.decode(state)) == [5, 5, 1]
+    assert "keeps the old code of rebate" in caplog.text
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files contain bytecode")
+@pytest.mark.parametrize("number", [1, 2])
+def test_each_stored_format_is_bound_to_new_code(start, number):
+    path = Path(__file__).with_name(f"stored_format_{number}.pickle")
+    state, argument, code = pickle.loads(path.read_bytes())
+    stored_code.provide(code)
+    main, codec = start(EDITED)
+    shop = codec.decode(state)
+    assert (shop.step, prices(shop)) == (main.Shop().step, [5, 5])
+    assert codec.loads(argument) is main.Step.PAID
