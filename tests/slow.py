@@ -25,7 +25,7 @@ SLOW = (
             *("objects_full", "node_death", "exit_while_awaiting", "held_arrays", "driver_exit"),
             *("process_isolation", "breakpoints", "mixed_durations", "malformed_input"),
             *("platforms", "state_counts", "stragglers", "embed_loops", "environments"),
-            *("durable_programs", "preload"),
+            *("durable_programs", "durable_model", "preload"),
         )
     ),
     # Most tests of several nodes wait for a lease or a grace period to expire.

@@ -21,7 +21,7 @@ from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
-from zray.serialization import bindings, blob, stored_code
+from zray.serialization import bindings, blob, earlier_run, stored_code
 from zray.serialization.exceptions import encode_exception
 from zray.store import journal_reader
 from zray.store.journal import Journal
@@ -137,7 +137,8 @@ class ObjectArchive:
         runtime = self._runtime
         if data[0] != outcome.ERROR:
             try:
-                with bindings.using(bindings.active, bindings.STORED):
+                kind = bindings.STORED if earlier_run.is_loading() else bindings.LIVE
+                with bindings.using(bindings.active, kind):
                     value = blob.decode(data)
                 # Pickling the value again gives its references their new ids.
                 return runtime.objects.put(value, lambda key: ObjectRef(runtime, key))

@@ -27,7 +27,7 @@ from zray.protocol.ids import ObjectId, number_of, owner_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
-from zray.serialization import earlier_run, sources, stored_code
+from zray.serialization import bindings, earlier_run, sources, stored_code
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
 from zray.store.journal import DONE, DamagedJournalError
@@ -98,6 +98,8 @@ class Restorer:
         contents, instance, log = self._contents, self._instance, self._log
         origin = contents.origin
         stored_code.provide(contents.code)
+        for name, class_id in origin.main_classes.items() if origin else ():
+            bindings.legacy_names[class_id] = name
         self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
         is_resumed = origin is not None and origin.actor != instance.actor
         has_new_class = is_resumed and not instance.details.get("is_revived")

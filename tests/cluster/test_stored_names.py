@@ -60,14 +60,15 @@ class Shop:
         prices = [each() for each in self.rules] + [self.counts[RELEASE], self.item.price()]
         return prices, self.closure(), self.step is Step.PAID, self.item
     def link(self, *peers):
-        self.peers, self.boxed = peers, zray.put(self.item)
+        self.peers, self.boxed = peers, zray.put([self.item, tax])
         me = zray.get_runtime_context().current_actor
         me.remind.options(every=0.2).remote(Step.NEW, tax)
     def remind(self, step, rule): self.late = RELEASE, step is Step.NEW, rule()
     def reminded(self): return self.late
     def ask(self):
         refs = [ref for p in self.peers for ref in (p.added.remote(), p.grown.remote(2))]
-        return zray.get(refs), zray.get(self.boxed) == self.item
+        item, rule = zray.get(self.boxed)
+        return zray.get(refs), (item, rule()) == (self.item, 2)
     def token(self): return zray.fencing_token()
 
 zray.init(num_cpus=2)

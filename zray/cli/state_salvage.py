@@ -42,7 +42,12 @@ from zray.store.journal import (
 from zray.store.journal_reader import CHECKPOINT, DatabaseVersion, JournalContents
 from zray.store.lmdb_pages import KeyRange, Meta, PageFile, Row
 
-_KEPT_WITHOUT_CALLS = (journal_reader.ANSWERED, journal_reader.CODE, journal_reader.OBJECT)
+_KEPT_WITHOUT_CALLS = (
+    journal_reader.ANSWERED,
+    journal_reader.CODE,
+    journal_reader.OBJECT,
+    journal_reader.FENCING,
+)
 """The records after a checkpoint that stay true if its later calls are dropped."""
 _SHOWN_KEYS_MAX = 20
 

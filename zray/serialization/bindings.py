@@ -25,7 +25,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from enum import Enum, EnumType
 from functools import cache
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -67,6 +67,8 @@ class Catalog(NamedTuple):
     script: str
     pickles: dict[str, bytes | None]
     """None stands for a definition that could not be pickled."""
+    nested: list[str]
+    """The qualified names of the classes inside its classes."""
 
 
 class _Load(threading.local):
@@ -81,8 +83,10 @@ active: Bindings | None = None
 catalogs: WeakKeyDictionary[type, Catalog] = WeakKeyDictionary()
 """The catalog that has come with each actor class."""
 labels: WeakKeyDictionary[type, Label | None] = WeakKeyDictionary()
-rebound: WeakSet[type] = WeakSet()
-"""The classes that a pickle of another class has been bound to."""
+rebound: WeakSet[Any] = WeakSet()
+"""The classes and functions that the pickle of another one has been bound to."""
+legacy_names: dict[str, str] = {}
+"""The names of the classes in a journal of release 0.2, by cloudpickle's ids."""
 _pinned: WeakSet[type] = WeakSet()
 _scopes = itertools.count()
 
@@ -137,7 +141,23 @@ class Bindings:
     def find_unlabelled(self, name: Name) -> Any:
         """Look up a local class, or one of an earlier release. Neither has its qualified name."""
         found = self.find(name)
-        return found if isinstance(found, type) else self._unlabelled.get(name)
+        found = found if isinstance(found, type) else self._unlabelled.get(name)
+        if found is not None or self.catalog is None:
+            return found
+        nested = [each for each in self.catalog.nested if each.endswith(f".{name.qualname}")]
+        return self.find(name._replace(qualname=nested[0])) if len(nested) == 1 else None
+
+    def find_function(self, module: str, code: CodeType) -> FunctionType | None:
+        """Look up a function that is stored by value, by the name in its code."""
+        name = Name(module, code.co_qualname)
+        is_closure = code.co_freevars not in ((), ("__class__",))
+        own = None if is_closure or name in self.ambiguous else self.find(name)
+        if type(own) is not FunctionType or "<" in name.qualname:
+            return None
+        if own.__code__.co_qualname != name.qualname:
+            return None  # The name stands for a decorator's wrapper.
+        rebound.add(own)
+        return own
 
     def check_missing(self, name: Name, *, is_required: bool) -> None:
         """Decide whether the stored definition may stand in for a name that find() lacks."""
@@ -264,6 +284,9 @@ def label_reduction(cls: type, make: Any, arguments: Any, *, is_local: bool) -> 
     module = sys.modules.get(cls.__module__)
     if label is None and is_local and resolve(module, cls.__qualname__) is cls:
         label = labels[cls] = Label(cls.__module__, cls.__qualname__, script_name(), _RUN)
+    *_rest, class_id, _extra = arguments
+    if label is None and class_id in legacy_names:
+        label = labels[cls] = Label("__main__", legacy_names[class_id], "", b"")
     if label is None:
         return make, arguments
     script = None
@@ -285,7 +308,9 @@ def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str |
     members = arguments[3] if make is _cloudpickle()._make_skeleton_enum else {}
     own = None
     if table is not None:
-        own = _in_table(table, label, members)
+        # A journaled actor may have written the value with older code than the catalog has.
+        may_be_old = load.kind == STORED or (load.kind == LIVE and script is not None)
+        own = _in_table(table, label, members, may_be_old=may_be_old)
     elif same is None and script is not None:
         own = resolve(sys.modules.get(label.module), label.qualname)
         own = own if script in ("", script_name()) or _is_same_enum(own, members) else None
@@ -309,10 +334,11 @@ def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str |
     return cls
 
 
-def _in_table(table: Bindings, label: Label, members: dict[str, Any]) -> Any:
+def _in_table(table: Bindings, label: Label, members: dict[str, Any], *, may_be_old: bool) -> Any:
     name = table.name_of(label)
-    own = table.find(name) if load.kind == STORED else table.known(name)
-    if own is None and members and name.script:  # The script may have another file name now.
+    own = table.find(name) if may_be_old else table.known(name)
+    if own is None and members and name.script and load.kind != EXACT:
+        # The script may have another file name now.
         own = table.find(name._replace(script=""))
         own = own if _is_same_enum(own, members) else None
     other = labels.get(own) if isinstance(own, type) and name not in table.pinned else None

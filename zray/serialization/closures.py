@@ -16,7 +16,7 @@ from typing import Any
 
 from zray.errors import SerializationError
 
-from . import class_cache, functions, main_module, sources, stored_code
+from . import bindings, class_cache, functions, main_module, sources, stored_code
 from .annotations import annotations_of
 from .snapshots import NotCacheableError, global_names, is_by_reference
 
@@ -109,8 +109,12 @@ def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
         known = functions.load(stored_code.fetch(digest))
         class_cache.cache_put(_templates, digest, known)
     template, labels = known
+    code, table = template.__code__, bindings.active
+    if table is not None and bindings.load.kind == bindings.STORED:
+        own = table.find_function(template.__globals__.get("__name__", ""), code)
+        if own is not None:
+            return own
     namespace.update(template.__globals__)
-    code = template.__code__
     function = FunctionType(code, namespace, None, None, _empty_cells(code))
     function.__name__, function.__qualname__, function.__module__, function.__doc__ = labels
     main_module.register(function)
@@ -119,6 +123,8 @@ def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
 
 def set_function_state(function: FunctionType, state: tuple[Any, ...]) -> None:
     """Set the mutable part of a function. Stored pickles name this function."""
+    if bindings.active is not None and function in bindings.rebound:
+        return
     variables, cells, defaults, kwdefaults, annotations, attributes = state
     function.__globals__.update(variables)
     for cell, value in zip(function.__closure__ or (), cells, strict=True):

@@ -165,8 +165,10 @@ class StateCodec:
             contained_refs.stop(refs)
 
     def loads(self, encoded: bytes | memoryview) -> Any:
-        """Return the value of dumps(), or of a blob that has been stored."""
+        """Return the value of dumps(), or of a blob that an earlier release has stored."""
         with bindings.using(self.table, bindings.STORED):
+            if encoded[:1] == pickle.PROTO:
+                return _Format1Unpickler(io.BytesIO(encoded), self, []).load()
             return self._load(encoded) if encoded[:2] == _TAG else blob.decode(encoded)
 
     def decode(self, encoded: bytes | memoryview) -> Any:
@@ -298,20 +300,13 @@ class _Format1Unpickler(_Unpickler):
 
     def find_class(self, module: str, name: str, /) -> Any:
         loaded, table = super().find_class(module, name), self._table
-        bound: list[Any] = vars(self).setdefault("_bound", [])
 
         def make(code: Any, namespace: dict[str, Any], *rest: Any) -> Any:
-            qualname = code.co_qualname
-            if "<" not in qualname and code.co_freevars in ((), ("__class__",)):
-                name = bindings.Name(namespace.get("__name__", ""), qualname)
-                own = None if name in table.ambiguous else table.find(name)
-                if type(own) is FunctionType and own.__code__.co_qualname == qualname:
-                    bound.append(own)
-                    return own
-            return loaded(code, namespace, *rest)
+            own = table.find_function(namespace.get("__name__", ""), code)
+            return own or loaded(code, namespace, *rest)
 
         def fill(function: FunctionType, state: Any) -> None:
-            if function not in bound:
+            if function not in bindings.rebound:
                 loaded(function, state)
 
         replacements = {"_make_function": make, "_function_setstate": fill, "_comes": fill}

@@ -60,7 +60,14 @@ def _collect() -> Catalog:
         if issubclass(type(value), type | FunctionType) and not name.startswith("__")
     }
     digest = hashlib.blake2b(pickle.dumps(pickles, 5), digest_size=8).digest()
-    return Catalog(digest, bindings.script_name(), pickles)
+    classes = [each for each in values.values() if _is_script_class(each)]
+    members = [each for cls in classes for each in vars(cls).values() if _is_script_class(each)]
+    nested = sorted({each.__qualname__ for each in members if "." in each.__qualname__})
+    return Catalog(digest, bindings.script_name(), pickles, nested)
+
+
+def _is_script_class(value: Any) -> bool:
+    return issubclass(type(value), type) and value.__module__ == "__main__"
 
 
 def _pickle(definition: Any) -> bytes | None:

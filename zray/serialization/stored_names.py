@@ -68,7 +68,8 @@ class StoredNames:
         stored_code.add(digest, data)
         if has_name and (label is not None or type(definition) is FunctionType):
             return (named, ((*name,), digest, self._program, name in table.pinned)), refs
-        return (unlabelled, ((name.module, name.qualname) if has_name else None, digest)), refs
+        short = (name.module, name.qualname) if has_name else None
+        return (unlabelled, (short, digest, label is not None)), refs
 
     def _has_name(self, function: FunctionType, name: Name) -> bool:
         """Return whether a function is the one of its name. Each argument brings a new copy."""
@@ -93,12 +94,14 @@ class StoredNames:
             table.check_missing(name, is_required=is_used and not self._is_migrating)
         return self._definition(digest, bindings.EXACT if is_same_program else bindings.STORED)
 
-    def load_unlabelled(self, name: tuple[str, str] | None, digest: bytes) -> Any:
-        """Stand in for unlabelled()."""
+    def load_unlabelled(
+        self, name: tuple[str, str] | None, digest: bytes, has_label: bool = False
+    ) -> Any:
+        """Stand in for unlabelled(). A class `has_label` if another one has taken its name."""
         found = None if name is None else self._table.find_unlabelled(Name(*name))
         if found is not None:
             return found
-        return self._definition(digest, bindings.EXACT if name is None else bindings.STORED)
+        return self._definition(digest, bindings.STORED if name or has_label else bindings.EXACT)
 
     def _definition(self, digest: bytes, kind: bytes) -> Any:
         if digest not in self._read:

@@ -77,7 +77,7 @@ class Origin(NamedTuple):
     fingerprints: dict[str, bytes]
     """Release 0.2 has stored these instead of sources (zray/serialization/fingerprint.py)."""
     main_classes: dict[str, str]
-    """Unused. The rows of earlier releases have this field."""
+    """Only in release 0.2: cloudpickle's id for each class of the creator's __main__."""
     sources: dict[str, bytes] = {}  # noqa: RUF012
     """The digests of the CODE records with the script and the user's modules, by module."""
     revision: int = 0
