@@ -40,9 +40,9 @@ from .call_log import CallLog
 from .determinants import DeterminantLog
 from .object_archive import Ref
 from .outgoing_calls import OutgoingCalls
-from .timer_table import TimerTable
+from .timer_table import TIMER_KEY, TimerTable
 
-_GET, _WAIT, _TIMER = "get", "wait", "timer"
+_GET, _WAIT = "get", "wait"
 _IN_STORE = outcome.REMOTE_OUTCOME
 
 
@@ -213,11 +213,11 @@ class InteractionLog:
         if not self.is_recording():
             ref, _result = self._timers.add(payload, delay_s, period_s)
             return ref
-        is_repeated = self._pins.is_replaying and self._earlier[_TIMER]
-        earlier = self._earlier[_TIMER].popleft() if is_repeated else None
+        is_repeated = self._pins.is_replaying and self._earlier[TIMER_KEY]
+        earlier = self._earlier[TIMER_KEY].popleft() if is_repeated else None
         ref, result = self._inside(lambda: self._timers.add(payload, delay_s, period_s, earlier))
         self._pins.created.append(weakref.ref(ref))
-        self._record(_TIMER, result)
+        self._record(TIMER_KEY, result)
         return ref
 
     # -- Helpers ---------------------------------------------------------------------------------

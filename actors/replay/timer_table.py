@@ -19,9 +19,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zray import errors
 from zray.client.call_timers import Timer
 from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import name_of
 from zray.refs import restore
 from zray.serialization.instance_state import StateCodec
 from zray.session.routes import ActorRoute, from_timer
+from zray.store.journal_reader import Checkpoint, JournaledCall
 from zray.supervision import watch_route
 
 from ..execution_context import ExecutionContext
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
 
 _FIRE, _END = "__zray_timer__", "__zray_end_timer__"
 _CLOCK_STEP_S = 0.1
+TIMER_KEY = "timer"
+"""The key of the INTERACTION record of a new timer."""
 
 
 class TimerRecord(NamedTuple):
@@ -51,6 +55,26 @@ class TimerRecord(NamedTuple):
     period_s: float | None
     result: ObjectId | None
     """The result of its call, if a timer without a period has sent that."""
+
+
+def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> list[TimerRecord]:
+    """Return the timers after a checkpoint's later calls, without unpickling anything.
+
+    A periodic timer that has fired in those calls keeps its earlier due time.
+    """
+    timers = [each for each in map(TimerRecord._make, checkpoint.timers) if each.result is None]
+    for call in calls:
+        if (method := name_of(call.method)) in (_FIRE, _END) and not call.is_cancelled:
+            timers = [
+                each
+                for each in timers
+                if each.id not in call.arguments or (each.period_s and method == _FIRE)
+            ]
+        for key, result in call.interactions:
+            if key == TIMER_KEY:
+                timer_id, due, period_s = [*result, None][:3]  # Release 0.2 has logged no period.
+                timers.append(TimerRecord(timer_id, b"", b"", due, period_s, None))
+    return timers
 
 
 class _JournaledTimer(Timer):
@@ -118,13 +142,13 @@ class TimerTable:
         self, payload: Payload, delay_s: float, period_s: float | None, earlier: Any = None
     ) -> tuple[Ref, Any]:
         """Add a timer. Return its placeholder, and the `earlier` with which a replay repeats it."""
-        timer_id, due = earlier or (b"", time.time() + delay_s)
+        timer_id, due, *_period = earlier or (b"", time.time() + delay_s)
         timer = _JournaledTimer(self, period_s, due)
         timer.set_payload(payload)
         ref = self._register(timer, timer_id, timer_id)
         if self._is_started:
             self._schedule(timer)
-        return ref, (timer.id, due)
+        return ref, (timer.id, due, period_s)
 
     def _register(
         self, timer: _JournaledTimer, timer_id: ObjectId, old_placeholder: ObjectId

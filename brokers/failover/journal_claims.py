@@ -18,12 +18,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from zray import errors
+from zray.host.durable_directory import salvage_advice
 from zray.host.journal_store import JournalStore
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import JournalRecord, Manifest
 from zray.protocol.runtime_env import code_ids
 from zray.protocol.specs import ActorSpec
+from zray.store.journal import DamagedFileError
 
 from .disk_jobs import DiskJobs
 from .journal_catalog import Snapshot
@@ -77,6 +79,11 @@ class JournalClaims:
         if problem == _MISSING and previous and may_lack_journal(previous):
             details: ActorSpec = {**record.details, "has_journal": False}
             problem, record = "", record._replace(details=details, holders=())
+        elif problem == _MISSING:
+            problem = (
+                f"{_MISSING} ({record.previous.hex()}.journal on node {claim.source.hex()}). Put it"
+                " back, or give the state up with `zray-node delete-state`"
+            )
         if problem := problem or self.save_code(record):
             self._give_up(record.actor)
             text = f"the journal of {record.label} cannot be used: {problem}"
@@ -120,6 +127,9 @@ class JournalClaims:
             store.link(manifest)
         except FileNotFoundError:
             return _MISSING
+        except DamagedFileError as error:
+            advice = salvage_advice(store.directory, is_on_node=True)
+            return f"{error} ({store.holder.location}). To go on, {advice}"
         except Exception as error:  # No content of a journal may end the node.
             return str(error) or repr(error)
         return ""

@@ -128,6 +128,15 @@ def test_namespaces_have_separate_states(node, tmp_path):
         zray.kill(each)
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_default_namespaces_of_init_and_embed_share_a_state(node, tmp_path, order):
+    actors = []
+    for namespace in ("job-0123456789abcdef", "default")[::order]:
+        actors.append(counter(tmp_path, recovery="state", namespace=namespace))
+        assert get(actors[0].add.remote()) == len(actors)
+        zray.kill(actors[-1])
+
+
 def test_damage_is_an_error_and_leaves_the_file_untouched(node, tmp_path):
     actor = counter(tmp_path)
     for _ in range(20):

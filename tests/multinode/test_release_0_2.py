@@ -1,6 +1,7 @@
 """Everything that release 0.2 has stored opens whole.
 
 release_0_2_writer.py wrote the fixture with that release. Never write it with a later one.
+release_0_3_writer.py stores the data of the same program in the current formats.
 """
 
 import json
@@ -12,6 +13,7 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
+from zray.cli.state import StateRequest, run
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
@@ -26,8 +28,8 @@ LEDGER = [[15, 15, 0], [1, 2, 4, 8], [20_000]]
 JOBS = {"0": "succeeded", "3": "failed", "cancelled": "stopped", "running": "failed"}
 
 
-def extract(place, kind, *names):
-    with tarfile.open(HERE / "release_0_2.tar.xz") as archive:
+def extract(place, kind, *names, release="0_2"):
+    with tarfile.open(HERE / f"release_{release}.tar.xz") as archive:
         for member in archive:
             top, *parts = Path(member.name).parts
             if top == kind and parts and parts[0] in names:
@@ -56,9 +58,12 @@ def check_tables(place):
     assert "output of 3" in place.run("logs", "--job", jobs["3"], *node).stdout
 
 
-@pytest.mark.parametrize("kind", ["closed", "killed"])
-def test_the_directory_of_a_head_and_a_durable_directory_open(place, kind):
-    extract(place, kind, "node", "durable", "jobs.json")
+@pytest.mark.parametrize(
+    ("release", "kind"), [("0_2", "closed"), ("0_2", "killed"), ("0_3", "killed")]
+)
+def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, kind):
+    extract(place, kind, "node", "durable", "jobs.json", release=release)
+    assert run(str(place.folder / "durable"), StateRequest(True, None, []), as_json=False) == 0
     place.start(*HEAD)
     assert json.loads(place.drive(PROGRAM, "read_directory")) == {
         "actors": [LEDGER] * 2,
@@ -67,6 +72,17 @@ def test_the_directory_of_a_head_and_a_durable_directory_open(place, kind):
     }
     check_journals(place)
     check_tables(place)
+
+
+def test_a_shard_without_its_database_is_reported_and_gets_a_new_one(place, capsys):
+    extract(place, "closed", "durable")
+    old, new = place.folder / "durable", place.folder / "salvaged"
+    (database,) = old.glob("keyed_1.*.keys")
+    database.unlink()
+    assert run(str(old), StateRequest(True, None, []), as_json=False) == 1
+    assert run(str(old), StateRequest(False, str(new), []), as_json=False) == 0
+    assert capsys.readouterr().out.count("lost: nothing") == 3
+    assert run(str(new), StateRequest(True, None, []), as_json=False) == 0
 
 
 def test_the_directory_of_a_standalone_node_opens(place):

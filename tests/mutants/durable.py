@@ -5,9 +5,45 @@ from __future__ import annotations
 from tests.mutants.fault import Fault
 
 _JOURNAL = "tests/zray/store/test_durable_journal.py::"
+_FILES = "tests/property/test_durable_files.py -k "
 _EXACT = "tests/cluster/test_recovery_exact.py::"
 
 DURABLE = (
+    Fault(
+        "durable: a stale journal resumes",
+        "zray/host/durable_files.py",
+        "if (epoch, intact.commit) < (entry.commit_epoch, entry.commit):",
+        "if False:",
+        _FILES + "damage_gives",
+    ),
+    Fault(
+        "durable: the pages of a key database are trusted",
+        "zray/store/lmdb_pages.py",
+        "self.version_of(self.meta_of(version.generation)) != version:",
+        "not self.version_of(self.meta_of(version.generation)):",
+        _FILES + "damage_gives",
+    ),
+    Fault(
+        "durable: the manifest counts an unsynced entry",
+        "zray/host/durable_manifest.py",
+        "os.fdatasync(self._descriptor)  # The header",
+        "# The header",
+        _FILES + "any_write",
+    ),
+    Fault(
+        "durable: a migrated database is renamed before its sync",
+        "actors/keyed/database.py",
+        "os.fsync(file.fileno())",
+        "pass",
+        _FILES + "migration",
+    ),
+    Fault(
+        "durable: live cells undo a sealed call",
+        "zray/store/durable_journal.py",
+        " or live[DONE] < sealed[DONE]:",
+        ":",
+        _JOURNAL + "test_no_flipped_bit_in_the_live_cells_drops_a_synced_call",
+    ),
     Fault(
         "durable: a reply leaves before the sync",
         "actors/replay/durability.py",

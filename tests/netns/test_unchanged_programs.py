@@ -286,6 +286,22 @@ def test_a_remote_driver_resumes_and_deletes_its_durable_state(machines):
     assert not [*worker.path(f"{HOME}/runs/7").glob("*.journal")]
 
 
+def test_a_task_resumes_the_state_that_a_task_on_another_machine_has_created(machines):
+    head, worker, _laptop = machines
+    program = """
+        def count(name, delete=False):
+            actor = counter(name, "~/of-tasks")
+            total = get(actor.add.remote())
+            zray.kill(actor, delete_state=delete)
+            return total
+        steps = [("worker", "a"), ("head", "b"), ("head", "a", True)]
+        steps += [("head", "a"), ("worker", "b")]
+        print([get(on(machine, count).remote(*step)) for machine, *step in steps])
+    """
+    assert head.python(script(COUNTER, program)).wait() == "[1, 1, 2, 1, 2]"
+    assert not [*worker.path(f"{HOME}/of-tasks").glob("*.journal")]
+
+
 def test_a_remote_driver_never_starts_empty_while_its_state_is_absent(machines):
     head, worker, laptop = machines
     program = """

@@ -11,8 +11,8 @@ from msgspec import Struct, field, json
 
 from zray import errors
 from zray.actors.keyed import database
-from zray.actors.replay.timer_table import TimerRecord
-from zray.cli.state_files import StoredActor, intact_records, noting, read_directory
+from zray.actors.replay.timer_table import pending_timers
+from zray.cli.state_files import StoredActor, intact_records, is_shard, noting, read_directory
 from zray.cli.state_salvage import salvage
 from zray.cli.status import format_size
 from zray.host import durable_directory, durable_files
@@ -98,12 +98,10 @@ def _describe(actor: StoredActor) -> ActorRow:
     row.calls, row.calls_after_checkpoint = checkpoint.completed + len(finished), len(finished)
     row.state_bytes, row.keys = len(contents.state), checkpoint.key_count
     row.code_version = _code_version(contents)
-    timers = [TimerRecord(*each) for each in checkpoint.timers]
-    row.timers = [
-        {"due": each.due, "period_s": each.period_s} for each in timers if each.result is None
-    ]
+    timers = pending_timers(checkpoint, finished)
+    row.timers = [{"due": each.due, "period_s": each.period_s} for each in timers]
     with noting(actor.problems):
-        if not actor.is_running:
+        if is_shard(contents) and not actor.is_running:
             _describe_database(row, actor.path + DATABASE_SUFFIX, actor.intact)
     return row
 
@@ -112,7 +110,7 @@ def _describe_database(row: ActorRow, path: str, intact: IntactJournal) -> None:
     if intact.database is not None:
         with closing(PageFile(path)) as pages:
             pages.meta_of(intact.database.generation)
-    if row.keys is None and os.path.exists(path):
+    if row.keys is None:
         kinds, rows = (database.STATE, database.LONG_STATE), database.read_rows(path)
         row.keys, row.has_uncounted_keys = sum(key.startswith(kinds) for key, _value in rows), True
 

@@ -17,6 +17,7 @@ from zray.host.paths import journal_directory
 from zray.store.durable_journal import IntactJournal, read_stamp
 from zray.store.journal import MANIFEST_SUFFIX, DamagedFileError, Record, read_records
 from zray.store.journal_files import is_durable, is_open
+from zray.store.journal_reader import JournalContents
 
 
 class StoredActor(Struct):
@@ -65,6 +66,14 @@ def intact_records(path: str, start: int, end: int, problems: list[str]) -> list
         # extend() keeps the items that precede an exception.
         records.extend(read_records(path, file.fileno(), start, min(end, os.path.getsize(path))))
     return records
+
+
+def is_shard(contents: JournalContents) -> bool:
+    """Return whether a journal needs a key database. In release 0.2 only its class shows that."""
+    if contents.checkpoint is None or contents.checkpoint.database is not None:
+        return contents.checkpoint is not None
+    pickled_class = contents.code.get(contents.origin.class_id, b"") if contents.origin else b""
+    return b"zray.actors.keyed.shard" in pickled_class
 
 
 def read_directory(path: str) -> StoredDirectory:

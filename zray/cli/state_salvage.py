@@ -12,6 +12,7 @@ import os
 import shutil
 import sys
 import tempfile
+import time
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import closing
@@ -21,11 +22,11 @@ from msgspec import Struct, field
 
 from zray import errors
 from zray.actors.keyed import database
-from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, noting
+from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, is_shard, noting
 from zray.host import durable_directory
 from zray.host.durable_manifest import MANIFEST_FILE, Entry, label, pack_manifest
 from zray.host.fsync import make_directory, sync_directory, write_atomically
-from zray.protocol.packing import unpackb
+from zray.protocol.packing import packb, unpackb
 from zray.store import journal_reader
 from zray.store.durable_journal import DurableJournal, Seal, read_seals
 from zray.store.journal import (
@@ -184,7 +185,7 @@ def _salvage_actor(actor: StoredActor, directory: str, *, drops_calls: bool) -> 
     path, version = os.path.join(directory, file_name), None
     if checkpoint is not None:
         version = checkpoint.database_version
-    if version is not None or os.path.exists(actor.path + DATABASE_SUFFIX):
+    if is_shard(contents) or os.path.exists(actor.path + DATABASE_SUFFIX):
         rows = _good_rows(actor.path + DATABASE_SUFFIX, version, result)
         version = database.create_database(path + DATABASE_SUFFIX, rows, sync=True)
         if checkpoint is not None:
@@ -194,6 +195,10 @@ def _salvage_actor(actor: StoredActor, directory: str, *, drops_calls: bool) -> 
     with closing(DurableJournal(path, lambda: None)) as journal:
         for kind, data in records:
             journal.append_parts(kind, [data])
+        if result.lost:
+            # Lost records may have had later fencing tokens, but none above the clock.
+            token = max(contents.fencing.token if contents.fencing else 0, time.time_ns() // 10**6)
+            journal.append(journal_reader.FENCING, packb(journal_reader.Fencing(b"", 0, token)))
         journal.cells[DONE] = result.calls
         if seal is not None:
             journal.cells[DIGESTS : DIGESTS + DIGESTS_MAX] = seal.ring

@@ -347,7 +347,7 @@ def _extended(seal: Seal, page: bytes) -> list[Seal]:
 
 
 def _first_intact(path: str, descriptor: int, seals: list[Seal], live: memoryview) -> IntactJournal:
-    damage = DamagedJournalError(f"{path} is damaged in its first page")
+    damage = f"{path} is damaged in its first page"
     for seal in seals:
         cells, last = seal.cells, None
         if cells[END] < live[_SYNCED] or seal.sequence < live[_SYNCED_COMMIT]:
@@ -357,10 +357,10 @@ def _first_intact(path: str, descriptor: int, seals: list[Seal], live: memoryvie
                 if kind == CHECKPOINT:
                     last = data
         except DamagedJournalError as error:
-            damage = error
+            damage = str(error)  # The error's traceback would keep the file mapped.
         else:
             return IntactJournal(seal, last)
-    raise damage
+    raise DamagedJournalError(damage)
 
 
 def _cut_torn_tail(path: str, seal: Seal) -> int:

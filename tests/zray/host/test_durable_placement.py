@@ -4,7 +4,7 @@ import pytest
 
 from zray.errors import DurabilityError
 from zray.host import durable_site
-from zray.host.durable_placement import Site, Survey, choose_site
+from zray.host.durable_placement import Site, Survey, choose_actor_site, choose_site
 
 OWN, A, B = (Site(host, f"id-{host}", "/runs", f"token-{host}") for host in ("laptop", "a", "b"))
 SHARED, COPY = A._replace(token=OWN.token), B._replace(token=A.token)
@@ -17,6 +17,18 @@ def choose(sites, hosts="ba", **known):
     ]
     defaults = {"own": OWN, "own_has_state": False, "recorded": None, "silent": []}
     return choose_site("runs", surveys, **defaults | known)
+
+
+def test_a_task_starts_an_actor_empty_only_if_no_machine_can_have_its_state():
+    def for_task(sites, recorded):
+        surveys = [Survey("a", "id-a", "3.11", sites)]
+        return choose_actor_site("runs", surveys, own=OWN, recorded=recorded, silent=[])
+
+    assert for_task({A: True}, None) == for_task({A: True}, OWN) == A
+    assert for_task({A: False}, A) is None
+    assert for_task({}, B._replace(token=OWN.token)) is None
+    with pytest.raises(DurabilityError, match="its state is in b:/runs"):
+        for_task({A: False}, B)
 
 
 @pytest.mark.parametrize(

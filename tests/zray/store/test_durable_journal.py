@@ -8,7 +8,7 @@ import pytest
 
 from zray.store import durable_journal, journal
 from zray.store.durable_journal import DurableJournal
-from zray.store.journal import DONE, PAGE_BYTES, DamagedJournalError
+from zray.store.journal import DONE, END, PAGE_BYTES, START, DamagedJournalError
 
 SECTOR = 512
 
@@ -95,6 +95,21 @@ def test_damage_to_synced_records_raises_and_changes_nothing(
     with pytest.raises(DamagedJournalError):
         DurableJournal(str(path), lambda: None)
     assert path.read_bytes() == image
+
+
+def test_no_flipped_bit_in_the_live_cells_drops_a_synced_call(tmp_path):
+    path, rng = tmp_path / "actor.journal", random.Random(0)
+    written = DurableJournal(str(path), lambda: None)
+    for _ in range(12):
+        commit(written, rng)
+    written.sync()
+    for cell in (START, END, DONE):
+        for bit in range(64):
+            written.cells[cell] ^= 1 << bit
+            cells = durable_journal.verify_journal(str(path)).seal.cells
+            assert (cells[START], cells[END], min(cells[DONE], 12)) == (PAGE_BYTES, written.end, 12)
+            written.cells[cell] ^= 1 << bit
+    written.close()
 
 
 def test_a_failed_sync_is_final_and_the_next_open_distrusts_the_cache(tmp_path, monkeypatch):
