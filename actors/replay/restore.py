@@ -59,8 +59,12 @@ def checkpoint_for_reload(instance: Instance, parts: Components) -> bool:
     if checkpointer.write_optional(may_postpone=False):
         return True
     instance.code_changes.next = None
-    text = "goes on with the stored code of its logged calls"
-    print(f"{instance.description} {text}, because {checkpointer.failure}", file=sys.stderr)
+    print(
+        f"{instance.description} goes on with the stored code of its logged calls, because"
+        f" {checkpointer.failure}. For new code, remove that attribute with a call (such as"
+        " __ray_call__), and start the actor again",
+        file=sys.stderr,
+    )
     log.interactions.reset()
     return False
 

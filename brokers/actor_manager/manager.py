@@ -485,6 +485,8 @@ class ActorManager:
             # This node has a replica.
             soft = actor.can_change_node and (where.soft or not where.node)
             where = replace(where, node=actor.journal_node, soft=soft, preferred=())
+        elif (node := self._node_before_reload(actor)) and not (where.group or where.node):
+            where = replace(where, node=node, soft=True, preferred=())
         self.commands.append(
             WorkerRequest(
                 actor.actor,
@@ -495,6 +497,13 @@ class ActorManager:
                 where,
             )
         )
+
+    def _node_before_reload(self, actor: Actor) -> NodeId:
+        """Return the node that a reloading actor should stay on, for its files and ports."""
+        if actor.cause != _RELOADING or actor.load_failures is not None:
+            return b""
+        node = node_of(actor.last_worker)
+        return node if self.is_node_available(node) else b""
 
     def _is_pinned_to_journal(self, actor: Actor) -> bool:
         """Return whether the actor must restart on the node that has its journal."""
@@ -509,6 +518,7 @@ class ActorManager:
         place = actor.journal_node if self._is_pinned_to_journal(actor) else b""
         if not place and actor.load_failures is not None:
             place = self._untried_node_for(actor) or b""
+        place = place or self._node_before_reload(actor)
         kind = SharedWorkerKind(actor.env, actor.is_journaled, place)
         if (shared_worker := self.shared_workers.assign(actor.actor, kind)) is not None:
             self._join_shared_worker(actor, shared_worker)

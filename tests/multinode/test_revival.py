@@ -191,11 +191,15 @@ def test_a_revived_actor_has_its_upgraded_class_and_its_import_path(
         zray.init(namespace="shop")
         options = dict(name="visits", lifetime="detached", recovery="state", durable=True)
         zray.upgrade(zray.remote(Old).options(**options).remote(), New)
+        zray.upgrade(zray.ActorGroup(Old, 1, **options | {"name": "team"}), New)
     """
     place.drive(program, folder="program")
     stop(place, {"directory": str(place.node)})
     with connected(place.start(*role)):
         assert zray.get(zray.get_actor("visits").seven.remote(), timeout=30) == 7
+        zray.get(zray.get_actor("team/reviver").__ray_ready__.remote(), timeout=30)
+        (team := zray.get_actor("team")).resize(2)
+        assert zray.get(team.all.seven.remote(), timeout=30) == [7, 7]
 
 
 def test_an_actor_follows_its_node_into_a_cluster_and_out_of_it(place: Place) -> None:

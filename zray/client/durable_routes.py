@@ -158,7 +158,7 @@ class DurableRoutes:
                 reason = "it is busy" if isinstance(error, errors.GetTimeoutError) else error
                 _log.warning(
                     "zray: durable actor %r ends without a last checkpoint (%s). No answered call"
-                    " is lost, but only the same code can resume it",
+                    " is lost, and the next run replays the calls with the stored code",
                     route.durable.name,
                     reason,
                 )
