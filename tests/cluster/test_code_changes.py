@@ -2,11 +2,13 @@
 
 import importlib
 import os
+import signal
 import sys
 
 import pytest
 
 import zray
+from tests.cluster.test_actor_groups import coordinator_pid
 from tests.cluster.test_recovery_exact import get
 from tests.waiting import wait_until
 from zray.errors import ReplayError, UpgradeError
@@ -179,7 +181,8 @@ def test_shared_actors_move_to_fresh_workers_and_leave_their_neighbours_alone(sh
     assert [*map(sell, tills)] == [2] + [6] * 5
     assert all(get([each.has.remote(shop.module.Kind.TEA) for each in tills]))
     after = {*get([each.pid.remote() for each in tills[1:]])}
-    assert (len(after) <= len(before), after & before) == (True, set())
+    assert len(after) <= 2, "a node has one shared worker for each CPU"
+    assert not after & before
     shop.edit(7)
     zray.upgrade(tills[0], shop.cls)
     assert sell(tills[0]) == 9
@@ -238,13 +241,14 @@ def test_a_group_gives_its_upgrade_to_later_members_and_forgets_a_failed_one(sho
         def twice(self):
             return 2 * self.total
 
-    group = zray.ActorGroup(shop.cls, size=2)
+    group = zray.ActorGroup(shop.cls, size=2, name=shop.name)
     get(group.all.sell.remote())
     shop.edit(5)
     zray.upgrade(group, New)
     with pytest.raises(UpgradeError, match=r"member 0 of group.*ZeroDivisionError"):
         zray.upgrade(group, type("Bad", (), {"__zray_start__": lambda _self: 1 / 0}))
-    zray.kill(group._lifetime_handle(), no_restart=False)
+    os.kill(pid := coordinator_pid(shop.name), signal.SIGKILL)
+    wait_until(lambda: coordinator_pid(shop.name) not in (None, pid))
     group.resize(3)
     ended = zray.watch(group[0])
     zray.kill(group[0])
