@@ -127,7 +127,7 @@ assert got == ({Size.BIG: RUN, Tag(): RUN}, RUN), got
 RENAMED = """
 import enum, zray
 class {name}(enum.Enum):
-    OPEN = 1
+    {members} = 1
 {alias}
 class Order:
     def __init__(self, key=None): self.step, self.calls = {name}.OPEN, 0
@@ -156,7 +156,10 @@ def test_a_renamed_class_is_an_error_until_it_has_an_alias(place):
         ("Stage", "Step = Stage", "(True, 2)"),
         ("Stage", "", "(True, 3)"),
     ):
-        lines = run(place, RENAMED.format(name=name, alias=alias), address=str(place.node))
+        members = "OPEN" if name == "Step" else "BEGUN = OPEN"
+        lines = run(
+            place, RENAMED.format(name=name, members=members, alias=alias), address=str(place.node)
+        )
         assert [line for line in lines if line.startswith("result")] == [f"result {expected}"] * 2
 
 

@@ -117,8 +117,8 @@ DURABLE = (
     Fault(
         "durable: an enum member is stored by its value",
         "zray/serialization/instance_state.py",
-        "reduced = stored_names.reduce_member(value)",
-        "reduced = None",
+        "reduced = enum_members.reduce_member(value)",
+        "reduced = kind, (value.value,)",
         "tests/whitebox/cluster/test_durable_model.py",
     ),
     Fault(

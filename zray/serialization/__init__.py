@@ -7,6 +7,7 @@ Values:
     contained_refs.py     collects the ObjectRefs inside a value
     arrays.py             numpy arrays and scalars
     tensors.py            PyTorch tensors
+    enum_members.py       enum members, by name
     definitions.py        type variables, cached properties and weak dictionaries
     safe_codec.py         a codec without pickle, for clients that may not send code
 
@@ -29,7 +30,7 @@ Code that is pickled by value:
 
 The state of an actor:
     instance_state.py     the codec of states and timer arguments, for any version of a class
-    stored_names.py       stores classes, functions, methods and enum members by name
+    stored_names.py       stores classes, functions and methods by name
     bindings.py           the symbol table in which an actor binds those names
     script_catalog.py     sends a script's definitions along with a durable actor's class
     earlier_run.py        marks the handles and topics that an earlier run has stored

@@ -26,7 +26,7 @@ from collections.abc import Callable, Generator, Iterator
 from enum import Enum, EnumType
 from functools import cache
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from zray.errors import SerializationError
@@ -180,8 +180,8 @@ def _warn_of_old_definition(name: str) -> None:
 
 def missing_name(name: str, place: str) -> SerializationError:
     return SerializationError(
-        f"a stored value refers to {name}, which {place} no longer defines. Nothing is lost:"
-        f" define it there again, or add `{name} = <its new name>`, and try again"
+        f"a value refers to {name}, which {place} does not define in the running code. No state is"
+        f" lost: define it there, or add `{name} = <its new name>`, and create the actor again"
     )
 
 
@@ -317,12 +317,8 @@ def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str |
     if same is not None and own is same:
         return same
     if isinstance(own, type):
-        conflict = _enum_conflict(own, members)
-        if not conflict:
-            rebound.add(own)
-            return own
-        if table is not None:
-            raise conflict
+        rebound.add(own)
+        return own
     load.is_labelled = True
     try:
         cls = make(*arguments)
@@ -347,18 +343,20 @@ def _in_table(table: Bindings, label: Label, members: dict[str, Any], *, may_be_
 
 
 def _is_same_enum(own: Any, members: dict[str, Any]) -> bool:
-    return isinstance(own, EnumType) and own._member_names_ == [*members]
+    return isinstance(own, EnumType) and repr(
+        {each.name: each.value for each in cast("Any", own)}
+    ) == repr(members)
 
 
 def _enum_conflict(own: type, members: dict[str, Any]) -> SerializationError | None:
-    """Return an error if a member, which a message has by its value, would arrive as another."""
+    """Return an error if a member, which release 0.2 stored by value, would arrive as another."""
     current: Any = own.__members__ if isinstance(own, EnumType) else {}
     for name, value in members.items():
         names = [each for each, member in current.items() if (member.value == value) is True]
         if names and name not in names:
             return SerializationError(
-                f"{own.__name__}({value!r}) is {name} in a value, and {names[0]} in the actor's"
-                " code: keep the names and values of existing members, or upgrade the actor"
+                f"{own.__name__}({value!r}) was stored as {name}, and is {names[0]} in the new"
+                " code: run it once with the earlier values of the members"
             )
     return None
 

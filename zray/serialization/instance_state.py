@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 from zray.errors import SerializationError
 
-from . import aliasing, bindings, blob, contained_refs, earlier_run, stored_names
+from . import aliasing, bindings, blob, contained_refs, earlier_run, enum_members, stored_names
 from .blob import PLAIN
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
@@ -70,6 +70,10 @@ def _own_instance() -> Any:
 
 def _stored_class(_name: tuple[str, str] | None, _digest: bytes) -> Any:
     raise pickle.UnpicklingError(aliasing.NOT_A_PLAIN_PICKLE)
+
+
+_LOADERS = frozenset((_new_instance, stored_names.named, enum_members.load))
+"""The functions that most states have. They need no check of their names."""
 
 
 class _NewInstance(NamedTuple):
@@ -230,6 +234,8 @@ def _pickler() -> Any:
 
         def reducer_override(self, value: Any) -> Any:
             kind = type(value)
+            if kind is FunctionType and value in _LOADERS:
+                return NotImplemented
             if kind is self.array_type:
                 return self.table.reduce_array(value)
             if self.torch is not None and issubclass(kind, self.torch.Tensor):
@@ -249,7 +255,7 @@ def _pickler() -> Any:
             elif kind in custom_reducers:
                 return NotImplemented
             elif issubclass(kind, Enum):
-                reduced = stored_names.reduce_member(value)
+                reduced = enum_members.reduce_member(value)
             elif REDUCE_STORED in kind.__dict__:
                 reduced = getattr(value, REDUCE_STORED)()
             elif kind.__module__.startswith("pandas"):

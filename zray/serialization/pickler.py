@@ -11,10 +11,11 @@ from __future__ import annotations
 import copyreg
 import pickle
 import sys
+from enum import Enum
 from types import FunctionType, MethodType
 from typing import Any
 
-from . import arrays, class_cache, closures
+from . import arrays, class_cache, closures, enum_members
 from .contained_refs import implicit_collectors, implicit_refs
 from .reducers import (
     BufferCallback,
@@ -36,7 +37,7 @@ Pickled = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
 _LOADERS = frozenset(
     (
         *(arrays.array, class_cache.load_class, class_cache.included_class),
-        *(closures.make_function, closures.set_function_state),
+        *(closures.make_function, closures.set_function_state, enum_members.load),
     )
 )
 _LATE_REDUCERS = {"torch": install_tensor_reducer, "zmq.sugar.frame": install_frame_reducer}
@@ -98,6 +99,9 @@ class _FastPickler(pickle.Pickler):
         # pickle looks a method up by its name, and cloudpickle sends the function itself.
         if kind is MethodType and getattr(value.__self__, value.__name__, None) != value:
             raise NotCacheableError
+        is_member = type(kind) is not type and issubclass(kind, Enum)
+        if is_member and (by_name := enum_members.reduce_in_message(value)):
+            return by_name
         module = kind.__module__
         if module == "__main__" and kind not in copyreg.dispatch_table:
             reduced = value.__reduce_ex__(5)

@@ -14,13 +14,14 @@ import pickle
 import sys
 from collections import ChainMap
 from collections.abc import Callable
+from enum import Enum
 from functools import lru_cache, update_wrapper
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
 from zray.errors import SerializationError
 
-from . import class_state, main_module, sentinels, sources, tensors
+from . import class_state, enum_members, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
 from .definitions import REDUCERS
 from .set_literals import with_stable_sets
@@ -134,6 +135,8 @@ def by_value_pickler(*, persistent: bool = False) -> Any:
                     raise
                 reduced = super().reducer_override(copy_function(value))
             if reduced is NotImplemented:
+                if issubclass(type(value), Enum) and type(value) not in custom_reducers:
+                    return enum_members.reduce_in_message(value) or reduced
                 if self.sentinels and type(value) not in custom_reducers:
                     return self.sentinels.get(id(value), reduced)
                 return reduced

@@ -1,4 +1,4 @@
-"""Stores classes, functions, methods and enum members by name, and binds them when they load.
+"""Stores classes, functions and methods by name, and binds them when they load.
 
 A by-value class or function is also stored by its digest (stored_code.py). That definition stands
 in if the reader lacks the name, unless the writer's own code has used it: the reader has then
@@ -11,10 +11,7 @@ Lambdas, closures and the classes of a factory have no name, and keep their stor
 from __future__ import annotations
 
 import inspect
-import operator
 import pickle
-from enum import Enum, Flag
-from functools import reduce
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -145,15 +142,6 @@ def reduce_method(method: MethodType) -> Any:
     return None
 
 
-def reduce_member(member: Enum) -> Any:
-    """Return the reduction of an enum member by name, because an edit may renumber auto()."""
-    cls = type(member)
-    names = (member._name_ or "").split("|") if isinstance(member, Flag) else [member._name_]
-    is_default = cls.__reduce_ex__.__module__ == "enum"
-    has_names = is_default and all(name in cls._member_map_ for name in names)
-    return (enum_member, (cls, *names)) if has_names else None
-
-
 # Stored values name the following functions. StateCodec replaces the first two.
 
 
@@ -171,10 +159,3 @@ def bound_method(owner: Any, name: str) -> Any:
     if member is None:
         raise bindings.missing_name(name, f"class {cls.__name__}")
     return member.__get__(None if owner is cls else owner, cls)
-
-
-def enum_member(cls: Any, *names: str) -> Any:
-    for name in names:
-        if name not in cls._member_map_:
-            raise bindings.missing_name(name, f"enum {cls.__name__}")
-    return reduce(operator.or_, map(cls._member_map_.get, names))

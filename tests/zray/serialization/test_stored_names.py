@@ -8,13 +8,14 @@ import os
 import pickle
 import sys
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from zray.errors import SerializationError
-from zray.serialization import bindings, script_catalog, stored_code
+from zray.serialization import bindings, blob, script_catalog, sources, stored_code
 from zray.serialization.instance_state import StateCodec
+from zray.serialization.reducers import dump_by_value
 
 SCRIPT = """
 import enum, functools
@@ -84,6 +85,16 @@ def test_a_name_that_is_gone_is_an_error_and_an_alias_helps(start, name):
     assert (shop.step, prices(shop)) == (main.Shop().step, [5, 5])
 
 
+@pytest.mark.parametrize("encode", [dump_by_value, lambda step: blob.encode(step).inband])
+def test_a_pending_call_has_its_enum_members_by_name(start, encode, monkeypatch):
+    functions = SimpleNamespace(put=lambda *_code: None)
+    monkeypatch.setattr(sources, "_current", lambda: SimpleNamespace(functions=functions))
+    message = encode(start(SCRIPT)[0].Step.NEW)
+    main, codec = start(SCRIPT.replace("NEW = 1", "DRAFT = 1; NEW = 4"))
+    with bindings.using(codec.table):
+        assert pickle.loads(message) is main.Step.NEW
+
+
 def test_a_migration_gets_the_stored_definitions(start):
     state = saved(start)
     migration = "    def __setstate__(self, old): self.rules = old['rules']"
@@ -93,7 +104,7 @@ def test_a_migration_gets_the_stored_definitions(start):
 def test_an_imported_name_that_is_gone_is_an_error(start, monkeypatch):
     state = saved(start, lambda _old: [prices])
     monkeypatch.delattr(sys.modules[__name__], "prices")
-    with pytest.raises(SerializationError, match=f"prices, which module {__name__} no longer"):
+    with pytest.raises(SerializationError, match=f"prices, which module {__name__} does not"):
         start(SCRIPT)[1].decode(state)
 
 
