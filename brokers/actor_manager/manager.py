@@ -218,7 +218,7 @@ class Actor:
         self.actor = actor
         self.owner = owner
         self.class_id = class_id
-        self.details = details
+        self.details: ActorSpec = details
         self.arguments = arguments
         """The constructor arguments: None until the creator has sent them, and b"" once no restart
         can need them."""

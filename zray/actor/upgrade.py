@@ -10,7 +10,7 @@ from zray import errors
 from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.client import global_state
 from zray.options.table import ActorOptions
-from zray.protocol.specs import MethodSpec, UpgradeSpec
+from zray.protocol.specs import WORKER_DIED, MethodSpec, UpgradeSpec
 from zray.serialization import script_catalog
 
 _ATTEMPTS_MAX = 3
@@ -52,18 +52,20 @@ def prepare_upgrade(actor: ActorHandle, cls: Any) -> tuple[UpgradeSpec, list[Any
 
 
 def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
-    """Upgrade an actor and wait for the result. A repeat with the same spec changes nothing."""
+    """Upgrade an actor and wait for the result. An attempt that a crash ends is repeated."""
 
     def call(name: str, argument: object) -> Any:
         method = ActorMethod(actor._runtime, actor._ref, actor._route, name, 1, _ATTEMPTS_MAX, "")
         return method.remote(argument).result()
 
-    for _ in range(_ATTEMPTS_MAX):
-        failure = call("__zray_upgrade__", spec) or call("__zray_upgrade_failure__", spec.request)
-        if failure is not None:
+    failure = None
+    for attempt in range(_ATTEMPTS_MAX):
+        own = spec._replace(request=spec.request + bytes([attempt]))
+        failure = call("__zray_upgrade__", own) or call("__zray_upgrade_failure__", own.request)
+        if failure not in (None, WORKER_DIED):
             break
-    else:
-        failure = "its worker died before each attempt, or other upgrades came in between"
+    if failure is None:
+        failure = f"{WORKER_DIED}, or other upgrades came in between"
     if failure:
         text = f"{actor!r} was not upgraded to {spec.class_name}: {failure}"
         raise errors.UpgradeError(text, actor_id=actor._route.actor.hex(), reason=failure)

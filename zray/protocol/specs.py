@@ -115,6 +115,7 @@ class UpgradeSpec(NamedTuple):
 
 
 NEW, REPLAY, ROLLBACK = "new", "replay", "rollback"
+WORKER_DIED = "its worker died during the upgrade"
 
 
 class CodeChange(NamedTuple):
@@ -141,7 +142,7 @@ class CodeChange(NamedTuple):
         """Return the change after a crash. The new code may be its cause, so an upgrade fails."""
         if not self.is_pending or self.stage == ROLLBACK:
             return self
-        failure, key = "its worker died during the upgrade", f"{self.process_key}-{ROLLBACK}"
+        failure, key = WORKER_DIED, f"{self.process_key}-{ROLLBACK}"
         return self._replace(process_key=key, stage=ROLLBACK, failure=failure)
 
 
