@@ -106,8 +106,9 @@ class Durability:
 
     def damage_error(self, reason: str) -> errors.DurabilityError:
         is_on_node = not self._spec.directory
+        advice = durable_directory.damage_advice(self._directory, is_on_node=is_on_node)
         return self.error(
-            reason, durable_directory.damage_advice(self._directory, is_on_node=is_on_node)
+            reason, f"{advice}. zray.kill(actor, delete_state=True) gives the state up"
         )
 
     def error(self, reason: str, advice: str) -> errors.DurabilityError:

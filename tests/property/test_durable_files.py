@@ -97,7 +97,7 @@ def test_damage_gives_the_right_state_or_an_error_with_the_name_of_the_file(
             print(file, damage)
             write_files(directory, updated(copies[-1], {file: data}))
             refusals = [each for name in NAMES if (each := refusal(directory, name, history))]
-            assert all(file in each for each in refusals)
+            assert all(file in each and "bug" not in each for each in refusals)
             assert refusals or damage not in ("missing", "shortened to 0")
             if refusals:
                 check_salvage(directory, tmp_path / "salvaged", history, file)

@@ -40,7 +40,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 
-from zray.errors import InternalError
+from zray.errors import ZrayError
 from zray.host.syscalls import copy_file_range
 from zray.protocol.ids import ActorId
 
@@ -78,7 +78,7 @@ DIGESTS, DIGESTS_MAX = 64, 64
 """The first cell and the size of the ring of outcome checksums that are in no record yet."""
 
 
-class DamagedFileError(InternalError):
+class DamagedFileError(ZrayError):
     """A file with an actor's state is missing, shortened, stale or altered."""
 
 
