@@ -72,7 +72,8 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
             ]
         for key, result in call.interactions:
             if key == TIMER_KEY:
-                timer_id, due, period_s = [*result, None][:3]  # Release 0.2 has logged no period.
+                timer_id, due, *added = result
+                period_s = added[0] if added else None  # Release 0.2 has logged no period.
                 timers.append(TimerRecord(timer_id, b"", b"", due, period_s, None))
     return timers
 

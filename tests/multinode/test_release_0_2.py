@@ -13,7 +13,6 @@ import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray.cli.state import StateRequest, run
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
@@ -63,7 +62,7 @@ def check_tables(place):
 )
 def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, kind):
     extract(place, kind, "node", "durable", "jobs.json", release=release)
-    assert run(str(place.folder / "durable"), StateRequest(True, None, []), as_json=False) == 0
+    assert place.run("state", "durable", "--verify").returncode == 0
     place.start(*HEAD)
     assert json.loads(place.drive(PROGRAM, "read_directory")) == {
         "actors": [LEDGER] * 2,
@@ -74,15 +73,14 @@ def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, ki
     check_tables(place)
 
 
-def test_a_shard_without_its_database_is_reported_and_gets_a_new_one(place, capsys):
+def test_a_shard_without_its_database_is_reported_and_gets_a_new_one(place):
     extract(place, "closed", "durable")
-    old, new = place.folder / "durable", place.folder / "salvaged"
-    (database,) = old.glob("keyed_1.*.keys")
+    (database,) = place.folder.glob("durable/keyed_1.*.keys")
     database.unlink()
-    assert run(str(old), StateRequest(True, None, []), as_json=False) == 1
-    assert run(str(old), StateRequest(False, str(new), []), as_json=False) == 0
-    assert capsys.readouterr().out.count("lost: nothing") == 3
-    assert run(str(new), StateRequest(True, None, []), as_json=False) == 0
+    report = place.run("state", "durable", "--salvage", "salvaged").stdout
+    assert f"{database.name} is missing" in report
+    assert report.count("lost: nothing") == 3
+    assert place.run("state", "salvaged", "--verify").returncode == 0
 
 
 def test_the_directory_of_a_standalone_node_opens(place):
