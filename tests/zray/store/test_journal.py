@@ -17,7 +17,7 @@ import pytest
 from zray.store import journal
 from zray.store.journal import DONE, DamagedJournalError, Journal, journal_exists, read_journal
 from zray.store.journal_files import read_part, write_part
-from zray.store.journal_reader import CHECKPOINT, Checkpoint, JournalContents
+from zray.store.journal_reader import CHECKPOINT, Checkpoint, JournalContents, Origin
 
 WRITER = """
 import sys
@@ -125,8 +125,8 @@ def test_a_checkpoint_inherits_the_rng_state_and_origin_that_it_omits(path: str)
     for fields in ((2, {}, [], b"streams", False, origin), (3, {b"caller": 2}, [], b"", True)):
         written.append_parts(CHECKPOINT, [Checkpoint(*fields).header(), b"st", b"ate"])
     found = JournalContents(written.records())
-    assert found.checkpoint == (3, {b"caller": 2}, [], b"", True, None, [], [])
-    assert (found.state, found.rng_state, found.origin) == (b"state", b"streams", (*origin,))
+    assert found.checkpoint.header() == Checkpoint(*fields).header()
+    assert (found.state, found.rng_state, found.origin) == (b"state", b"streams", Origin(*origin))
 
 
 def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str) -> None:
