@@ -281,7 +281,7 @@ class RuntimeContext:
             is_journaled=bool(place.journal_path),
             durable=place.durable,
             is_current=True,
-        )
+        )._of_key(place.key)
 
     def is_canceled(self) -> bool:
         """Return whether the current task or call was cancelled or has passed its deadline."""

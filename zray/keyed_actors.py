@@ -13,10 +13,11 @@ from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
 from zray.actor.special_methods import with_special_methods
 from zray.client.method_signature import ANY, check_arguments
 from zray.options.table import ActorOptions
+from zray.protocol.method_names import DELETE_KEY
 from zray.protocol.packing import unpackb
-from zray.protocol.routing_keys import Key, hash_key, pack_key
 from zray.protocol.specs import MethodSpec
 from zray.serialization import bindings, earlier_run
+from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
 
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "survives", "get_if_exists")
 _RETRY_OPTIONS = ("retry_exceptions", "max_task_retries")
@@ -70,14 +71,14 @@ class KeyedActors:
         shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
         first = shard.options(name=f"{name}/0").remote(shards)
-        if (actual := api.get(first.shard_count.remote())) != shards:
+        if (actual := api.get(first._system_method("__zray_shard_count__").remote())) != shards:
             raise errors.OptionError(
                 f"shards={shards}: {name!r} has {actual} shards, and its keys can't move to others",
                 option="shards",
             )
         others = [shard.options(name=f"{name}/{each}").remote(shards) for each in range(1, shards)]
         self._shards: list[ActorHandle] = [first, *others]
-        api.get([each.shard_count.remote() for each in others])
+        api.get([each.__ray_ready__.remote() for each in others])
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -89,9 +90,9 @@ class KeyedActors:
             return spec
         return MethodSpec(1, 0, "") if spec is None else spec._replace(parameters=ANY)
 
-    def __getitem__(self, key: Key) -> KeyedHandle:
+    def __getitem__(self, key: Key) -> ActorHandle:
         """Return the handle of an instance. A key is a str, bytes, an int or a tuple of them."""
-        return KeyedHandle(self, pack_key(key))
+        return self._shard_of(packed := pack_key(key))._of_key(packed)
 
     def _shard_of(self, packed: bytes) -> ActorHandle:
         # This function is part of the stored format.
@@ -99,13 +100,14 @@ class KeyedActors:
 
     def keys(self) -> list[Key]:
         """Return the keys that have an instance, in no particular order."""
-        per_shard = api.get([shard.keys.remote() for shard in self._shards])
-        return [unpackb(packed, use_list=False) for keys in per_shard for packed in keys]
+        per_shard = api.get(
+            [shard._system_method("__zray_keys__").remote() for shard in self._shards]
+        )
+        return [unpack_key(packed) for keys in per_shard for packed in keys]
 
     def delete(self, key: Key) -> bool:
         """Delete a key's instance after this process's earlier calls. Return whether it existed."""
-        packed = pack_key(key)
-        return bool(api.get(self._shard_of(packed).delete.remote(packed)))
+        return bool(api.get(self[key]._system_method(DELETE_KEY).remote()))
 
     def close(self, *, delete_state: bool = False) -> None:
         """Kill the shards. Durable state stays in its directory, unless `delete_state` is true."""
@@ -212,15 +214,4 @@ def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, An
         if option in options:
             raise errors.OptionError(f"KeyedActors does not take {option}", option=option)
     info = ClassInfo(cls)
-    if info.asynchronous:
-        raise errors.OptionError(
-            f"the calls of a shard run one after the other, and {cls.__name__} has async methods",
-            option="cls",
-        )
-    for method in info.methods:
-        if getattr(getattr(getattr(cls, method), METHOD_OPTIONS, None), "batch_size", None):
-            raise errors.OptionError(
-                f"KeyedActors does not batch calls: drop batch_size from {method}",
-                option="batch_size",
-            )
     return info

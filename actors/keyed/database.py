@@ -9,6 +9,13 @@ In format 2, the first byte of a row's key gives its kind:
     k  a packed key follows; the value is the instance's state (instance_state.py)
     h  the hash of a long packed key follows; the value is [packed key, state] in msgpack
     c  a digest follows; the value is the pickle of a by-value class that a state names
+    u  the key of a state's row and a timer's id follow; the value is a TimerRow (timers.py)
+    t  a due time and a timer's id follow; the value is the packed key that has set the timer
+    r  the key of another row follows; the value lists the references in that row (stored_refs.py)
+    v  an object's id follows; the value is [its outcome, the number of rows that refer to it]
+    q  a caller and the number of an unfinished call follow (open_calls.py)
+    o  a call id follows; the value is a call that must finish
+    a  a call id and an index follow; the value is an AttemptRecord
     #  nothing follows; the value is the format number
 
 Each value starts with a CRC-32 of the row, and the generation that wrote it. Format 1 has neither.
@@ -37,6 +44,8 @@ from zray.store.journal_reader import DatabaseAnchor, DatabaseVersion
 from zray.store.lmdb_pages import PageFile, Row
 
 STATE, LONG_STATE, CODE, FORMAT_KEY = b"k", b"h", b"c", b"#"
+TIMER, DUE, REFERENCES, RESULT = b"u", b"t", b"r", b"v"
+HOLE, OPEN_CALL, ATTEMPT = b"q", b"o", b"a"
 _FORMAT = b"2"
 _CHECKSUM_BYTES, ROW_HEADER_BYTES = 4, 10
 _KEY_BYTES_MAX = 400
@@ -100,8 +109,6 @@ class StateDatabase:
         self._environment.close()
         self._pages.close()
 
-    # -- Rows of any kind ------------------------------------------------------------------------
-
     def read(self, key: bytes) -> bytes | None:
         """Return the value of a row. The key starts with its kind."""
         try:
@@ -112,13 +119,13 @@ class StateDatabase:
         except _FAILURES as error:
             raise self._error(error) from None
 
-    def scan(self, prefix: bytes) -> Iterator[Row]:
+    def scan(self, prefix: bytes, start: bytes = b"") -> Iterator[Row]:
         """Yield the rows with a prefix in order, without it. A scan must end before a commit."""
         try:
             self._verified_version()
             with self._environment.begin() as transaction:
                 cursor = transaction.cursor()
-                for key, stored in cursor if cursor.set_range(prefix) else ():
+                for key, stored in cursor if cursor.set_range(prefix + start) else ():
                     if not key.startswith(prefix):
                         return
                     yield key[len(prefix) :], _value_of(self._path, key, stored)
@@ -135,38 +142,20 @@ class StateDatabase:
         except _FAILURES as error:
             raise self._error(error) from None
 
-    # -- States and code -------------------------------------------------------------------------
 
-    def get(self, key: bytes) -> bytes | None:
-        value = self.read(_stored_key(key))
-        return unpackb(value)[1] if value is not None and _is_long(key) else value
-
-    def keys(self) -> Iterator[bytes]:
-        for _digest, value in self.scan(LONG_STATE):
-            yield unpackb(value)[0]
-        for key, _value in self.scan(STATE):
-            yield key
-
-    def code(self) -> dict[bytes, bytes]:
-        return dict(self.scan(CODE))
-
-    def write(self, states: Mapping[bytes, bytes | None], code: Mapping[bytes, bytes]) -> None:
-        """Commit states and their code. A state of None deletes its key."""
-        rows: dict[bytes, bytes | None] = {CODE + digest: data for digest, data in code.items()}
-        for key, state in states.items():
-            is_wrapped = state is not None and _is_long(key)
-            rows[_stored_key(key)] = packb((key, state)) if is_wrapped else state
-        self.commit(rows)
-
-
-def _is_long(key: bytes) -> bool:
-    return len(key) > _KEY_BYTES_MAX
-
-
-def _stored_key(key: bytes) -> bytes:
-    if _is_long(key):
+def slot_of(key: bytes) -> bytes:
+    """Return the key of the row with the state of a packed key."""
+    if len(key) > _KEY_BYTES_MAX:
         return LONG_STATE + hashlib.blake2b(key, digest_size=32).digest()
     return STATE + key
+
+
+def state_row(key: bytes, state: bytes) -> bytes:
+    return packb((key, state)) if len(key) > _KEY_BYTES_MAX else state
+
+
+def state_in(key: bytes, row: bytes) -> bytes:
+    return bytes(unpackb(row)[1]) if len(key) > _KEY_BYTES_MAX else row
 
 
 def _checksum(key: bytes, data: bytes) -> bytes:

@@ -1,44 +1,33 @@
-"""One shard of KeyedActors: an actor with recovery="state" that hosts many instances.
+"""The state of one shard of KeyedActors, which is an actor with recovery="state": a table of rows.
 
-An instance is pickled after each of its calls. Its state is then in one of three places:
-
-- `_changed`, which is part of the shard's own state, so the checkpoint before each reply has it.
-- The database, to which `_changed` moves from time to time. That happens only after a checkpoint
-  with the same states is on the disk, so the database is never ahead of the journal.
-- `_resident`, as a live object, if it has ObjectRefs or the handles of actors that are not durable.
-  Those must stay referenced, so such an instance never leaves memory.
-
-A cache has the recently used instances. Evicting one loses nothing, so no call can race with that.
+The latest rows are attributes of the shard, so the checkpoint before each reply has them, and all
+rows that change between two checkpoints commit together. They move to the database from time to
+time, after a checkpoint with the same rows is on the disk. database.py lists the kinds of rows.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Generator
-from types import GeneratorType
-from typing import Any, ClassVar, NamedTuple
+import heapq
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, ClassVar
 
-from zray import errors
 from zray.client import global_state
 from zray.protocol.packing import unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
-from zray.serialization.start_hook import Transient, run_start_hook
 
-from .database import StateDatabase
+from .database import CODE, LONG_STATE, STATE, StateDatabase, slot_of, state_row
+from .stored_refs import StoredRefs
 
-_CACHED_MAX, _CACHED_BYTES_MAX = 2048, 32 << 20
+if TYPE_CHECKING:
+    from ..methods.actor_executor import ActorExecutor
+    from ..methods.instance import Instance
+    from .scheduler import Scheduler
+
 _FLUSH_BYTES_MIN, _PAGE_BYTES = 256 << 10, 4096
-"""The database writes about a page for each key, and each checkpoint writes all changed states.
+"""The database writes about a page for each row, and each checkpoint writes all changed rows.
 They move once the checkpoints have written more than the move will (the ski-rental rule)."""
 _ENTRY_BYTES = 24
-
-
-class _Cached(NamedTuple):
-    value: Any
-    transient: Transient
-    state: bytes | None
-    """The state as it is stored, or None for a new instance."""
 
 
 def shard_class(cls: type) -> type:
@@ -47,143 +36,141 @@ def shard_class(cls: type) -> type:
 
 
 class Shard:
-    """The instances of some keys. Keys are packed with msgpack."""
+    """The rows of some keys."""
 
     instance_class: ClassVar[type]
+    scheduler: Scheduler | None = None
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self._changed: dict[bytes, bytes | None] = {}
-        """The states that the database lacks. None stands for a deleted key."""
-        self._resident: dict[bytes, Any] = {}
-        self._has_database = False
+        self._rows: dict[bytes, bytes | None] = {}
+        """The rows that the database lacks. None stands for a deleted one."""
+        self._live: dict[bytes, list[Any]] = {}
+        self._of_0_2: dict[str, Any] = {}
+
+    def __getstate__(self) -> Any:
+        if self.scheduler is not None:
+            self.scheduler.before_checkpoint()
+        return [self._count, self._rows, self._live]
+
+    def __setstate__(self, state: Any) -> None:
+        if isinstance(state, dict):
+            self._count, self._live, self._of_0_2 = state["_count"], {}, state
+            changed = state["_changed"].items()
+            self._rows = {slot_of(key): each and state_row(key, each) for key, each in changed}
+        else:
+            (self._count, self._rows, self._live), self._of_0_2 = state, {}
 
     def __zray_start__(self) -> None:
         execution = global_state.execution()
         assert execution is not None
-        path, is_durable = f"{execution.info.journal_path}.keys", execution.info.durable is not None
+        place, must_exist = execution.info, self._of_0_2.get("_has_database", False)
+        self.anchor = place.database
         self._database = StateDatabase(
-            path, execution.info.database, is_durable=is_durable, must_exist=self._has_database
+            f"{place.journal_path}.keys",
+            self.anchor,
+            is_durable=place.durable is not None,
+            must_exist=must_exist,
         )
-        if self._database.anchor.key_count is None:
-            self._count_keys(len(self.keys()))
-        self._codec = StateCodec(self.instance_class, bindings.active)
-        self._cache: OrderedDict[bytes, _Cached] = OrderedDict()
-        self._stored_code = self._database.code()
+        self.codec = StateCodec(self.instance_class, bindings.active)
+        self.refs = StoredRefs(global_state.runtime(), self, self._live, place.actor_id)
+        self._stored_code = dict(self.scan(CODE))
         stored_code.provide(self._stored_code)
-        self._cached_bytes = self._checkpointed_bytes = 0
-        self._changed_bytes = sum(len(state or b"") for state in self._changed.values())
-        # The next checkpoint drops the code of an earlier run, which the changed states may name.
-        if code := self._new_code():
-            self._database.write({}, code)
+        self._new: set[bytes] = set()
+        """Some rows that the database has never had, so that their deletion leaves no trace."""
+        self._checkpointed_bytes = 0
+        self._row_bytes = sum(len(each or b"") for each in self._rows.values())
+        for key, value in self._of_0_2.pop("_resident", {}).items():
+            encoded = self.codec.encode(value)
+            self.put(slot_of(key), state_row(key, b"".join(encoded.parts)))
+            self.refs.store(slot_of(key), {ref.id: ref for ref in encoded.refs})
+        if self.anchor.key_count is None:
+            self.anchor.key_count = sum(1 for _key in self._stored_keys())
+        self._add_code()  # The next checkpoint drops the code of an earlier run.
 
     def __ray_shutdown__(self) -> None:
+        if self.scheduler is not None:
+            self.scheduler.close()
         self._database.close()
 
-    def shard_count(self) -> int:
-        return self._count
+    # -- For the worker --------------------------------------------------------------------------
 
-    def call(self, key: bytes, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Call a method of a key's instance, which is created if there is none."""
-        cached = self._activate(key)
-        try:
-            result = getattr(cached.value, method)(*args, **kwargs)
-        finally:
-            self._save(key, cached)  # As in any actor, an exception does not undo changes.
-        return self._stream(key, result) if type(result) is GeneratorType else result
+    def _zray_on_recovered(self, instance: Instance, *, is_resumed: bool) -> None:
+        from .activations import check_states
+        from .open_calls import adopt_interrupted
 
-    def _stream(self, key: bytes, items: Generator[Any]) -> Generator[Any]:
-        cached = self._activate(key)
-        try:
-            yield from items
-        finally:
-            self._save(key, cached)
+        adopt_interrupted(self, instance, is_resumed=is_resumed)
+        if instance.code_changes.may_roll_back:
+            check_states(self)
 
-    def keys(self) -> list[bytes]:
-        keys = {*self._database.keys(), *self._changed}
-        keys -= {key for key, state in self._changed.items() if state is None}
-        return [*(keys | self._resident.keys())]
+    def _zray_schedule(self, actors: ActorExecutor, instance: Instance) -> Scheduler:
+        from .scheduler import Scheduler  # A driver imports this module too.
 
-    def delete(self, key: bytes) -> bool:
-        self._uncache(key)
-        has_existed = self._resident.pop(key, None) is not None or self._state_of(key) is not None
-        self._change(key, None)
-        self._count_keys(-has_existed)
-        return has_existed
-
-    def _count_keys(self, added: int) -> None:
-        anchor = self._database.anchor
-        anchor.key_count = (anchor.key_count or 0) + added
-
-    # -- Instances -------------------------------------------------------------------------------
-
-    def _state_of(self, key: bytes) -> bytes | None:
-        return self._changed[key] if key in self._changed else self._database.get(key)
-
-    def _uncache(self, key: bytes) -> _Cached | None:
-        cached = self._cache.pop(key, None)
-        if cached is not None:
-            self._cached_bytes -= len(cached.state or b"")
-        return cached
-
-    def _activate(self, key: bytes) -> _Cached:
-        """Take an instance out of the cache, or load or create it."""
-        cached = self._uncache(key)
-        if cached is not None:
-            return cached
-        state = self._state_of(key)
-        if key in self._resident:
-            value = self._codec.decode(b"".join(self._codec.encode(self._resident[key]).parts))
-        elif state is None:
-            value = self.instance_class(unpackb(key, use_list=False))
-        else:
-            value = self._codec.decode(state)
-        return _Cached(value, run_start_hook(value), state)
-
-    def _save(self, key: bytes, cached: _Cached) -> None:
-        """Store an instance's state and cache it. If that fails, the call has had no effect."""
-        try:
-            encoded = self._codec.encode(cached.value, cached.transient)
-        except errors.SerializationError as error:
-            name = f"{self.instance_class.__name__}({unpackb(key, use_list=False)!r})"
-            raise errors.SerializationError(
-                f"{name} keeps its earlier state, because the new one can't be pickled: {error}"
-            ) from error
-        if cached.state is None and key not in self._resident:
-            self._count_keys(1)
-        state: bytes | None = b"".join(encoded.parts)
-        if encoded.refs and not all(map(global_state.runtime().actors.is_durable, encoded.refs)):
-            # A copy has no transient attributes, and stays intact if a later state is unpicklable.
-            self._resident[key], state = self._codec.decode(state or b""), None
-        else:
-            self._resident.pop(key, None)
-        if state != cached.state:
-            self._change(key, state)
-        self._cache[key] = _Cached(cached.value, cached.transient, state)
-        self._cached_bytes += len(state or b"")
-        while len(self._cache) > 1 and (
-            len(self._cache) > _CACHED_MAX or self._cached_bytes > _CACHED_BYTES_MAX
-        ):
-            self._uncache(next(iter(self._cache)))
-
-    # -- The database ----------------------------------------------------------------------------
-
-    def _change(self, key: bytes, state: bytes | None) -> None:
-        self._changed_bytes += len(state or b"") - len(self._changed.get(key) or b"")
-        self._changed[key] = state
-
-    def _new_code(self) -> dict[bytes, bytes]:
-        named = stored_code.named_in(filter(None, self._changed.values()))
-        return {digest: data for digest, data in named.items() if digest not in self._stored_code}
+        self.scheduler = Scheduler(actors, instance, self)
+        return self.scheduler
 
     def _zray_after_checkpoint(self, sync: Callable[[], None]) -> None:
-        """Move the changed states to the database if that is cheaper than checkpointing them."""
-        self._checkpointed_bytes += self._changed_bytes + _ENTRY_BYTES * len(self._changed)
-        flush_bytes = self._changed_bytes + _PAGE_BYTES * len(self._changed)
+        """Move the changed rows to the database if that is cheaper than checkpointing them."""
+        self._checkpointed_bytes += self._row_bytes + _ENTRY_BYTES * len(self._rows)
+        flush_bytes = self._row_bytes + _PAGE_BYTES * len(self._rows)
         if self._checkpointed_bytes < max(_FLUSH_BYTES_MIN, flush_bytes):
             return
         sync()
-        self._database.write(self._changed, code := self._new_code())
-        self._stored_code.update(code)
-        self._changed, self._has_database = {}, True
-        self._changed_bytes = self._checkpointed_bytes = 0
+        self._add_code()
+        self._database.commit(self._rows)
+        self._rows, self._new = {}, set()
+        self._row_bytes = self._checkpointed_bytes = 0
+
+    def _add_code(self) -> None:
+        for digest, data in stored_code.named_in(filter(None, self._rows.values())).items():
+            if digest not in self._stored_code:
+                self._stored_code[digest] = data
+                self.put(CODE + digest, data)
+
+    # -- For callers -----------------------------------------------------------------------------
+
+    def __zray_shard_count__(self) -> int:
+        return self._count
+
+    def __zray_keys__(self) -> list[bytes]:
+        """Return the keys that have an instance, or a call that creates one."""
+        assert self.scheduler is not None
+        return [*{*self._stored_keys(), *self.scheduler.busy_keys()}]
+
+    def _stored_keys(self) -> Iterator[bytes]:
+        for _digest, value in self.scan(LONG_STATE):
+            yield unpackb(value)[0]
+        for key, _value in self.scan(STATE):
+            yield key
+
+    # -- Rows ------------------------------------------------------------------------------------
+
+    def read(self, row: bytes) -> bytes | None:
+        return self._rows[row] if row in self._rows else self._database.read(row)
+
+    def put(self, row: bytes, value: bytes | None) -> None:
+        """Write a row. None deletes it."""
+        self._row_bytes += len(value or b"") - len(self._rows.get(row) or b"")
+        self._rows[row] = value
+        if value is None and row in self._new:
+            self._new.remove(row)
+            del self._rows[row]
+
+    def add(self, row: bytes, value: bytes) -> None:
+        """Write a row that does not exist."""
+        if row not in self._rows:
+            self._new.add(row)
+        self.put(row, value)
+
+    def scan(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows with a prefix in order, without it. No row may change meanwhile."""
+        rows, first = self._rows, prefix + start
+        recent = [
+            (k[len(prefix) :], v)
+            for k, v in rows.items()
+            if k.startswith(prefix) and k >= first and v is not None
+        ]
+        older = (
+            each for each in self._database.scan(prefix, start) if prefix + each[0] not in rows
+        )
+        return iter(heapq.merge(sorted(recent), older))

@@ -305,6 +305,8 @@ class ActorExecutor:
 
         if instance.recovery is not None:
             instance.recovery.restore(construct, start)
+            if (schedule := getattr(type(instance.value), "_zray_schedule", None)) is not None:
+                instance.executor = instance.keys = schedule(instance.value, self, instance)
             return
         if instance.code_changes.current.handover:
             restore_handover(self.context, instance, start)

@@ -47,7 +47,7 @@ class Dispatcher:
         incarnations: Incarnations[Instance],
         on_stopped: Callable[[Instance], None],
     ) -> None:
-        self.calls, self._incarnations, self._on_stopped = calls, incarnations, on_stopped
+        self.calls, self._incarnations, self.on_stopped = calls, incarnations, on_stopped
         self.context = context = calls.context
         self._items, self._started_calls = context.queue.items, context.started_calls
         self._transport = context.runtime.connection.transport
@@ -75,7 +75,7 @@ class Dispatcher:
             is_known = first.client in instance.slots and self._transport.knows(first.client)
             if not is_known or first.returns == BATCHED:
                 for each in members_of(first):
-                    self._add_caller(instance, each)
+                    self.add_caller(instance, each)
             try:
                 instance.lock.acquire()
                 instance.mailbox.put(calls)
@@ -88,7 +88,7 @@ class Dispatcher:
             calls = following
             items.popleft()
 
-    def _add_caller(self, instance: Instance, call: ActorCall) -> None:
+    def add_caller(self, instance: Instance, call: ActorCall) -> None:
         client, connection = call.client, self.context.runtime.connection
         if client not in instance.slots:
             slot = instance.slots[client] = self._started_calls.open(instance.actor, client)
@@ -134,7 +134,7 @@ class Dispatcher:
                 current_task.local.set(running)
             while taken is not None:
                 if instance.recovery is not None:
-                    self._run_journaled(instance, taken, span)
+                    self.run_journaled(instance, taken, span)
                 elif isinstance(taken, ActorCall):
                     if taken.members is None:  # Inlines _record_start().
                         started[instance.slots[taken.client]] = taken.number
@@ -173,9 +173,9 @@ class Dispatcher:
         if has_more:
             self._resume(instance)
         elif mailbox.is_closed or (mailbox.is_draining and mailbox.is_drained):
-            self._on_stopped(instance)
+            self.on_stopped(instance)
 
-    def _run_journaled(
+    def run_journaled(
         self, instance: Instance, taken: ActorCall | Skip, span: CoalescedSpan | None
     ) -> None:
         switcher = self.switcher
@@ -213,7 +213,7 @@ class Dispatcher:
                 is_drained = mailbox.is_draining and mailbox.is_drained
             if taken is None:
                 if is_drained:
-                    self._on_stopped(instance)
+                    self.on_stopped(instance)
                 return None
             self._skip(instance, taken)
 
@@ -260,13 +260,19 @@ class Dispatcher:
             if recovery is None or not recovery.executor.resend(call):
                 self._answer_duplicate(instance, call)
             return
-        if not call.is_answered:
-            if skip.reason is Reason.EXPIRED:
-                self.calls.reply_all(call, deadline_exceeded(name_of(call.method)))
-            else:
-                self.calls.reply_cancelled(call)
+        self.answer_skip(skip)
         if recovery is not None:
             recovery.executor.skip(call, cancelled=True)
+
+    def answer_skip(self, skip: Skip) -> None:
+        """Reply to a call that was cancelled or has expired, unless its caller knows that."""
+        call = skip.call
+        if call.is_answered:
+            return
+        if skip.reason is Reason.EXPIRED:
+            self.calls.reply_all(call, deadline_exceeded(name_of(call.method)))
+        else:
+            self.calls.reply_cancelled(call)
 
     def _answer_duplicate(self, instance: Instance, call: ActorCall) -> None:
         """Send a reply again if a broken link may have lost it."""
@@ -325,7 +331,9 @@ class Dispatcher:
         queued = context.queue.find_call(client, number)
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
-                call = instance.mailbox.cancel(client, number)
+                keys = instance.keys
+                mailbox = instance.mailbox if keys is None else keys.mailbox_of(client, number)
+                call = mailbox.cancel(client, number)
                 if call is None:
                     continue
                 if (execution := call.execution) is not None:
@@ -359,5 +367,6 @@ class Dispatcher:
         calls = self._incarnations.waiting()
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
+                calls += instance.keys.waiting() if instance.keys is not None else ()
                 calls += instance.mailbox.waiting()
         return calls + self.context.queue.calls()

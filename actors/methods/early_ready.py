@@ -30,14 +30,17 @@ class EarlyReady:
     def answering(self, actor: bytes) -> Generator[None]:
         self.actors.add(actor)
         try:
-            with self._outbound.runtime.lock:
-                self.answer()
+            self.answer()
             yield
         finally:
             self.actors.discard(actor)
 
     def answer(self) -> None:
-        """Answer the calls that no other call of their caller precedes. The session is locked."""
+        """Answer the calls that no other call of their caller precedes."""
+        with self._outbound.runtime.lock:
+            self._answer()
+
+    def _answer(self) -> None:
         blocked = set[tuple[bytes, bytes]]()
         for call in self.undelivered():
             if call.actor not in self.actors or call.is_answered:

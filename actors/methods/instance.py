@@ -108,6 +108,7 @@ class Instance:
         "has_started",
         "incarnation",
         "init_coroutine",
+        "keys",
         "lock",
         "mailbox",
         "methods",
@@ -155,6 +156,8 @@ class Instance:
         """The actor's CrashHandler (crashes.py), if its restart_policy lists exceptions."""
         self.executor: Executor | None = None
         """The executor of its methods, or None if they run in the dequeuing thread."""
+        self.keys: Any = None
+        """The Scheduler (keyed/scheduler.py) of a shard, whose keys have their own mailboxes."""
         self.methods: dict[str | bytes, Method] = {}
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""

@@ -11,7 +11,7 @@ from typing import Any
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import number_of, owner_of
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import key_of, name_of
 from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute
 from zray.store.journal import FATAL
@@ -92,12 +92,14 @@ class AttemptLog:
         if has_record and self._output_commit is not None:
             self._output_commit.await_journal(self._log.journal)
 
-    def add_call(self, route: ActorRoute, method: str | bytes, arguments: object) -> None:
+    def add_call(self, route: ActorRoute, method: str | bytes, checksum: int) -> None:
         """Compare a call to a journaled actor with that of an earlier attempt."""
         is_new = owner_of(route.actor) == self._process and route.durable is None
         # Each attempt creates an actor of its own, which has seen no other attempt.
         if not (is_new and number_of(route.actor) >= self._first_number):
-            self.running.add_call(route.identity, name_of(method), checksum_of(arguments))
+            self.running.add_call(
+                route.identity + (key_of(method) or b""), name_of(method), checksum
+            )
 
     @calls_user_code
     def checked_items(self, generator: Any) -> Generator[Any]:

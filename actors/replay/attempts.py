@@ -30,7 +30,7 @@ _ITEMS = b""
 
 def call_id_of(client: bytes, number: int, wire_name: str | bytes) -> int:
     """Return a 64-bit hash that all attempts of a call share, even if its caller is retried."""
-    if type(wire_name) is bytes and (key := key_bytes_of(wire_name)):
+    if key := key_bytes_of(wire_name):
         return int.from_bytes(key, "big") % _ID_MODULUS
     return (int.from_bytes(client, "big") << 64 | number) % _ID_MODULUS
 
@@ -64,6 +64,16 @@ class Attempts:
             self.unlogged.append((name, value))
         self._positions[name] = position + 1
         return sequence[position]
+
+    def first_of(self, name: str) -> Any:
+        return next(iter(self._sequences.get(name, ())), None)
+
+    def rewind(self) -> None:
+        """Begin another attempt in the same process, after a listed exception."""
+        for name, _entry in self.unlogged:
+            self._sequences[name].pop()
+        self.unlogged, self._positions, self._difference = [], {}, ""
+        self.failures += 1
 
     def add_call(self, target: bytes, method: str, checksum: int) -> None:
         """Compare an outgoing call with the one whose idempotency key it has."""

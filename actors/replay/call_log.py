@@ -71,8 +71,11 @@ class CallLog:
     def append(self, call: ActorCall) -> None:
         """Log a call and the calls queued after it in one record."""
         replies = self.replies
-        if len(replies.unconfirmed) > replies.trim_at and not replies.recovered:
-            replies.trim(self.completed)
+        if len(replies.unconfirmed) > replies.trim_at:
+            if not replies.recovered:
+                replies.trim(self.completed)
+            elif not self.is_replayed:
+                replies.trim_sent()
         self.started_at = _now()
         row = call.row()
         if self.is_replayed:

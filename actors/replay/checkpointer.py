@@ -115,7 +115,7 @@ class Checkpointer:
         self.policy = CheckpointPolicy(instance, log)
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
-        self._rng = RngChanges()
+        self.rng = RngChanges()
         self._has_hook_failed = False
         self._preamble_bytes: int | None = None
         """None until this incarnation has written a preamble."""
@@ -235,12 +235,13 @@ class Checkpointer:
             log.completed,
             self._instance.mailbox.last_numbers,
             log.replies.unconfirmed,
-            self._rng.dump(always=moves_start),
+            self.rng.dump(always=moves_start),
             log.interactions.has_interacted(),
             origin,
             pending,
             timers,
             database=self._instance.place.database.version,
+            timer_count=self._instance.place.database.timer_count,
             key_count=self._instance.place.database.key_count,
             late=self._instance.mailbox.late_numbers(),
             attempts=self._outgoing.attempts.checkpoint(),

@@ -25,7 +25,7 @@ from zray.protocol import outcome
 from zray.protocol.packing import packb, unpackb
 from zray.store import journal_reader
 
-from .idempotency_keys import IdempotencyKey, ParentId
+from .idempotency_keys import LANE_LEN, IdempotencyKey, ParentId
 
 PARENTS_MAX = 10_000
 """Workers report finished parents a few dozen at a time, so this many can only be dead ones."""
@@ -94,7 +94,7 @@ class DedupTable:
         """Return the call that this one repeats, or None if it is new."""
         finished_call = self.get(key)
         if finished_call is not None and finished_call.method != method:
-            self._remove_and_write([[key.parent, key.position, _END]])
+            self._remove_and_write([[key.parent, key.position, (key.position | LANE_LEN - 1) + 1]])
             return None
         return finished_call
 

@@ -28,6 +28,7 @@ from .idempotency_keys import POSITION_BYTES, IdempotencyKey, ParentId, parent_i
 
 Reply = tuple[bytes, int, bytes, bool]
 """The caller, the number, the outcome, and whether that is more than a plain value."""
+Entered = tuple[bytes, int, IdempotencyKey | None]
 _NONE = b"\x80\x05N."
 PLAIN = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 """The tags of outcomes that refer to no objects."""
@@ -46,7 +47,7 @@ class Deduplicator:
         self.identity: bytes = instance.actor
         """The actor's id in idempotency keys. It stays the same if the actor resumes."""
         self._running = instance.running
-        self._last: tuple[bytes, int, IdempotencyKey | None] = (b"", 0, None)
+        self._last: Entered = (b"", 0, None)
         """The caller, number and key of the last call that may have had a key."""
         self.early_refs: list[ObjectRef[Any]] = []
         """References to the running call's results, taken before the node learns of them. The node
@@ -221,6 +222,15 @@ class Deduplicator:
         _client, _number, idempotency_key = self._last
         if idempotency_key is not None:
             self._objects.before_result = self._hold_early
+
+    @property
+    def entered(self) -> Entered:
+        return self._last
+
+    def resume(self, entered: Entered) -> None:
+        """Go on with an entered call, during whose wait others have run."""
+        self._last = entered
+        self.hold_results()
 
     def stop_holding(self) -> None:
         """Stop holding results, because the next call has no key."""

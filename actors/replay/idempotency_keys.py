@@ -6,6 +6,9 @@ the *parent* (the task or call that makes it) and its position among the parent'
 actor. The actor can thus deduplicate (dedup_table.py), and is told which parents have finished for
 good. Calls from several threads of one parent may get other positions in a retry.
 
+The calls to each key of KeyedActors are counted apart, in a *lane*: the high bits of the position
+are a hash of that key.
+
 The key is appended to the call's wire name, which no other layer interprets.
 """
 
@@ -14,10 +17,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import blake2b
+from zlib import crc32
 
 from msgspec import Struct
 
 from zray.protocol.ids import object_id
+from zray.protocol.method_names import key_of
 from zray.protocol.packing import packb, unpackb
 
 ParentId = bytes
@@ -29,6 +34,8 @@ POSITION_BYTES = 8
 """The position ends a keyed name. The prefix is the same for all of a parent's calls to one method,
 so neither side packs or parses it for each call."""
 _KEY_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
+LANE_LEN = 1 << 32
+_LANES = (1 << 30) - 1
 
 
 class IdempotencyKey(Struct):
@@ -73,9 +80,19 @@ def split_key(method: str | bytes) -> tuple[str | bytes, IdempotencyKey | None]:
     return f"{name}@{group}" if group else name, key
 
 
-def key_bytes_of(wire_name: bytes) -> bytes:
+def lane_of(method: str | bytes) -> int:
+    """Return the position below a parent's first call with this wire name."""
+    key = key_of(method)
+    return 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
+
+
+def key_bytes_of(wire_name: str | bytes) -> bytes:
     """Return the parent and position at the end of a wire name, or b"" if it has no key."""
-    return wire_name[-_KEY_BYTES:] if wire_name[:1] == _LIST_OF_FOUR else b""
+    return (
+        wire_name[-_KEY_BYTES:]
+        if type(wire_name) is bytes and wire_name[:1] == _LIST_OF_FOUR
+        else b""
+    )
 
 
 def parent_id_of(actor: bytes, caller: bytes, number: int, key: IdempotencyKey | None) -> ParentId:
@@ -93,10 +110,10 @@ def parent_id_of(actor: bytes, caller: bytes, number: int, key: IdempotencyKey |
 class _ParentCalls(Struct):
     """The calls that one parent has made."""
 
-    counts: dict[bytes, int]
-    """The number of calls to each actor."""
-    numbers: dict[bytes, int]
-    """The task number of the last call to each actor."""
+    counts: dict[tuple[bytes, int], int]
+    """The last position for each actor and lane."""
+    numbers: dict[tuple[bytes, int], int]
+    """The task number of the call with that position."""
 
 
 class KeyGenerator:
@@ -131,32 +148,39 @@ class KeyGenerator:
             parents.pop(parent, None)
         return bool(self._returned)
 
-    def next(self, actor: bytes) -> IdempotencyKey:
+    def next(self, actor: bytes, lane: int = 0) -> IdempotencyKey:
         """Return the key of the current parent's next call to an actor."""
-        position = self._calls.counts[actor] = self._calls.counts.get(actor, 0) + 1
+        position = self.next_position(actor, lane)
         return IdempotencyKey(self._parent, position, list(self._unreported.pop(actor, ())))
 
-    def skip(self, actor: bytes) -> None:
-        """Count a call that an earlier incarnation has made."""
-        self._calls.counts[actor] = self._calls.counts.get(actor, 0) + 1
-
-    def next_position(self, actor: bytes) -> int:
-        """Return only the next position, for an actor that this parent has called before."""
-        counts = self._calls.counts
-        counts[actor] = position = counts[actor] + 1
+    def next_position(self, actor: bytes, lane: int = 0) -> int:
+        """Count a call, and return only its position."""
+        counts, target = self._calls.counts, (actor, lane)
+        counts[target] = position = counts.get(target, lane) + 1
         return position
+
+    def suspend(self) -> tuple[ParentId, _ParentCalls]:
+        """Set the current parent aside for resume(), because it waits while others run."""
+        state, self._parent, self._calls = (self._parent, self._calls), b"", _ParentCalls({}, {})
+        return state
+
+    def resume(self, state: tuple[ParentId, _ParentCalls] | None) -> None:
+        if state is not None:
+            self.end()
+            self._parent, self._calls = state
 
     def key_at(self, position: int) -> IdempotencyKey:
         """Return the key for a position from next_position()."""
         return IdempotencyKey(self._parent, position, [])
 
-    def record_number(self, actor: bytes, number: int) -> None:
-        self._calls.numbers[actor] = number
+    def record_number(self, actor: bytes, number: int, lane: int = 0) -> None:
+        self._calls.numbers[actor, lane] = number
 
     def roll_back(self, actor: bytes, key: IdempotencyKey) -> None:
         """Take back the key of a call whose submission has failed."""
-        if self._parent == key.parent and self._calls.counts.get(actor) == key.position:
-            self._calls.counts[actor] -= 1
+        target = actor, key.position - key.position % LANE_LEN
+        if self._parent == key.parent and self._calls.counts.get(target) == key.position:
+            self._calls.counts[target] -= 1
         if key.finished:
             self._unreported[actor] = dict.fromkeys(key.finished) | self._unreported.get(actor, {})
 
@@ -175,7 +199,7 @@ class KeyGenerator:
         for parent, calls in list(self._returned.items()):
             if not any(map(is_awaited, calls.numbers.values())):
                 del self._returned[parent]
-                for actor in calls.counts:
+                for actor, _lane in calls.counts:
                     self._unreported.setdefault(actor, {})[parent] = None
 
     def take_finished(self) -> dict[bytes, list[ParentId]]:

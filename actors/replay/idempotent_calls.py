@@ -28,6 +28,7 @@ from .idempotency_keys import (
     KeyGenerator,
     ParentId,
     keyed_prefix,
+    lane_of,
     with_key,
 )
 
@@ -101,11 +102,11 @@ class IdempotentCalls:
         parent = b"" if returns == STREAMING else self._parent_id()
         if not parent:
             return call(route, method, returns, args, kwargs, retries, *rest)
-        journaled = self._context.journaled
+        journaled, lane = self._context.journaled, lane_of(method)
         if journaled is not None:
             if journaled.is_skipping:
                 self.keys.begin(parent)
-                self.keys.skip(route.identity)
+                self.keys.next_position(route.identity, lane)
                 self.has_unreported = True
                 return 0
             values: object = (args, kwargs) if kwargs else args
@@ -113,30 +114,30 @@ class IdempotentCalls:
                 values = args[0].plain
             journaled.before_outgoing_call(route, method, values)
             retries = persistent(retries) if route.durable else retries
-        key = self._next_key(parent, route.identity)
+        key = self._next_key(parent, route.identity, lane)
         try:
             number = call(route, with_key(method, key), returns, args, kwargs, retries, *rest)
         except BaseException:
             with self._lock:
                 self.keys.roll_back(route.identity, key)
             raise
-        self.keys.record_number(route.identity, number)
-        if journaled is None:
+        self.keys.record_number(route.identity, number, lane)
+        if journaled is not None:  # Only the calls of one lane are answered in order.
+            journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
+        elif not lane:
             self._cache_prefix(route, method, parent)
-        else:
-            journaled.on_sent(route.identity, number)
         return number
 
-    def _next_key(self, parent: ParentId, actor: bytes) -> IdempotencyKey:
+    def _next_key(self, parent: ParentId, actor: bytes, lane: int) -> IdempotencyKey:
         self.has_unreported = True
         with self._lock:
             if not self.keys.begin(parent, self._context.queue.running):
-                return self.keys.next(actor)
+                return self.keys.next(actor, lane)
         # Report the returned parents now, because the actor keeps their outcomes until then.
         self._flush_results()
         self._settle()
         with self._lock:
-            return self.keys.next(actor)
+            return self.keys.next(actor, lane)
 
     def _cache_prefix(self, route: ActorRoute, method: str | bytes, parent: ParentId) -> None:
         """Cache the keyed prefix for the running task's next calls to this method."""

@@ -114,6 +114,9 @@ class InteractionLog:
         if self._log.running > self._log.completed and self._is_actor_thread():
             self._outgoing.attempts.before_output()
 
+    def hold_call(self) -> None:
+        self.before_output()
+
     def track(self, ref: Ref) -> None:
         if not self._is_actor_thread():
             return

@@ -61,7 +61,7 @@ class JournaledExecutor:
         self._buffering = CallExecutor(context, exits, values=values, reply=self._buffer)
         self._attempts = outgoing.attempts
         self._buffering.filter_items = self._attempts.checked_items
-        self._orphans = OrphanCalls(context.values, log.interactions)
+        self.orphans = OrphanCalls(context.values, log.interactions)
         self._reply_unlogged = CallExecutor(context, exits, reply=self._release).reply_all
         self._buffered: list[Reply] = []
         self._has_key = False
@@ -73,8 +73,8 @@ class JournaledExecutor:
         if log.interrupted and log.interrupted[0].call is call:
             self._rerun(span)
             return
-        if type(call.method) is bytes and (call.arguments[0] == RECORD or self._orphans.attempts):
-            refusal, _held = (None, None) if log.is_rerun else self._orphans.check(call)
+        if type(call.method) is bytes and (call.arguments[0] == RECORD or self.orphans.attempts):
+            refusal, _held = (None, None) if log.is_rerun else self.orphans.check(call)
             if refusal is not None:
                 self._refuse(call, refusal)
                 return

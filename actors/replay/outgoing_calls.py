@@ -13,6 +13,7 @@ from zray.store import journal_reader
 from ..execution_context import ExecutionContext
 from .attempt_log import AttemptLog
 from .call_log import CallLog
+from .checksums import checksum_of
 from .deduplication import Deduplicator
 from .idempotency_keys import ParentId
 from .output_commit import OutputCommit
@@ -62,7 +63,7 @@ class OutgoingCalls:
             is_first, self._last_sender = self._last_sender != log.running, log.running
             if is_first:
                 log.mark_sending()
-            self.attempts.add_call(route, method, arguments)
+            self.attempts.add_call(route, method, checksum_of(arguments))
             self.attempts.before_output(has_record=is_first)
         elif self._output_commit is not None:
             self._output_commit.await_started(log.running)
@@ -71,11 +72,14 @@ class OutgoingCalls:
         with self._runtime.lock:
             self.calls.add(actor, number)
 
-    def may_repeat(self, number: int) -> bool:
+    def is_unsettled(self, number: int) -> bool:
         if self._output_commit is not None:
             self.calls.on_replicated(self._output_commit.replicated_start)
+        return self.calls.may_repeat(number)
+
+    def may_repeat(self, number: int) -> bool:
         # The results of withheld calls are lost in a crash, so those calls run again.
-        return self.calls.may_repeat(number) or bool(self._log.replies.withheld)
+        return self.is_unsettled(number) or bool(self._log.replies.withheld)
 
     def record_answers(self) -> None:
         """Journal which calls have been answered, and release the references that they needed."""

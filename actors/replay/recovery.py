@@ -81,11 +81,15 @@ class Recovery:
         self.rng_state, self.keys = parts.rng_state, KeyGenerator()
         """The RNG state and the idempotency keys that a context switch installs."""
         self.is_restored = False
+        self.read_for_keys: recorded_clocks.ReadDeterminant | None = None
+        """Set in a shard, whose keys record their own values."""
         if switcher is None:
             self.install_hooks()
             running = instance.running
             recorded_clocks.install(
-                self.read_determinant, lambda: current_task.main is running, self.mark_unreplayable
+                self.read_determinant,
+                lambda: current_task.main is running or self.read_for_keys is not None,
+                self.mark_unreplayable,
             )
 
     def restore(self, construct: Construct, start: ActorStart) -> None:
@@ -153,7 +157,7 @@ class Recovery:
         hooks.before_passing = parts.log.pins.await_replicas if parts.output_commit else None
 
     def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
-        return self.parts.determinants.read(name, source)
+        return (self.read_for_keys or self.parts.determinants.read)(name, source)
 
     def mark_unreplayable(self) -> None:
         self.log.interactions.mark_unreplayable()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Generator
 from typing import Any
 
@@ -17,6 +18,8 @@ from .output_commit import OutputCommit
 
 DEFERRED = b"\xff"
 """Prefixes a replayed result that is stored as an object only if its caller retries."""
+_RECOVERED_S = 3600.0
+"""A caller that has not resent its calls by then is dead."""
 _TRIM_INTERVAL = 64
 """The log is trimmed after this many replies. It retains as many if callers are on other nodes,
 because replies in transit can be lost with this node."""
@@ -45,6 +48,7 @@ class ReplyLog:
         """Replies that wait for the next checkpoint."""
         self.recovered: dict[bytes, dict[int, Reply]] = {}
         """Replies of earlier incarnations by caller, until that caller makes a new call."""
+        self._recovered_until = time.monotonic() + _RECOVERED_S
         self.trim_at = _TRIM_INTERVAL
 
     def restore(self, replies: list[Reply]) -> None:
@@ -94,6 +98,25 @@ class ReplyLog:
             return reply
         value = blob.decode(result[1:])
         return client, number, self._context.values.make_outcome(value, client, number), True
+
+    def trim_sent(self) -> None:
+        """Drop the replies that have left, in an actor whose every reply is in a checkpoint."""
+        if self.recovered and time.monotonic() > self._recovered_until:
+            self.recovered.clear()
+        outbox, transport = (
+            self._context.runtime.session.outbox,
+            self._context.runtime.connection.transport,
+        )
+        if len(self.unconfirmed) <= self.trim_at:
+            return
+        # A reply passes these stages in this order, so none is missed if another thread moves it.
+        unsent = len(self.withheld) + (len(self.output_commit.waiting) if self.output_commit else 0)
+        unsent += len(self.outbound.unsent)
+        if not (outbox.messages or transport.backlog_bytes):
+            retained = unsent + (_TRIM_INTERVAL if self.outbound.reply_cache.running else 0)
+            recovered = [each for replies in self.recovered.values() for each in replies.values()]
+            self.unconfirmed[: max(0, len(self.unconfirmed) - retained)] = recovered
+            self.trim_at = len(self.unconfirmed) - unsent + _TRIM_INTERVAL
 
     def trim(self, completed: int) -> None:
         """Drop the unconfirmed replies if all of them have left this process."""

@@ -213,7 +213,7 @@ class Restorer:
         copied = self._copied_arguments() if contents.objects else ()
         log.pins.recreate({each: contents.objects[each] for each in copied})
         self._recover(version, construct, is_resumed=False)
-        self._queue_interrupted(self._replayer.running_call())
+        self._queue_interrupted(self._replayer.running_call(), is_resumed=False)
         if contents.checkpoint is None and not contents.calls:
             self._finish_creation_again()
         elif self._parts.outgoing.calls.has_resubmitted or self._hook.has_changed_state:
@@ -311,7 +311,7 @@ class Restorer:
 
     # -- Interrupted calls -----------------------------------------------------------------------
 
-    def _queue_interrupted(self, running: JournaledCall | None) -> None:
+    def _queue_interrupted(self, running: JournaledCall | None, *, is_resumed: bool) -> None:
         """Queue the uncommitted calls whose partial effects other processes may have seen."""
         instance, log = self._instance, self._log
         attempts = self._contents.sending_calls()
@@ -323,11 +323,13 @@ class Restorer:
             if instance.mailbox.is_new(members_of(call)[0]):
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
+        if (hook := getattr(type(instance.value), "_zray_on_recovered", None)) is not None:
+            hook(instance.value, instance, is_resumed=is_resumed)
 
     def _finish_orphans(self) -> None:
         """Finish the calls of an earlier run that have already called other journaled actors."""
         instance, log = self._instance, self._log
-        self._queue_interrupted(None)
+        self._queue_interrupted(None, is_resumed=True)
         if not log.interrupted:
             return
         self._parts.determinants.load(record=log.is_replayed)

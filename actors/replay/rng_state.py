@@ -22,6 +22,14 @@ def seed_rngs(seed: int) -> None:
         modules["numpy"].random.seed(seed & 0xFFFFFFFF)
 
 
+def reseed_rngs() -> None:
+    """Seed all generators from the operating system."""
+    random.seed()
+    seed_rngs(seed := random.getrandbits(63))
+    if TORCH_RNG_MODULE in modules:
+        modules[TORCH_RNG_MODULE].manual_seed(seed)
+
+
 def dump_rng_state() -> bytes:
     """Return the state of all generators."""
     return pickle.dumps((random.getstate(), *_library_states()), 5)
@@ -59,6 +67,7 @@ class RngChanges:
 
     def __init__(self) -> None:
         self._seen: tuple[Any, ...] = ()
+        self.last = b""
 
     def dump(self, *, always: bool) -> bytes:
         """Return dump_rng_state(), or b"" if the previous call has returned the same."""
@@ -66,7 +75,10 @@ class RngChanges:
         if NUMPY_RNG_MODULE in modules or TORCH_RNG_MODULE in modules:
             libraries = pickle.dumps(_library_states(), 5)
         seen, self._seen = self._seen, (random.getstate(), libraries)
-        return dump_rng_state() if always or seen != self._seen else b""
+        if not always and seen == self._seen:
+            return b""
+        self.last = dump_rng_state()
+        return self.last
 
 
 class RngState:

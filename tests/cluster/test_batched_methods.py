@@ -149,5 +149,3 @@ def test_wrong_uses_are_refused():
         zray.method(batch_wait=1)
     with pytest.raises(OptionError, match=r"zray\.method"):
         zray.remote(Model).remote().read.options(batch_size=2)
-    with pytest.raises(OptionError, match="batch_size"):
-        zray.KeyedActors(Model, name="models")

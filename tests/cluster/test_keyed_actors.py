@@ -130,8 +130,7 @@ def test_mistakes_are_reported_at_once(carts):
 def test_a_missing_database_is_an_error_and_deletion_is_explicit(node, tmp_path):
     carts = zray.KeyedActors(Cart, name="carts", shards=1, durable=tmp_path)
     get([carts[key].add.remote("x" * 300_000) for key in range(4)])
-    with pytest.raises(DeadlockError):
-        get(carts[0].ask.remote(carts[1]))
+    assert get(carts[0].ask.remote(carts[1]))[0] == 1
     carts.close()
     (database,) = tmp_path.glob("*.keys")
     database.rename(tmp_path / "moved")

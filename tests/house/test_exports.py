@@ -17,7 +17,7 @@ RUNS = 5
 # Each of these takes longer to import than zray, and a broker or --help should not pay for them.
 LAZY = (
     *("asyncio", "cloudpickle", "concurrent.futures", "lmdb", "multiprocessing", "numpy"),
-    *("msgspec", "pathspec", "psutil", "rich", "typer", "zmq"),
+    *("greenlet", "msgspec", "pathspec", "psutil", "rich", "typer", "zmq"),
 )
 
 

@@ -138,8 +138,8 @@ DURABLE = (
     Fault(
         "durable: a shard drops changed states without storing them",
         "actors/keyed/shard.py",
-        "self._database.write(self._changed, code := self._new_code())",
-        "self._database.write({}, code := self._new_code())",
+        "self._database.commit(self._rows)",
+        "self._database.commit({})",
         "tests/cluster/test_keyed_actors.py::"
         "test_instances_that_leave_memory_agree_with_a_dict_through_crashes",
     ),

@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+import msgpack
+
 from zray.actors.keyed import database
 from zray.host import durable_directory, durable_files
 from zray.protocol.packing import packb, unpackb
@@ -55,12 +57,21 @@ class Table:
             self.journal.cells[DONE] = self.done
             self.journal.sync()
         if self.database and rng.random() < 0.7:
-            self.database.write(self.changed, {})
+            self.database.commit(
+                {
+                    database.slot_of(key): each and database.state_row(key, each)
+                    for key, each in self.changed.items()
+                }
+            )
             self.changed = {}
 
     def read(self):
-        keys = [*self.database.keys()] if self.database else []
-        return updated({key: self.database.get(key) for key in keys}, self.changed)
+        states = dict(self.database.scan(database.STATE)) if self.database else {}
+        if self.database:
+            states.update(
+                msgpack.unpackb(row) for _, row in self.database.scan(database.LONG_STATE)
+            )
+        return updated(states, self.changed)
 
     def close(self):
         self.journal.close()

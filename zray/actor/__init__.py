@@ -76,6 +76,9 @@ class ClassInfo:
         """Whether the exported class has its script's catalog, which a durable actor needs."""
         self.asynchronous = False
         self.methods: dict[str, MethodSpec] = {}
+        if hasattr(cls, "_zray_schedule"):  # A shard has the methods of its keys.
+            self.methods = ClassInfo(vars(cls)["instance_class"]).methods
+            return
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
                 self.asynchronous = True

@@ -18,6 +18,7 @@ from zray.client.name_lookup import find_actor, route_flags
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.ray_ids import ActorID
 from zray.options.table import MethodOptions
+from zray.protocol import method_names
 from zray.protocol.deadlines import Deadline
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
@@ -270,6 +271,8 @@ class ActorMethod(CalledWithOptions):
         retries = self._retries if parsed.max_task_retries is None else parsed.max_task_retries
         schedule = parsed.after, parsed.every
         overrides: dict[str, Any] = {}
+        if (key := method_names.key_of(self._call_name)) is not None:
+            overrides["key"] = key
         if parsed.name is not None:
             overrides["name"] = parsed.name
         if parsed.num_returns == "dynamic":
@@ -353,6 +356,8 @@ class ActorHandle:
     _specs: Mapping[str, Sequence[Any]]
     _route: ActorRoute
     _packed: bytes | None = None
+    _key: bytes | None = None
+    """The packed key, if the actor is one of KeyedActors. The other fields are its shard's."""
 
     def __init__(
         self,
@@ -387,7 +392,14 @@ class ActorHandle:
             raise AttributeError(
                 text if name[:1] == "_" else f"{text}: {self._missing_method_hint(name)}"
             )
-        method = ActorMethod(self._runtime, self._ref, self._route, name, *spec)
+        method = ActorMethod(
+            self._runtime,
+            self._ref,
+            self._route,
+            name,
+            *MethodSpec(*spec),
+            overrides=None if self._key is None else {"key": self._key},
+        )
         if name not in SHADOWED:
             self.__dict__[name] = method  # Later lookups find it there, which saves 1 us per call.
         return method
@@ -413,8 +425,29 @@ class ActorHandle:
         handle._ref.escape()
         return handle._reduce()
 
+    def _of_key(self, key: bytes | None) -> ActorHandle:
+        """Return the handle of one key of this shard."""
+        handle = object.__new__(ActorHandle)
+        vars(handle).update(
+            _runtime=self._runtime,
+            _ref=self._ref,
+            _class_name=self._class_name,
+            _specs=self._specs,
+            _route=self._route,
+            _packed=self._packed,
+            _key=key,
+        )
+        return handle
+
+    def _system_method(self, name: str) -> ActorMethod:
+        overrides = None if self._key is None else {"key": self._key}
+        return ActorMethod(
+            self._runtime, self._ref, self._route, name, 1, 0, "", overrides=overrides
+        )
+
     def _renewed(self) -> ActorHandle:
-        return _current_holder(self._runtime, self._route) or self
+        holder = _current_holder(self._runtime, self._route)
+        return self if holder is None else holder._of_key(self._key)
 
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value. The description of the class is packed only once."""
@@ -424,6 +457,8 @@ class ActorHandle:
             if route.data_only or route.is_journaled or route.name or not route.has_order:
                 parts = (*parts, *route.flags())
             self._packed = packb(parts)
+        if self._key is not None:
+            return restore_packed, (route.actor, self._packed, self._key)
         return restore_packed, (route.actor, self._packed)
 
     def __copy__(self) -> ActorHandle:
@@ -437,10 +472,13 @@ class ActorHandle:
         return ["__init__", *_SYSTEM_METHODS, *self._specs]
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ActorHandle) and other._route.identity == self._route.identity
+        return isinstance(other, ActorHandle) and (other._route.identity, other._key) == (
+            self._route.identity,
+            self._key,
+        )
 
     def __hash__(self) -> int:
-        return hash(self._route.identity)
+        return hash(self._route.identity + (self._key or b""))
 
     def __repr__(self) -> str:
         return f"Actor({self._class_name}, {self._actor_id.hex()})"
@@ -500,9 +538,10 @@ reducers_of_refs[ActorHandle] = _reduce_in_value
 reducers_of_refs[ActorMethod] = _reduce_in_value
 
 
-def restore_packed(actor: bytes, packed: bytes) -> ActorHandle:
+def restore_packed(actor: bytes, packed: bytes, key: bytes | None = None) -> ActorHandle:
     """Unpickle an ActorHandle."""
-    return restore_handle(actor, *_unpack_class_fields(packed))
+    handle = restore_handle(actor, *_unpack_class_fields(packed))
+    return handle if key is None else handle._of_key(key)
 
 
 @functools.lru_cache(maxsize=256)

@@ -33,6 +33,7 @@ from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _PACKAGES = {
     "pyzmq": (27, 3),
+    "greenlet": (3, 3),
     "lmdb": (3, 0),
     "msgpack": (1, 1),
     "msgspec": (0, 23),

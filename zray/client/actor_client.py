@@ -25,7 +25,7 @@ from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob, earlier_run
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
-from zray.session.routes import ActorCall, ActorRoute
+from zray.session.routes import ActorCall, ActorRoute, HeldCall
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -342,8 +342,7 @@ class ActorClient:
         """Submit a call whose arguments are encoded and placed, and return its number."""
         if self._connection.closed:
             self._connection.check_usable()
-        if self._hooks.recorder is not None:
-            self._hooks.recorder.before_output()
+        held = None if self._hooks.recorder is None else self._hooks.recorder.hold_call()
         session, lock, number, reserved = self._session, self._lock, 0, 0
         resolver = session.resolver
         try:
@@ -361,10 +360,10 @@ class ActorClient:
                         data = arguments
                     elif not ref_args or resolver.resolve_now(arguments, ref_args, route.actor):
                         data = arguments.pack()
-                    session.actors.call(
-                        route,
-                        ActorCall(reserved, method, returns, data, keepalive, retries, deadline),
-                    )
+                    call = ActorCall(reserved, method, returns, data, keepalive, retries, deadline)
+                    if held is not None:
+                        call.is_held, held[reserved], may_flush = True, HeldCall(route, call), False
+                    session.actors.call(route, call)
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
                     if deadline is not None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from zray.client.task_context import Execution
     from zray.errors import ZrayError
     from zray.session.reference_counter import Key
-    from zray.session.routes import ActorRoute
+    from zray.session.routes import ActorRoute, HeldCall
 
 
 def _noop() -> None:
@@ -106,6 +106,9 @@ class Recorder(Protocol):
     def before_output(self) -> None:
         """Journal the values that the running call has read, before it submits anything."""
 
+    def hold_call(self) -> dict[int, HeldCall] | None:
+        """Return the table in which an actor call waits for a commit, or None if it may leave."""
+
     def track(self, ref: Any) -> None:
         """Take note of a reference that has been unpickled."""
 
@@ -125,6 +128,19 @@ class Recorder(Protocol):
     def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> Any:
         """Call an actor. `submit` returns the number of the call's only result."""
         ...
+
+
+class Turns(Protocol):
+    """Lets the other keys of a shard run while one of them waits."""
+
+    def suspend(
+        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[Key]
+    ) -> bool:
+        """Wait for these objects. Return False if the calling thread must block instead."""
+        ...
+
+    def before_await(self, keys: Collection[Key]) -> None:
+        """Send the held calls that these objects need."""
 
 
 class ReaderLoop(Struct):
@@ -247,6 +263,7 @@ class Hooks(Struct):
     check_wait: WaitCheck | None = None
     check_await: Callable[[Key], None] | None = None
     """Raises if an actor's await of this key is a deadlock."""
+    turns: Turns | None = None
     recorder: Recorder | None = None
     on_unreplayable: Callable[[], None] = _noop
     """User code has learned something that a replay of the actor would not reproduce."""

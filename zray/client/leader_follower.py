@@ -20,6 +20,8 @@ class Followers:
     def __init__(self) -> None:
         self.waiting: dict[int, tuple[threading.Lock, Key | None]] = {}
         """In order of arrival. Each operation on the dict is atomic under the GIL."""
+        self.listener: Callable[[], None] | None = None
+        """Called like a waiter that any message concerns, but that never becomes the reader."""
         self._numbers = itertools.count()
 
     def wait(self, key: Key | None, timeout_s: float, is_done: Callable[[], bool]) -> None:
@@ -40,6 +42,8 @@ class Followers:
 
     def notify(self, results: Container[Key]) -> None:
         """Wake the threads that a handled message may concern."""
+        if (listener := self.listener) is not None:
+            listener()
         for number, (_gate, key) in list(self.waiting.items()):
             if key is None or key in results:
                 self._wake(number)
@@ -50,6 +54,8 @@ class Followers:
 
     def wake_all(self) -> None:
         """Wake every waiting thread."""
+        if (listener := self.listener) is not None:
+            listener()
         for number in list(self.waiting):
             self._wake(number)
 

@@ -132,6 +132,8 @@ class ObjectWaiter:
         if self._hooks.embedding is None:
             self._connection.check_usable()
         self._hooks.on_unreplayable()
+        if self._hooks.turns is not None:
+            self._hooks.turns.before_await((key,))
         with self._lock:
             # After the end of an embedded session, the callback gets the error from get().
             if self.is_ready(key) or self._connection.closed:
@@ -169,6 +171,8 @@ class ObjectWaiter:
     def when_item(self, stream: Stream, completion: Key, callback: Callable[[], None]) -> None:
         """Call back when a generator has an item or has finished."""
         self._connection.check_usable()
+        if self._hooks.turns is not None:
+            self._hooks.turns.before_await((completion,))
         with self._lock:
             callbacks = self._session.callbacks
             ready = stream.arrived > stream.consumed or self.is_ready(completion)

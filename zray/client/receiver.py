@@ -100,9 +100,11 @@ class Receiver:
         ) and connection.is_reentered():
             raise errors.ReentrantWaitError(REENTRANT)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        thread = get_ident()
+        thread, keys = get_ident(), keys if keys or first is None else (first,)
+        if hooks.turns is not None and hooks.turns.suspend(ready, timeout_s, keys):
+            return ready()
         try:
-            self.awaited[thread] = keys if keys or first is None else (first,)
+            self.awaited[thread] = keys
             if hooks.before_wait is not None:
                 hooks.before_wait()
             is_worker = connection.role == "worker"
@@ -250,8 +252,9 @@ class Receiver:
             arrived.popleft()
         if not arrived and any(self._session.follow_ups):
             self._sender.flush()
-        if self._connection.followers.waiting:
-            self._connection.followers.notify(self._session.results)
+        followers = self._connection.followers
+        if followers.waiting or followers.listener:
+            followers.notify(self._session.results)
         if error is not None:
             raise error
 

@@ -31,6 +31,7 @@ class ExecutionInfo:
         "incarnation",
         "is_restarted",
         "journal_path",
+        "key",
         "methods",
         "pending_calls_max",
         "printed_name",
@@ -57,15 +58,33 @@ class ExecutionInfo:
         self.pending_calls_max = -1
         self.durable: DurableSpec | None = None
         self.journal_path = ""
+        self.key: bytes | None = None
+        """The packed key, if the actor is one of KeyedActors."""
         self.database: DatabaseAnchor
         """Only an actor with a journal has this attribute."""
         self.fencing_token: Callable[[], int] | None = None
         """Returns the token of a journaled actor, which outlasts its id."""
 
+    def for_key(self, key: bytes) -> ExecutionInfo:
+        """Return the facts of one key of this shard."""
+        place = _KeyInfo.__new__(_KeyInfo)
+        place.key, place.shard = key, self
+        return place
+
     @property
     def identity(self) -> bytes:
         """The actor's identity, as in ActorRoute."""
         return self.actor_id if self.durable is None else self.durable.identity
+
+
+class _KeyInfo(ExecutionInfo):
+    """Takes the facts that it lacks from its shard, because a copy would slow each activation."""
+
+    __slots__ = ("shard",)
+    shard: ExecutionInfo
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.shard, name)
 
 
 class Execution:

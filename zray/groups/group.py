@@ -17,10 +17,10 @@ from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import SharedArguments, is_disconnected, is_interrupting, observe
 from zray.options.table import ActorOptions, MethodOptions
-from zray.protocol.routing_keys import Key, hash_key, jump_hash, pack_key
 from zray.protocol.specs import GROUP_CLASS_PREFIX
 from zray.remote_function import CalledWithOptions, refused
 from zray.serialization.annotations import signature_of
+from zray.serialization.routing_keys import Key, hash_key, jump_hash, pack_key
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from .coordinator import Coordinator, CoordinatorClass, GroupSpec

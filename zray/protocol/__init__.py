@@ -30,7 +30,6 @@ No module of this package opens a socket, reads a clock or draws a random number
     relay.py              Envelopes for messages between processes on different nodes.
     replicas.py           The names under which the replicas of a served name are registered.
     roles.py              The roles of cluster members.
-    routing_keys.py       The keys of keyed actors and groups, and consistent hashing.
     rows.py               The records inside messages.
     runtime_env.py        The encoding of a runtime_env as environment variables.
     sizes.py              The size check for values that users supply.

@@ -7,7 +7,27 @@ brokers/peers/authorization.py validates the calls of gateways.
 
 from typing import Any
 
-from .packing import unpackb
+from .packing import packb, unpackb
+
+DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_watch__"
+"""The system methods of a key of KeyedActors. A watch returns an ActorEnd when the key ends."""
+IF_EXISTS = "if exists"
+"""The option of a call that must not create its key."""
+
+
+def options_of(method: Any) -> dict[str, Any]:
+    options: dict[str, Any] = unpackb(method)[2] if isinstance(method, bytes) else {}
+    return options
+
+
+def key_of(method: Any) -> bytes | None:
+    """Return the packed key of a call to KeyedActors, or None for a call to any other actor."""
+    return options_of(method).get("key")
+
+
+def with_options(method: str | bytes, options: dict[str, Any]) -> bytes:
+    """Add options to a method field that has no idempotency key."""
+    return packb((name_of(method), group_of(method), {**options_of(method), **options}))
 
 
 def group_of(method: Any) -> str:

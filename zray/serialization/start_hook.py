@@ -16,7 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from functools import cache
-from types import FunctionType, ModuleType
+from types import CoroutineType, FunctionType, ModuleType
 from typing import Any
 
 from .blob import PLAIN
@@ -127,15 +127,21 @@ def has_start_hook(value: Any) -> bool:
     return hasattr(type(value), START_HOOK)
 
 
-def run_start_hook(value: Any) -> Transient:
-    """Run __zray_start__ if the class has it, and return the argument for StateCodec.encode()."""
+def run_start_hook(value: Any, wait: Callable[[Any], object] | None = None) -> Transient:
+    """Run __zray_start__ if the class has it, and return the argument for StateCodec.encode().
+
+    Args:
+        wait: runs the coroutine of an async hook to its end.
+    """
     transient, declared = Transient(), getattr(type(value), DECLARATION, ())
     if not (declared or has_start_hook(value)):
         return transient
     declared = [declared] if isinstance(declared, str) else declared
     before = _attributes_of(value)
     if has_start_hook(value):
-        getattr(value, START_HOOK)()
+        result = getattr(value, START_HOOK)()
+        if wait is not None and isinstance(result, CoroutineType):
+            wait(result)
     for name in declared:
         earlier = before.get(name, UNSET)
         transient.substitutes[name] = earlier if type(earlier) in PLAIN else UNSET

@@ -45,7 +45,7 @@ from zray.protocol.limits import (
     CALLS_BYTES_MAX,
     CALLS_MAX,
 )
-from zray.protocol.method_names import group_of
+from zray.protocol.method_names import group_of, key_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
@@ -116,7 +116,7 @@ class ActorSubmitter:
         self.by_number[number] = route
         if arguments is not None:
             route.pending_bytes += len(arguments)
-        if arguments is None or route.wait_queues:
+        if arguments is None or route.wait_queues or call.is_held:
             self._enqueue(route, call)
         elif route.process is None or call.deadline is not None:
             self._ready(route, call)
@@ -133,11 +133,18 @@ class ActorSubmitter:
         queue = route.wait_queues.get(name)
         if queue is not None:
             queue.append(call)
-        elif call.arguments is None:
+        elif call.arguments is None or call.is_held:
             route.wait_queues[name] = deque((call,))
         else:
             route.highest_overtaking = call.number
             self._ready(route, call)
+
+    def release(self, route: ActorRoute, call: ActorCall) -> None:
+        """Let a held call go, behind the earlier calls to its target."""
+        if call.is_held and route.wait_queues.pop(call.number, None) is not None:
+            call.is_held = False
+            route.wait_queues.setdefault(name := _queue_key(route, call), deque()).append(call)
+            self._drain_queue(route, name)
 
     def arguments_ready(self, route: ActorRoute, number: int, arguments: bytes) -> None:
         """Give a waiting call its resolved arguments."""
@@ -163,7 +170,7 @@ class ActorSubmitter:
         for name in list(route.wait_queues):
             self._drain_queue(route, name)
 
-    def _drain_queue(self, route: ActorRoute, name: str | int) -> None:
+    def _drain_queue(self, route: ActorRoute, name: str | bytes | int) -> None:
         """Send the calls of a queue that are no longer blocked, and skip those that have failed."""
         queue = route.wait_queues.get(name)
         if queue is None:
@@ -173,7 +180,7 @@ class ActorSubmitter:
             ready = queue[0]
             number = ready.number
             if number in pending:
-                if ready.arguments is None:
+                if ready.arguments is None or ready.is_held:
                     return
                 if not self._is_outgoing(route, number):
                     if number < route.highest_overtaking:
@@ -704,7 +711,9 @@ class ActorSubmitter:
             unready = {call.number for queue in route.wait_queues.values() for call in queue}
             for name, queue in route.wait_queues.items():
                 first = queue[0]
-                assert first.arguments is None, "a resolved call heads a wait queue"
+                assert first.arguments is None or first.is_held, (
+                    "a resolved call heads a wait queue"
+                )
                 assert first.number in route.pending, "a finished call heads a wait queue"
                 queued = [call.number for call in queue]
                 assert queued == sorted(queued)
@@ -731,12 +740,12 @@ class ActorSubmitter:
         assert len(self.by_number) == sum(len(route.pending) for route in routes.values())
 
 
-def _queue_key(route: ActorRoute, call: ActorCall) -> str | int:
+def _queue_key(route: ActorRoute, call: ActorCall) -> str | bytes | int:
     """Return the key of a call's wait queue. Calls with the same key must run in order."""
     method = call.method
-    if not route.has_order or call.is_timed:
+    if not route.has_order or call.is_timed or call.is_held:
         return call.number
-    return "" if type(method) is str and "@" not in method else group_of(method)
+    return "" if type(method) is str and "@" not in method else key_of(method) or group_of(method)
 
 
 def _row(route: ActorRoute, call: ActorCall) -> MethodCall:

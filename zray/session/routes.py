@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from zray.errors import PendingCallsLimitError
 from zray.protocol.deadlines import Deadline
@@ -59,6 +59,7 @@ class ActorCall:
             "arguments",
             "arrived",
             "deadline",
+            "is_held",
             "is_late",
             "is_timed",
             "keepalive",
@@ -90,6 +91,8 @@ class ActorCall:
         """The number of return values that have arrived. They arrive in order."""
         self.is_late = False
         """Later calls of other wait queues were sent before this one."""
+        self.is_held = False
+        """It waits in a queue of its own for the commit of its sender, a key of KeyedActors."""
         self.is_timed = False
         """A timer has made the call while it, or another one, lacked an argument."""
 
@@ -166,7 +169,7 @@ class ActorRoute:
         self.pending_bytes = 0
         """The total size of the pending calls' arguments."""
         self.outgoing: list[MethodCall] = []
-        self.wait_queues: dict[str | int, deque[ActorCall]] = {}
+        self.wait_queues: dict[str | bytes | int, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""
         self.highest_overtaking = 0
         """The highest call number that was sent while lower ones were waiting."""
@@ -222,3 +225,10 @@ class ActorRoute:
             return  # An embedding program handles a whole message in one loop iteration.
         share = len(self.pending) // _BATCH_DIVISOR
         self.batch_size = max(self.batch_size_min, min(share, _BATCH_SIZE_MAX))
+
+
+class HeldCall(NamedTuple):
+    """A call that waits for ActorSubmitter.release()."""
+
+    route: ActorRoute
+    call: ActorCall

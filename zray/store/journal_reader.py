@@ -100,11 +100,13 @@ class DatabaseAnchor:
     def __init__(self, version: DatabaseVersion | None = None) -> None:
         self.version = version
         self.key_count: int | None = None
+        self.timer_count = 0
         self.is_verified = False
         """Whether the file was verified with the journal, which spares its first open that work."""
 
     def restore(self, checkpoint: Checkpoint) -> None:
         self.version, self.key_count = checkpoint.database_version, checkpoint.key_count
+        self.timer_count = checkpoint.timer_count
 
 
 class AttemptRecord(NamedTuple):
@@ -155,6 +157,8 @@ class Checkpoint(NamedTuple):
     transient: Any = None
     """The attributes that the state lacks, or has with their values from before __zray_start__.
     None in earlier releases, where that applies to all that the hook sets."""
+    timer_count: int = 0
+    """The number of the timers of a shard's keys."""
 
     @property
     def database_version(self) -> DatabaseVersion | None:

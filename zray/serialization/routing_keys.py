@@ -2,16 +2,25 @@
 
 import hashlib
 from typing import Any
+from uuid import UUID
 
-from .packing import packb
+from msgpack import ExtType
 
-Key = str | bytes | int | tuple[Any, ...]
+from zray.protocol.packing import packb, unpackb
+
+Key = str | bytes | int | UUID | tuple[Any, ...]
+_UUID_TYPE = 1
 _MULTIPLIER, _MASK = 2862933555777941757, (1 << 64) - 1
 
 
 def pack_key(key: Any) -> bytes:
     packed: bytes = packb(_plain_key(key))
     return packed
+
+
+def unpack_key(packed: bytes) -> Key:
+    key: Key = unpackb(packed, use_list=False, ext_hook=lambda _type, data: UUID(bytes=data))
+    return key
 
 
 def hash_key(packed: bytes) -> int:
@@ -40,6 +49,10 @@ def _plain_key(key: Any) -> Any:
         return str.__str__(key)
     if isinstance(key, bytes):
         return bytes(key)
+    if isinstance(key, UUID):
+        return ExtType(_UUID_TYPE, key.bytes)
     if hasattr(key, "__index__") and -(1 << 63) <= (number := int(key.__index__())) < 1 << 64:
         return number
-    raise TypeError(f"{key!r} is not a key: use a str, bytes, a 64-bit int, or a tuple of those")
+    raise TypeError(
+        f"{key!r} is not a key: use a str, bytes, a 64-bit int, a UUID, or a tuple of those"
+    )

@@ -1,0 +1,187 @@
+"""Loads, saves and evicts the instances of a shard's keys.
+
+An instance is pickled after each of its turns, so evicting an idle one loses nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import OrderedDict
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from zray import errors
+from zray.interrupts.reentrancy import calls_user_code
+from zray.serialization.instance_state import EncodedState
+from zray.serialization.routing_keys import unpack_key
+from zray.serialization.start_hook import run_start_hook
+
+from ..methods.mailbox import Mailbox
+from .database import STATE, slot_of, state_in, state_row
+from .timers import KeyTimer
+from .turn import ActiveKey, Turn
+
+if TYPE_CHECKING:
+    from .scheduler import Scheduler
+    from .shard import Shard
+    from .stored_refs import Ref
+
+_ACTIVE_MAX, _ACTIVE_BYTES_MAX = 2048, 32 << 20
+_EVICTION_STEPS = 4
+_CHECKED_MAX = 1000
+_SERIAL = {"": 1}
+
+
+def check_states(shard: Shard) -> None:
+    """Raise if the new code of an upgrade cannot load a sample of the states."""
+    for key, state in islice(shard.scan(STATE), _CHECKED_MAX):
+        with shard.refs.loading(STATE + key):
+            shard.codec.decode(state)
+
+
+class Activations:
+    """The active keys of one incarnation, least recently used first."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler, self._shard, self._context = scheduler, scheduler.shard, scheduler.context
+        self._session = scheduler.context.runtime.session
+        self.keys: OrderedDict[bytes, ActiveKey] = OrderedDict()
+        self._nbytes = 0
+
+    def find(self, packed: bytes) -> ActiveKey:
+        """Return the record of a key. Its instance is loaded only in a turn."""
+        key = self.keys.get(packed)
+        if key is not None:
+            self.keys.move_to_end(packed)
+            return key
+        scheduler = self._scheduler
+        self.evict()
+        mailbox = Mailbox(scheduler.dispatcher.callers, _SERIAL, is_serial=True)
+        mailbox.policy_of = scheduler.methods.mailbox.policy_of
+        mailbox.is_repeat = scheduler.instance.mailbox.is_repeat
+        place = scheduler.methods.place.for_key(packed)
+        key = self.keys[packed] = ActiveKey(packed, slot_of(packed), mailbox, place)
+        return key
+
+    def evict(self) -> None:
+        for _ in range(min(_EVICTION_STEPS, len(self.keys) - 1)):
+            if len(self.keys) < _ACTIVE_MAX and self._nbytes <= _ACTIVE_BYTES_MAX:
+                return
+            key = next(iter(self.keys.values()))
+            if key.is_busy or any(each in self._session.timers for each in key.hook_timers):
+                self.keys.move_to_end(key.packed)
+            elif key.transient is not None and hasattr(key.value, "__ray_shutdown__"):
+                self._scheduler.unload_in_turn(key)
+            else:
+                self.unload(key)
+                del self.keys[key.packed]
+
+    def label(self, key: bytes) -> str:
+        return f"{self._shard.instance_class.__name__}({unpack_key(key)!r})"
+
+    def exists(self, key: ActiveKey) -> bool:
+        return key.state is not None or self._shard.read(key.slot) is not None
+
+    # -- In a turn -------------------------------------------------------------------------------
+
+    @calls_user_code
+    def activate(self, turn: Turn) -> Any:
+        """Return the instance of a turn's key, which is loaded or created if necessary."""
+        key, shard = turn.key, self._shard
+        if key.transient is not None:
+            return key.value
+        if (row := shard.read(key.slot)) is None:
+            key.value = self._construct(shard.instance_class, unpack_key(key.packed))
+        else:
+            timers, turn.may_park = self._scheduler.timers, False
+            self._set_state(key, state := state_in(key.packed, row))
+            with shard.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
+                key.value, key.stored = shard.codec.decode(state), {**refs}
+            turn.may_park = True
+        turn.is_journaled, first = False, self._session.tasks.next_number
+        try:
+            key.transient = run_start_hook(key.value, self._scheduler.fibers.drive)
+        finally:
+            turn.is_journaled, live = True, self._session.timers
+            numbers = range(first, self._session.tasks.next_number)
+            key.hook_timers += [
+                n for n in numbers if (each := live.get(n)) and each.owner is key.place
+            ]
+        return key.value
+
+    @calls_user_code
+    def _construct(self, cls: Any, key: Any) -> Any:
+        if self._scheduler.hub.loop is None or not inspect.iscoroutinefunction(cls.__init__):
+            return cls(key)
+        value = cls.__new__(cls)
+        self._scheduler.fibers.drive(value.__init__(key))
+        return value
+
+    def encode(self, key: ActiveKey) -> EncodedState:
+        try:
+            return self._shard.codec.encode(key.value, key.transient)
+        except errors.SerializationError as error:
+            raise errors.SerializationError(
+                f"{self.label(key.packed)} keeps its earlier state, because the new one can't be"
+                f" pickled: {error}"
+            ) from error
+
+    def save(self, key: ActiveKey, encoded: EncodedState) -> None:
+        """Write the rows of a key's state. Its timers have been committed."""
+        shard, state = self._shard, b"".join(encoded.parts)
+        if encoded.refs or key.stored:
+            self._save_references(key, encoded)
+        if state != key.state:
+            if key.state is None:
+                shard.anchor.key_count = (shard.anchor.key_count or 0) + 1
+            shard.put(key.slot, state_row(key.packed, state))
+            self._set_state(key, state)
+            if self._nbytes > _ACTIVE_BYTES_MAX:
+                self.evict()
+
+    def _save_references(self, key: ActiveKey, encoded: EncodedState) -> None:
+        earlier, key.stored, stored = key.stored, {}, dict[bytes, "Ref | bytes"]()
+        for ref in filter(self._shard.refs.needs, encoded.refs):
+            timer = self._session.timers.get(ref.key) or earlier.get(ref.id)
+            key.stored[ref.id] = stored[ref.id] = ref
+            if isinstance(timer, KeyTimer) and timer.key == key.packed:
+                key.stored[ref.id] = timer
+                if timer.result is not None:
+                    stored[ref.id] = timer.result
+                elif timer.number in self._session.timers:
+                    stored[ref.id] = timer.id
+        if stored or earlier:
+            self._shard.refs.store(key.slot, stored)
+
+    def _set_state(self, key: ActiveKey, state: bytes | None) -> None:
+        self._nbytes += len(state or b"") - len(key.state or b"")
+        key.state = state
+
+    def delete(self, key: ActiveKey) -> None:
+        if self.exists(key):
+            self._shard.anchor.key_count = (self._shard.anchor.key_count or 0) - 1
+            self._shard.put(key.slot, None)
+            self._shard.refs.store(key.slot, {})
+            self._scheduler.timers.delete_all(key)
+
+    @calls_user_code
+    def shut_down(self, key: ActiveKey, wait: Any) -> None:
+        """Call the __ray_shutdown__ of an instance. `wait` runs a coroutine."""
+        hook = None if key.transient is None else getattr(key.value, "__ray_shutdown__", None)
+        key.transient = None
+        try:
+            if hook is not None and inspect.isawaitable(result := hook()):
+                wait(result)
+        except BaseException as error:
+            self._context.report_failure(f"{self.label(key.packed)}.__ray_shutdown__", error)
+
+    def unload(self, key: ActiveKey) -> None:
+        for number in key.hook_timers:
+            if (timer := self._session.timers.get(number)) is not None:
+                self._context.runtime.call_timers.cancel(timer)
+                if timer.tick:  # A tick in the mailbox would activate the key again.
+                    self._scheduler.dispatcher.cancel(self._session.process, timer.tick, False)
+        self._set_state(key, None)
+        key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []
+        if key.timers:
+            self._scheduler.timers.unload(key)

@@ -1,0 +1,86 @@
+"""Commits the turns of a shard in groups: one checkpoint releases their replies and their calls."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from zray.session.routes import HeldCall
+from zray.store.journal import RUNNING
+
+from ..replay.deduplication import Reply
+
+if TYPE_CHECKING:
+    from .scheduler import Scheduler
+
+_GROUP_MAX = 128
+_QUICK_S, _PEAK_DECAY = 0.0002, 0.9
+_IDLE_S = 0.05
+
+
+class GroupCommit:
+    """The changes of one shard since its last checkpoint."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler, self._parts, self._log = scheduler, scheduler.parts, scheduler.parts.log
+        self._context, self._runtime = scheduler.context, scheduler.context.runtime
+        self.count = 0
+        """The number of changes. Each takes one sequence number of the journal."""
+        self._calls: list[HeldCall] = []
+        self._peak_s: dict[str | bytes, float] = {}
+
+    def add(self, replies: list[Reply], calls: Iterable[HeldCall] = ()) -> None:
+        """Count a change of rows, and withhold what depends on it."""
+        log = self._log
+        self.count += 1
+        log.running = log.completed = log.completed + 1
+        log.replies.unconfirmed += replies
+        log.replies.withheld += replies
+        self._calls += calls
+
+    def before_run(self, method: str | bytes) -> None:
+        """Commit before a method's code runs, unless that is known to be quick."""
+        if self.count >= _GROUP_MAX or self._peak_s.get(method, 1.0) > _QUICK_S:
+            self.commit()
+            self._context.flush_if_due(more=True)
+            self._runtime.timers.arm()
+
+    def after_run(self, method: str | bytes, took_s: float) -> None:
+        peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
+        if not peak_s and len(self._peak_s) > _GROUP_MAX:  # Each call may have a name of its own.
+            self._peak_s.clear()
+        self._peak_s[method] = took_s if took_s > peak_s else peak_s
+
+    def commit(self, *, has_output: bool = False) -> None:
+        """Write the checkpoint. `has_output` means that the caller will send something itself."""
+        if not self.count:
+            return
+        parts, log, calls, self._calls, self.count = self._parts, self._log, self._calls, [], 0
+        if not all(each.route.is_journaled for each in calls):
+            # No checkpoint has these, so they leave first: a crash repeats them and loses none.
+            self.release(each for each in calls if not each.route.is_journaled)
+            self._runtime.sender.flush()
+        log.replies.trim_sent()
+        parts.checkpointer.write()
+        self._scheduler.random.on_checkpoint(parts.checkpointer.rng.last)
+        log.journal.cells[RUNNING] = log.completed
+        if parts.output_commit is not None and (calls or has_output):
+            parts.output_commit.await_journal(log.journal)
+        if calls:
+            self.release(calls)
+            if self._scheduler.hub.loop is not None:  # The worker's other loop does this itself.
+                self._scheduler.hub.at(time.monotonic() + _IDLE_S, self._report_finished)
+
+    def release(self, calls: Iterable[HeldCall]) -> None:
+        with self._runtime.lock:
+            for each in calls:
+                self._runtime.session.actors.release(*each)
+            self._runtime.session.after_arrival()
+        self._scheduler.fibers.poll_soon()  # A call to a dead actor has failed.
+
+    def _report_finished(self) -> None:
+        calls = self._scheduler.hooks.idempotent_calls
+        calls.report_finished()
+        if calls.has_unreported:
+            self._scheduler.hub.at(time.monotonic() + _IDLE_S, self._report_finished)

@@ -1,0 +1,170 @@
+"""Resolves the methods of a shard's keys, for the CallExecutor.
+
+All keys share one table, whose functions are synchronous: each calls the method on the instance of
+the running turn, and drives a coroutine or an async generator in that turn's fiber.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncGenerator, Callable, Generator
+from types import MethodType
+from typing import TYPE_CHECKING, Any
+
+from zray.actor import METHOD_OPTIONS
+from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol.end_reasons import KILLED
+from zray.protocol.method_names import DELETE_KEY, IF_EXISTS, KILL_KEY, options_of
+from zray.protocol.packing import packb, unpackb
+from zray.protocol.rows import ActorStart
+from zray.protocol.specs import MethodSpec
+
+from ..actor_call import ActorCall
+from ..methods.instance import TERMINATE, Instance, Method
+from ..replay.idempotency_keys import split_key
+from .timers import END, FIRE
+from .turn import RESTARTS, Turn
+
+if TYPE_CHECKING:
+    from .scheduler import Scheduler
+
+UNLOAD = "__zray_unload__"
+_CALL_0_2 = "__zray_call__"
+
+
+@functools.lru_cache(maxsize=8192)
+def split_address(method: str | bytes) -> tuple[bytes | None, str | bytes]:
+    """Split a wire name without an idempotency key into its key and the name that keys share."""
+    if isinstance(method, bytes):
+        name, group, options = unpackb(method)
+    else:
+        name, group, options = method, "", {}
+    key = options.pop("key", None)
+    if key is None:  # Release 0.2 passed the key as the first argument.
+        name = {"call": _CALL_0_2, "delete": DELETE_KEY}.get(name, name)
+    return key, packb((name, group, options)) if group or options else name
+
+
+class KeyMethods(Instance):
+    """The running key, as an Instance."""
+
+    __slots__ = ("_cls", "_scheduler")
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        shard, self._cls = scheduler.instance, scheduler.shard.instance_class
+        details: Any = {**shard.details, "class": self._cls.__name__}
+        start = ActorStart(shard.actor, shard.incarnation, b"", details, b"", (b"", ""))
+        super().__init__(start, scheduler.dispatcher.callers)
+        self._scheduler, self.place = scheduler, shard.place.for_key(b"")
+        self.place.class_name = self.place.printed_name = self._cls.__name__
+        self.crashes = self if shard.crashes is not None else None
+        self.set_policies(self._cls)
+
+    @property
+    def _turn(self) -> Turn:
+        turn = self._scheduler.fibers.turn
+        assert turn is not None
+        return turn
+
+    @property
+    def description(self) -> str:
+        return self._scheduler.activations.label(self._turn.key.packed)
+
+    def is_crash(self, error: BaseException) -> bool:
+        return self._scheduler.instance.is_crash(error)
+
+    def on_call_failed(self, _instance: Any, _call: Any, _label: str, error: BaseException) -> bool:
+        """Let an exception that the RestartPolicy lists crash the key, and not its shard."""
+        self._turn.has_crashed = self.is_crash(error)
+        return False
+
+    def retries_of(self, name: str, wire_name: str | bytes) -> int:
+        spec = self.details["methods"].get(name)
+        return int(
+            options_of(wire_name).get("retries", MethodSpec(*spec).max_retries if spec else 0)
+        )
+
+    def find_method(self, call: ActorCall) -> Method | None:
+        try:
+            return self.method(split_address(split_key(call.method)[0])[1])
+        except Exception:  # The call raises it again when it runs.
+            return None
+
+    def _resolve(self, wire_name: str | bytes) -> Method:
+        method = super()._resolve(wire_name)
+        if options_of(wire_name).get(IF_EXISTS) and not method.batch_size:
+            function, exists = method.function, self._scheduler.activations.exists
+            method.function = lambda *args, **kwargs: (
+                function(*args, **kwargs) if exists(self._turn.key) else None
+            )
+        return method
+
+    def _function(self, name: str) -> Callable[..., Any]:
+        timers = self._scheduler.timers
+        system: dict[str, Callable[..., Any]] = {
+            "__ray_ready__": lambda: self._invoke(lambda _value: True, (), {}),
+            "__ray_call__": lambda function, /, *args, **named: self._invoke(function, args, named),
+            _CALL_0_2: lambda _key, method, /, *args, **named: self._invoke(method, args, named),
+            FIRE: lambda *args: timers.fire(self._turn, *args),
+            END: lambda *args: timers.end(self._turn, *args),
+            DELETE_KEY: self._delete,
+            KILL_KEY: self._kill,
+            UNLOAD: lambda: self._kill(False),
+        }
+        if name == TERMINATE:
+            return super()._function(name)
+        return system.get(name) or self._user_method(name)
+
+    def _user_method(self, name: str) -> Callable[..., Any]:
+        declared, invoke = getattr(self._cls, name), self._invoke
+
+        @calls_user_code
+        def call(_self: object, /, *args: Any, **kwargs: Any) -> Any:
+            return invoke(name, args, kwargs)
+
+        @calls_user_code
+        def generate(_self: object, /, *args: Any, **kwargs: Any) -> Generator[Any]:
+            yield from invoke(name, args, kwargs)
+
+        yields = inspect.isgeneratorfunction(declared) or inspect.isasyncgenfunction(declared)
+        function: Any = generate if yields else call
+        function.__wrapped__ = getattr(declared, "__func__", declared)  # For a batch's signature.
+        setattr(function, METHOD_OPTIONS, getattr(declared, METHOD_OPTIONS, None))
+        return MethodType(function, self)
+
+    @calls_user_code
+    def _invoke(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        scheduler = self._scheduler
+        turn: Any = scheduler.fibers.turn
+        key = turn.key
+        value = scheduler.activations.activate(turn) if key.transient is None else key.value
+        if type(method) is not str:
+            function = functools.partial(method, value)
+        elif not callable(function := getattr(value, method)):  # An attribute shadows the method.
+            function = inspect.getattr_static(type(value), method).__get__(value)
+        result = function(*args, **kwargs)
+        if scheduler.hub.loop is not None:
+            if inspect.iscoroutine(result):
+                result = scheduler.fibers.drive(result)
+            if inspect.isasyncgen(result):
+                return self._iterate(result)
+        return result
+
+    @calls_user_code
+    def _iterate(self, items: AsyncGenerator[Any, Any]) -> Generator[Any]:
+        drive = self._scheduler.fibers.drive
+        try:
+            while True:
+                yield drive(anext(items))
+        except StopAsyncIteration:
+            return
+        finally:
+            drive(items.aclose())
+
+    def _delete(self, *_key: bytes) -> bool:
+        self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")
+        return self._scheduler.activations.exists(self._turn.key)
+
+    def _kill(self, no_restart: bool) -> None:
+        self._turn.end = (KILLED, "zray.kill() ended it") if no_restart else RESTARTS

@@ -1,0 +1,166 @@
+"""The rows of a shard's unfinished calls. Checkpoints are written while those wait or run.
+
+- A checkpoint has each caller's highest call number, and a row for each *hole*: a lower call that
+  has not finished. After a crash the caller sends that call again, and it is no duplicate.
+- A turn with an output has rows with its attempts (replay/attempts.py).
+- A turn that has called a journaled actor is *open*: a row has its call, which runs again first
+  after a crash, even if its caller is gone.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from zray.protocol.arguments import stored_inputs
+from zray.protocol.method_names import name_of
+from zray.protocol.packing import packb, unpackb
+from zray.refs import restore
+from zray.store.journal_reader import AttemptRecord
+
+from ..actor_call import ActorCall
+from ..methods.batches import members_of
+from ..methods.instance import Instance
+from ..methods.mailbox import CallId
+from ..replay.attempts import AttemptTable, call_id_of
+from .database import ATTEMPT, HOLE, OPEN_CALL
+from .turn import ActiveKey, LocalCall, Turn
+
+if TYPE_CHECKING:
+    from .shard import Shard
+    from .stored_refs import Ref
+
+
+class _OpenRow(NamedTuple):
+    call: Any
+    """ActorCall.row()."""
+    actor: bytes
+    """The id under which the caller knows the shard. A resumed shard has another one."""
+    order_in_0_2: int
+    """The call's place among those that release 0.2 has begun, from 1, or else 0."""
+
+
+def open_row(call_id: int) -> bytes:
+    return OPEN_CALL + call_id.to_bytes(8, "big")
+
+
+def _attempt_row(call_id: int, index: int) -> bytes:
+    return ATTEMPT + call_id.to_bytes(8, "big") + index.to_bytes(5, "big")
+
+
+def _hole_row(client: bytes, number: int) -> bytes:
+    return HOLE + client + number.to_bytes(8, "big")
+
+
+def _write_open(
+    shard: Shard, call: ActorCall, actor: bytes, order: int, inputs: Iterable[tuple[bytes, Ref]]
+) -> None:
+    row = open_row(call_id_of(call.client, call.number, call.method))
+    shard.put(row, packb(_OpenRow(call.row(), actor, order)))
+    shard.refs.store(
+        row, {each: restore(each) for each in stored_inputs(call.arguments)} | dict(inputs)
+    )
+
+
+def adopt_interrupted(shard: Shard, instance: Instance, *, is_resumed: bool) -> None:
+    """Turn the calls that release 0.2 has left unfinished in a journal into open calls."""
+    interrupted = instance.recovery.log.interrupted
+    for order, each in enumerate([*interrupted], 1):
+        if is_resumed and legacy_name(each.call) is not None:
+            _write_open(shard, each.call, b"", order, ())
+            interrupted.remove(each)
+
+
+def legacy_name(call: ActorCall) -> str | None:
+    """Return the method of a call without a key in its name, if its first argument is the key."""
+    return name if (name := name_of(call.method)) in ("call", "delete") else None
+
+
+class OpenCalls:
+    """The unfinished calls of one incarnation."""
+
+    def __init__(self, shard: Shard, instance: Instance) -> None:
+        self._shard, self._instance = shard, instance
+        self.unfinished: dict[CallId, ActiveKey | None] = {}
+        """The admitted calls, each with the key in whose mailbox it is."""
+        self._unrecorded: set[CallId] = set()
+        self._expected: set[CallId] = set()
+        """The holes of earlier incarnations whose calls have not arrived again."""
+        for row, actor in [*shard.scan(HOLE)]:
+            if actor == instance.actor:
+                self._expected.add((row[:-8], int.from_bytes(row[-8:], "big")))
+            else:
+                shard.put(HOLE + row, None)
+
+    # -- Holes -----------------------------------------------------------------------------------
+
+    def admit(self, call: ActorCall, key: ActiveKey | None) -> bool:
+        """Record the arrival of a call, or return False if it is a duplicate."""
+        identity = call.client, call.number
+        if self._expected and identity in self._expected:
+            self._expected.remove(identity)
+        elif self._instance.mailbox.admit(call):
+            self._unrecorded.add(identity)
+        else:
+            return False
+        self.unfinished[identity] = key
+        return True
+
+    def finish(self, client: bytes, number: int) -> None:
+        del self.unfinished[identity := (client, number)]
+        if identity in self._unrecorded:
+            self._unrecorded.remove(identity)
+        else:
+            self._shard.put(_hole_row(client, number), None)
+
+    def record_holes(self) -> None:
+        while self._unrecorded:
+            self._shard.add(_hole_row(*self._unrecorded.pop()), self._instance.actor)
+
+    def forget_expected(self) -> None:
+        """Drop the holes that nobody has filled for a long time, because their callers are dead."""
+        while self._expected:
+            self._shard.put(_hole_row(*self._expected.pop()), None)
+
+    # -- Turns -----------------------------------------------------------------------------------
+
+    def open(self, turn: Turn) -> None:
+        if not turn.is_open:
+            turn.is_open, call = True, replace(turn.call, method=turn.wire_name)
+            _write_open(self._shard, call, self._instance.actor, 0, turn.inputs)
+
+    def add_record(self, turn: Turn, record: AttemptRecord) -> None:
+        self._shard.add(_attempt_row(turn.call_id, turn.record_count), packb(record))
+        turn.record_count += 1
+
+    def close(self, turn: Turn) -> None:
+        for index in range(turn.record_count):
+            self._shard.put(_attempt_row(turn.call_id, index), None)
+        if turn.is_open:
+            self._shard.put(open_row(turn.call_id), None)
+            self._shard.refs.store(open_row(turn.call_id), {})
+
+    def recover_attempts(self, earlier: AttemptTable) -> None:
+        """Move the attempts of the last incarnation's turns to the journal's table."""
+        stored = AttemptTable()
+        for row, value in [*self._shard.scan(ATTEMPT)]:
+            stored.load([AttemptRecord(*unpackb(value, strict_map_key=False))])
+            self._shard.put(ATTEMPT + row, None)
+        for call_id, attempts in stored.items():
+            attempts.crashes += earlier[call_id].crashes  # The journal has counted the last one.
+            attempts.written_at, earlier[call_id] = time.time(), attempts
+
+    def interrupted(self) -> Iterator[LocalCall]:
+        """Yield the open calls of earlier incarnations, and admit them."""
+        instance = self._instance
+        rows = [_OpenRow(*unpackb(value)) for _row, value in self._shard.scan(OPEN_CALL)]
+        for row in sorted(rows, key=lambda each: each.order_in_0_2):
+            client, *fields = row.call
+            call = ActorCall(client, instance.incarnation, instance.actor, *fields)
+            has_caller = row.actor == instance.actor
+            for each in members_of(call) if has_caller else ():
+                self.admit(each, None)
+            yield LocalCall(call, has_caller, is_open=True, is_from_0_2=bool(row.order_in_0_2))

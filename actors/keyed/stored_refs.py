@@ -1,0 +1,121 @@
+"""Keeps alive the objects and actors that the rows of a shard refer to.
+
+A row with references has a second row that lists their ids. The shard holds one counted reference
+for each id as a part of its own state, so its journal pins, archives and resubmits them as it does
+for any actor. That may give an object a new id, to which the stored one is mapped at each load.
+
+Each checkpoint includes those references. If there are many, the small results among them
+therefore move into rows, and come back as new objects. The reference to a timer needs only its id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from zray.client import placeholders
+from zray.client.core_worker import CoreWorker
+from zray.protocol import outcome
+from zray.protocol.ids import ObjectId
+from zray.protocol.packing import packb, unpackb
+from zray.refs import ObjectRef
+
+from .database import REFERENCES, RESULT
+
+if TYPE_CHECKING:
+    from .shard import Shard
+
+Ref = ObjectRef[Any]
+_LIVE_MAX = 64
+_SELF_CONTAINED = (outcome.PICKLE, outcome.BLOB, outcome.ERROR)
+
+
+class StoredRefs:
+    """The references in one shard's rows. `live` has [reference, number of rows] by stored id."""
+
+    def __init__(
+        self, runtime: CoreWorker, shard: Shard, live: dict[ObjectId, list[Any]], actor: bytes
+    ) -> None:
+        self._runtime, self._shard, self._live, self._actor = runtime, shard, live, actor
+
+    def needs(self, ref: Ref) -> bool:
+        """Return False for the handle of an actor that is found without a reference."""
+        return ref.id != self._actor and not self._runtime.actors.is_durable(ref)
+
+    def _listed(self, row: bytes) -> dict[ObjectId, bytes | None]:
+        data = self._shard.read(REFERENCES + row)
+        return {} if data is None else dict(unpackb(data))
+
+    def store(self, row: bytes, refs: Mapping[ObjectId, Ref | bytes]) -> None:
+        """Replace the references of a row. Each stands for an object, or for the id of a timer."""
+        old, new = self._listed(row), dict[ObjectId, bytes | None]()
+        for name, each in refs.items():
+            if isinstance(each, bytes):
+                new[name] = each
+            elif self.needs(each):
+                new[name] = None
+                if old.get(name, b"") is not None:
+                    self._count(name, 1, each)
+        for name, timer in old.items():
+            if timer is None and new.get(name, b"") is not None:
+                self._count(name, -1, None)
+        if new != old:
+            self._shard.put(REFERENCES + row, packb([*new.items()]) if new else None)
+
+    def _count(self, name: ObjectId, added: int, ref: Ref | None) -> None:
+        if name not in self._live and (data := self._shard.read(RESULT + name)) is not None:
+            result, count = unpackb(data)
+            self._shard.put(
+                RESULT + name, packb((result, count + added)) if count + added else None
+            )
+            return
+        entry = self._live.setdefault(name, [ref, 0])
+        entry[1] += added
+        if entry[1] <= 0:
+            del self._live[name]
+
+    def move_results(self) -> None:
+        """Move small results into rows, if checkpoints would have many references otherwise."""
+        if len(self._live) > _LIVE_MAX:
+            results, contained = self._runtime.results, self._runtime.session.references.contained
+            for name, (ref, count) in [*self._live.items()]:
+                result = results.get(ref.key) if type(ref.key) is int else None
+                if result and result[0] in _SELF_CONTAINED and ref.key not in contained:
+                    self._shard.add(RESULT + name, packb((result, count)))
+                    del self._live[name]
+
+    @contextmanager
+    def loading(
+        self, row: bytes, timer_ref: Callable[[bytes], Ref] | None = None
+    ) -> Generator[dict[ObjectId, Ref]]:
+        """Map the stored ids of a row to the current objects, and yield those."""
+        references, refs = self._runtime.session.references, dict[ObjectId, Ref]()
+        for name, timer in self._listed(row).items():
+            if timer is not None and timer_ref is not None:
+                refs[name] = timer_ref(timer)
+            elif name in self._live:
+                refs[name] = self._live[name][0]
+            elif (data := self._shard.read(RESULT + name)) is not None:
+                refs[name] = self._new_object(unpackb(data)[0])
+        own = {name: ref.key for name, ref in refs.items() if isinstance(ref.key, int)}
+        # A restart gives a borrowed object no number, but the row may know it by an older id.
+        mapped: dict[ObjectId, Any] = {
+            name: ref.key for name, ref in refs.items() if name not in references.recreated
+        }
+        with self._runtime.lock:
+            for number in own.values():
+                references.share(number)
+            references.recreated.update(mapped)
+        try:
+            yield refs
+        finally:
+            for name in mapped:
+                references.recreated.pop(name, None)
+
+    def _new_object(self, result: bytes) -> Ref:
+        runtime = self._runtime
+        with runtime.lock:
+            number = runtime.session.tasks.take_numbers()
+            placeholders.resolve(runtime, number, result)
+            return ObjectRef(runtime, number)

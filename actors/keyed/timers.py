@@ -1,0 +1,296 @@
+"""The timers of a shard's keys, which are rows: one under the key, and one under the due time.
+
+A timer changes only in a turn of its key, and commits with that turn. When it is due, a turn of
+zray's own activates the key and makes the call. Only the earliest due times are in memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import struct
+import time
+from collections.abc import Callable
+from functools import partial
+from heapq import heappop, heappush
+from itertools import islice
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from zray import errors
+from zray.client.call_timers import Timer
+from zray.protocol import outcome
+from zray.protocol.method_names import IF_EXISTS, key_of, with_options
+from zray.protocol.packing import packb, unpackb
+from zray.serialization.exceptions import encode_exception
+from zray.session.routes import DEAD, ActorRoute, from_timer
+from zray.supervision import watch_route
+
+from ..actor_call import ActorCall
+from .database import DUE, TIMER
+from .turn import ActiveKey, LocalCall, Turn
+
+if TYPE_CHECKING:
+    from ..replay.timer_table import Payload
+    from .scheduler import Scheduler
+    from .stored_refs import Ref
+
+FIRE, END = "__zray_fire__", "__zray_end__"
+_TIME = struct.Struct(">d")
+"""Positive times sort as these bytes do."""
+_NEVER = _TIME.pack(inf)
+_WINDOW, _FIRED_PER_RUN = 1024, 64
+_FULL_RETRY_S, _FAILED_RETRY_S = 0.05, 5.0
+_SLEEP_S_MAX = 60.0
+"""The wall clock may be set while the shard sleeps."""
+
+
+class TimerRow(NamedTuple):
+    """One stored timer."""
+
+    due: float
+    """The time.time() of its next call, or infinity if it watches an actor."""
+    period_s: float | None
+    payload: bytes
+
+
+class KeyTimer(Timer):
+    """The reference to a stored timer. It exists while its key is active, or others may have it."""
+
+    __slots__ = ("id", "inputs", "is_loaded", "key", "table")
+
+    def __init__(self, table: KeyTimers, key: bytes) -> None:
+        super().__init__(table.own_route, "a key", None)
+        self.table, self.key, self.id, self.is_loaded = table, key, b"", False
+        self.inputs: list[Ref] = []
+
+    def fire(self) -> None:
+        self.table.request(self.key, FIRE, self.id, inf)  # The watched actor has ended.
+
+    def on_ending(self, error: bytes) -> bool:
+        self.table.request_end(self, error)
+        return False
+
+
+class KeyTimers:
+    """The timers of one incarnation of a shard."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler, self._shard, self._hub = scheduler, scheduler.shard, scheduler.hub
+        self._runtime = scheduler.context.runtime
+        self.own_route: ActorRoute = scheduler.parts.timers.own_route()
+        self._live: dict[bytes, KeyTimer] = {}
+        self._window: list[bytes] = []
+        """A heap of the unfired rows by due time below `_horizon`. Some may have been deleted."""
+        self._horizon = b""
+
+    def start(self) -> None:
+        for timer_id, key in [*self._shard.scan(DUE + _NEVER)]:
+            self.request(key, FIRE, timer_id, inf)  # That turn watches the actor again.
+        self._hub.soon(self._fire_due)
+
+    # -- References ------------------------------------------------------------------------------
+
+    def reference(self, key: ActiveKey, timer_id: bytes = b"") -> KeyTimer:
+        timer = self._live.get(timer_id)
+        if timer is None:
+            ref = self._runtime.call_timers.add(timer := KeyTimer(self, key.packed))
+            timer.id, timer.owner, timer.is_loaded = timer_id or ref.id, None, bool(timer_id)
+        key.timers[timer.id] = self._live[timer.id] = timer
+        return timer
+
+    def unload(self, key: ActiveKey) -> None:
+        """Drop the references that only a key's instance has needed."""
+        session = self._runtime.session
+        for timer in [*key.timers.values()]:
+            is_passed = session.references.is_shared(timer.number) and not timer.is_loaded
+            is_busy = timer.trigger is not None or timer.tick in session.actors.by_number
+            if not (is_passed or is_busy or timer.number in session.resolver.waiting):
+                self._finish(key, timer, _UNLOADED)
+        key.timers.clear()
+
+    def _finish(self, key: ActiveKey, timer: KeyTimer, result: Ref | bytes) -> None:
+        key.timers.pop(timer.id, None)
+        self._live.pop(timer.id, None)
+        if isinstance(result, bytes):
+            self._runtime.call_timers.finish(timer, result)
+        else:
+            self._runtime.call_timers.on_sent(timer, result)
+
+    # -- In a turn -------------------------------------------------------------------------------
+
+    def add(self, turn: Turn, payload: Payload, delay_s: float, period_s: float | None) -> Ref:
+        method, _args, _kwargs, watched = payload
+        encoded, timer = self._shard.codec.dumps(payload), self.reference(turn.key)
+        timer.method_name, timer.inputs = (
+            method._name,
+            [*filter(self._shard.refs.needs, encoded.refs)],
+        )
+        due = time.time() + delay_s if watched is None else inf
+        turn.own_effects().timers[timer] = TimerRow(due, period_s, b"".join(encoded.parts))
+        if watched is not None:
+            self._watch(turn, timer, watched)
+        return timer.ref
+
+    def _watch(self, turn: Turn, timer: KeyTimer, watched: Any) -> None:
+        turn.is_journaled = False  # Each incarnation watches for itself.
+        try:
+            self._runtime.call_timers.schedule_on(timer, watch_route(self._runtime, watched._route))
+        finally:
+            turn.is_journaled = True
+
+    def _read(self, key: ActiveKey, timer_id: bytes) -> TimerRow | None:
+        data = self._shard.read(TIMER + key.slot + timer_id)
+        return None if data is None else TimerRow(*unpackb(data))
+
+    def fire(self, turn: Turn, timer_id: bytes, due: float) -> None:
+        """Make the call of a timer, unless that has changed since it came due."""
+        key, row = turn.key, self._read(turn.key, timer_id)
+        if row is None or row.due != due:
+            return
+        self._scheduler.activations.activate(turn)
+        with self._shard.refs.loading(TIMER + key.slot + timer_id):
+            method, args, kwargs, watched = self._shard.codec.loads(row.payload)
+        timer, changes, now = self.reference(key, timer_id), turn.own_effects().timers, time.time()
+        if watched is not None and timer.trigger is None:
+            self._watch(turn, timer, watched)
+            return
+        if method._route.state == DEAD:
+            changes[timer] = method._route.cause
+            return
+        if row.period_s is not None:  # A fixed rate, without a burst for the missed ticks.
+            changes[timer] = row._replace(due=now + row.period_s - (now - due) % row.period_s)
+            if timer.tick in self._runtime.session.actors.by_number:
+                return
+        if method._route is self.own_route and key_of(method._call_name) == key.packed:
+            method._call_name = with_options(method._call_name, {IF_EXISTS: True})
+        try:
+            with from_timer():
+                result = method._call_now(
+                    args if watched is None else (timer.trigger, *args), kwargs
+                )
+        except errors.PendingCallsLimitError:
+            if row.period_s is None:
+                self.retry(turn, _FULL_RETRY_S)
+            return
+        timer.tick = result.key
+        if row.period_s is None:
+            changes[timer] = result
+
+    def end(self, turn: Turn, timer_id: bytes, error: bytes) -> None:
+        """Remove a timer that was cancelled from outside its key."""
+        if self._read(turn.key, timer_id) is not None:
+            self._scheduler.activations.activate(turn)  # Its state may have the reference.
+            turn.own_effects().timers[self.reference(turn.key, timer_id)] = error
+
+    # -- At the end of a turn --------------------------------------------------------------------
+
+    def commit(self, key: ActiveKey, changes: dict[KeyTimer, TimerRow | Ref | bytes]) -> None:
+        for timer, change in changes.items():
+            if isinstance(change, TimerRow):
+                self._write(key, timer.id, change)
+                if timer.inputs:
+                    refs, timer.inputs = {each.id: each for each in timer.inputs}, []
+                    self._shard.refs.store(TIMER + key.slot + timer.id, refs)
+                timer.period_s = change.period_s
+                if change.due < inf:  # For the state API.
+                    timer.due_at = time.monotonic() + change.due - time.time()
+            else:
+                self._write(key, timer.id, None)
+                self._finish(key, timer, change)
+
+    def roll_back(self, key: ActiveKey, changes: dict[KeyTimer, TimerRow | Ref | bytes]) -> None:
+        for timer in changes:
+            if self._read(key, timer.id) is None:
+                self._finish(key, timer, self._runtime.call_timers.cancelled_outcome(timer))
+
+    def delete_all(self, key: ActiveKey) -> None:
+        for timer_id, _row in (
+            [*self._shard.scan(TIMER + key.slot)] if self._shard.anchor.timer_count else ()
+        ):
+            self._write(key, timer_id, None)
+            if (timer := self._live.get(timer_id)) is not None:
+                self._finish(key, timer, self._runtime.call_timers.cancelled_outcome(timer))
+
+    def _write(self, key: ActiveKey, timer_id: bytes, new: TimerRow | None) -> None:
+        shard, row, old = self._shard, TIMER + key.slot + timer_id, self._read(key, timer_id)
+        shard.anchor.timer_count += (new is not None) - (old is not None)
+        if old is not None:
+            shard.put(DUE + _TIME.pack(old.due) + timer_id, None)
+            shard.put(row, None)
+        if new is None:
+            shard.refs.store(row, {})
+            return
+        shard.add(row, packb(new))
+        shard.add(DUE + (index := _TIME.pack(new.due) + timer_id), key.packed)
+        if index < self._horizon:
+            heappush(self._window, index)
+            if len(self._window) > 2 * _WINDOW:
+                self._window.sort()
+                self._horizon = self._window[_WINDOW]
+                del self._window[_WINDOW:]
+        if not self._window or self._window[0] is index:
+            self._wake_at(new.due)
+
+    # -- Outside of turns ------------------------------------------------------------------------
+
+    def _wake_at(self, due: float) -> None:
+        self._hub.at(time.monotonic() + min(due - time.time(), _SLEEP_S_MAX), self._fire_due)
+
+    def _fire_due(self) -> None:
+        if (
+            len(self.own_route.outgoing) + len(self._scheduler.instance.mailbox.inbox)
+            > _WINDOW
+            < len(self.own_route.pending)
+        ):
+            self._wake_at(time.time() + _FULL_RETRY_S)  # Each checkpoint has the unanswered calls.
+            return
+        for _ in range(_FIRED_PER_RUN):
+            if not self._window and self._horizon < _NEVER:
+                rows = [row for row, _key in islice(self._shard.scan(DUE, self._horizon), _WINDOW)]
+                self._window = [row for row in rows if row < _NEVER]
+                self._horizon = self._window.pop() if len(self._window) == _WINDOW else _NEVER
+            if not self._window:
+                return
+            (due,) = _TIME.unpack_from(self._window[0])
+            if due > time.time():
+                self._wake_at(due)
+                return
+            index = heappop(self._window)
+            if (key := self._shard.read(DUE + index)) is not None:
+                self._queue(key, FIRE, index[_TIME.size :], due)
+        self._wake_at(0.0)
+
+    def request(self, key: bytes, method: str, *args: Any) -> None:
+        """Have a turn of a key call fire() or end() (any thread)."""
+        self._hub.soon(partial(self._queue, key, method, *args))
+
+    def _queue(self, key: bytes, method: str, *args: Any) -> None:
+        # The identity stays the same after a crash, so that the attempts are counted.
+        client = hashlib.blake2b(packb(args), digest_size=8).digest()
+        call = ActorCall(client, 0, b"", 1, method, 1, pickle.dumps(args, 5))
+        self._scheduler.add_local(key, LocalCall(call))
+
+    def retry(self, turn: Turn, delay_s: float = _FAILED_RETRY_S) -> None:
+        """Repeat a step that has failed, for example because the key's state does not load."""
+        again: Callable[[], None] = partial(
+            self._scheduler.add_local, turn.key.packed, LocalCall(turn.call)
+        )
+        self._hub.at(time.monotonic() + delay_s, again)
+
+    def request_end(self, timer: KeyTimer, error: bytes) -> None:
+        turn = self._scheduler.hooks.turn()
+        if turn is not None and turn.key.packed == timer.key:
+            turn.own_effects().timers[timer] = error
+        else:
+            self.request(timer.key, END, timer.id, error)
+
+
+_UNLOADED = outcome.error(
+    encode_exception(
+        errors.ObjectLostError(
+            "the timer goes on, but this reference ended when its key left memory: ask the key"
+        ),
+        where="a timer",
+    )
+)

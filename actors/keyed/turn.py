@@ -1,0 +1,127 @@
+"""The records of an active key and of a *turn*: one call of a key, from its start to its commit."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from zray.client.task_context import Execution, ExecutionInfo
+
+from ..actor_call import ActorCall
+from ..methods.batches import members_of
+from ..methods.mailbox import Mailbox
+from ..replay.attempts import call_id_of
+
+if TYPE_CHECKING:
+    from zray.serialization.start_hook import Transient
+    from zray.session.routes import HeldCall
+
+    from ..replay.deduplication import Entered, Reply
+    from ..replay.object_archive import Ref
+    from .timers import KeyTimer, TimerRow
+    from .turn_hooks import TurnAttempts
+    from .wait_graph import Wait
+
+RESTARTS = ("", "")
+"""The end of an activation that is no end of its key, so no watch learns of it."""
+
+
+class LocalCall(NamedTuple):
+    """A call that does not pass a mailbox: an interrupted one, or the step of a timer."""
+
+    call: ActorCall
+    has_caller: bool = False
+    is_open: bool = False
+    """Whether a row has it, because an earlier incarnation has begun it."""
+    is_from_0_2: bool = False
+    """Whether that incarnation ran release 0.2, whose calls to keys had another form."""
+
+
+class ActiveKey:
+    """A key that has calls, or whose instance is in memory."""
+
+    __slots__ = (
+        *("hook_timers", "local", "mailbox", "packed", "place", "slot", "state", "stored"),
+        *("timers", "transient", "turn", "value"),
+    )
+
+    def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, place: ExecutionInfo) -> None:
+        self.packed, self.mailbox, self.place = packed, mailbox, place
+        self.slot = slot
+        """The key of the row with its state."""
+        self.local: list[LocalCall] = []
+        self.turn: Turn | None = None
+        self.value: Any = None
+        self.transient: Transient | None = None
+        """None until the instance is loaded and its __zray_start__ has returned."""
+        self.state: bytes | None = None
+        """The loaded instance as its row has it, or None for a new one."""
+        self.stored: dict[bytes, Ref | KeyTimer] = {}
+        """What each reference in that state stands for."""
+        self.timers: dict[bytes, KeyTimer] = {}
+        """Its stored timers that have a reference in this process."""
+        self.hook_timers: list[int] = []
+        """The timers that __zray_start__ has set. They are not stored, and keep the key active."""
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.turn or self.local or self.mailbox.inbox)
+
+
+class Effects:
+    """What a turn has done besides changing its instance. Most turns have none."""
+
+    def __init__(self) -> None:
+        self.held: dict[int, HeldCall] = {}
+        """The outgoing calls that wait for the turn's commit, by their numbers."""
+        self.checksums: dict[int, int] = {}
+        """The checksum of the arguments of each held call to a journaled actor."""
+        self.numbers: list[tuple[bytes, int]] = []
+        """The target and number of each call with an idempotency key."""
+        self.positions: Any = None
+        """While the turn waits, the result of KeyGenerator.suspend()."""
+        self.timers: dict[KeyTimer, TimerRow | Ref | bytes] = {}
+        """The new row of each changed timer, the result of its only call, or its error."""
+        self.waits: dict[object, Wait] = {}
+        """The wait of each of its fibers for keys of this shard."""
+
+
+class Turn:
+    """One call of a key."""
+
+    effects: Effects | None = None
+    attempts: TurnAttempts | None = None
+    entered: Entered | None = None
+    """The Deduplicator's view of a call with an idempotency key."""
+    inputs: tuple[tuple[bytes, Ref], ...] = ()
+    """The references in its arguments, each with the id that those have for it."""
+    held: object = None
+    """Keeps its large arguments alive."""
+    random_state: bytes | None = None
+    """The turn's own global generators, once it has both drawn from them and waited."""
+    record_count = 0
+    """The number of rows with its attempts."""
+    first_number = 0
+    """This process's first number for something that the turn has created."""
+    is_open = False
+    """Whether a row has the call, which must then finish even if its caller dies."""
+    is_journaled = True
+    """False in __zray_start__, which runs again at each activation."""
+    may_park = is_finished = is_killed = has_crashed = deletes = False
+    end: tuple[str, str] | None = None
+    """The EndReason and a message, if the turn ends the key's activation."""
+
+    def __init__(
+        self, key: ActiveKey, call: ActorCall, name: str | bytes, local: LocalCall | None
+    ) -> None:
+        self.key, self.call, self.local = key, call, local
+        self.wire_name, self.name = call.method, name
+        """The call's wire name as it has arrived, and without its key and its idempotency key."""
+        self.members = [*members_of(call)]
+        self.call_id = call_id_of(call.client, call.number, call.method)
+        self.running = Execution(call.client, call.number, "", key.place)
+        self.replies: list[Reply] = []
+
+    def own_effects(self) -> Effects:
+        if self.effects is None:
+            self.effects = Effects()
+        return self.effects

@@ -1,0 +1,318 @@
+"""Intercepts what the running turn does to the world: its calls, timers, clocks and waits.
+
+An outgoing call is *held* in the session until the turn commits (a transactional outbox). A wait
+releases the calls that it needs: the awaited ones, those whose results were passed on, and all
+earlier ones to the same targets. The turn is then open (open_calls.py) before they leave.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator
+from threading import get_ident
+from typing import TYPE_CHECKING, Any
+
+from greenlet import getcurrent
+
+from zray import errors
+from zray.protocol import outcome
+from zray.protocol.ids import task_number_of
+from zray.protocol.method_names import WATCH_KEY, key_of, name_of
+from zray.serialization.exceptions import encode_exception
+from zray.session.reference_counter import Key
+from zray.session.routes import ActorRoute, HeldCall
+
+from .. import current_task
+from ..replay.attempt_log import AttemptLog
+from ..replay.attempts import Attempts
+from ..replay.checksums import checksum_of
+from ..replay.idempotency_keys import parent_id_of, split_key
+from ..replay.idempotent_calls import IdempotentCalls
+from .timers import KeyTimer
+from .turn import Effects, Turn
+from .wait_graph import Wait, deadlocked_keys
+
+if TYPE_CHECKING:
+    from .scheduler import Scheduler
+
+_HELD_WARNING_S = 10.0
+
+
+class TurnAttempts(AttemptLog):
+    """The attempts of one turn. They are rows, because checkpoints are written while it runs."""
+
+    def __init__(self, scheduler: Scheduler, turn: Turn) -> None:
+        super().__init__(scheduler.context, scheduler.methods, scheduler.parts.log, None)
+        self._hooks, self.earlier = scheduler.hooks, scheduler.parts.attempts.earlier
+        self._call = turn.call.client, turn.call.number, turn.wire_name
+        self._first_number = turn.first_number
+
+    def before_output(self, *, has_record: bool = False) -> None:
+        self._hooks.before_output()
+
+
+class TurnHooks:
+    """The Recorder, the Journaled and the Turns (zray/client/hooks.py) of a shard's keys."""
+
+    is_skipping = False
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler, self._fibers, self._parts = scheduler, scheduler.fibers, scheduler.parts
+        self._runtime, self._thread = scheduler.context.runtime, scheduler.context.main_thread
+        self._session = self._runtime.session
+        worker: Any = self._runtime.hooks.worker
+        self.idempotent_calls: IdempotentCalls = worker.idempotent_calls
+        self._checksum = 0
+
+    def install(self) -> None:
+        hooks: Any = self._runtime.hooks
+        hooks.recorder = hooks.turns = self._scheduler.context.journaled = self
+        hooks.check_wait, hooks.check_await = self.check_wait, self.check_await
+        self._scheduler.instance.recovery.read_for_keys = self.observe
+
+    def turn(self) -> Turn | None:
+        """Return the turn whose effects the calling code is a part of."""
+        turn = self._fibers.turn
+        is_own = turn is not None and turn.is_journaled and get_ident() == self._thread
+        return turn if is_own else None
+
+    def attempts_of(self, turn: Turn) -> TurnAttempts:
+        if turn.attempts is None:
+            turn.attempts = TurnAttempts(self._scheduler, turn)
+        return turn.attempts
+
+    def running_attempts(self, turn: Turn) -> Attempts:
+        return self.attempts_of(turn).running
+
+    # -- The Recorder protocol -------------------------------------------------------------------
+
+    def is_in_actor(self) -> bool:
+        return self.turn() is not None
+
+    is_in_call = is_in_actor
+
+    def is_recording(self) -> bool:
+        return False
+
+    def track(self, ref: Any) -> None:
+        if self._parts.log.archive.nested is not None:
+            self._parts.recorder.track(ref)
+        elif self._scheduler.runner.inputs is not None:
+            self._scheduler.runner.inputs.append((ref.id, ref))
+
+    def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
+        assert self._fibers.turn is not None
+        return self._scheduler.timers.add(self._fibers.turn, payload, delay_s, period_s)
+
+    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+        turn = self.turn()
+        return read() if turn is None else self.running_attempts(turn).read(key, read)
+
+    def hold_call(self) -> dict[int, HeldCall] | None:
+        turn = self.turn()
+        return None if turn is None else turn.own_effects().held
+
+    def before_output(self) -> None:
+        if (turn := self.turn()) is not None:
+            self._log_attempt(turn)
+            self._commit_now(turn)
+
+    def _log_attempt(self, turn: Turn) -> None:
+        self._scheduler.random.claim(turn)
+        if turn.attempts is not None and turn.attempts.running.unlogged:
+            self._scheduler.open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
+            self._scheduler.commits.add([])
+
+    def _commit_now(self, turn: Turn) -> None:
+        self._fibers.turn = None  # The checkpoint is no part of the turn.
+        try:
+            self._scheduler.commits.commit(has_output=True)
+        finally:
+            self._fibers.turn = turn
+        self._scheduler.runner.blame(turn)
+
+    # -- The Journaled protocol ------------------------------------------------------------------
+
+    @property
+    def parent_id(self) -> bytes:
+        turn = self._fibers.turn  # A thread that the turn waits for has keys, as in any actor.
+        if turn is None or not turn.is_journaled or current_task.current() is not turn.running:
+            return b""
+        turn.own_effects()
+        call, (_method, key) = turn.call, split_key(turn.wire_name)
+        return parent_id_of(self._parts.deduplicator.identity, call.client, call.number, key)
+
+    @property
+    def has_pending(self) -> bool:
+        return self._parts.outgoing.has_pending
+
+    def before_outgoing_call(
+        self, _route: ActorRoute, _method: str | bytes, arguments: object, /
+    ) -> None:
+        self._checksum = checksum_of(arguments)
+
+    def on_sent(self, actor: bytes, number: int) -> None:
+        if (turn := self._fibers.turn) is not None:
+            effects = turn.own_effects()
+            effects.numbers.append((actor, number))
+            effects.checksums[number] = self._checksum
+
+    def may_repeat(self, number: int) -> bool:
+        return self._parts.outgoing.is_unsettled(number)
+
+    def on_idle(self) -> None:
+        self._scheduler.commits.commit()
+        self._parts.outgoing.on_idle()
+
+    # -- Held calls ------------------------------------------------------------------------------
+
+    def compare(self, turn: Turn, calls: Collection[HeldCall]) -> bool:
+        """Add calls to the turn's attempt, and return whether any goes to a journaled actor."""
+        checksums, count = turn.own_effects().checksums, len(turn.own_effects().checksums)
+        for route, call in calls:
+            if call.number in checksums:
+                self.attempts_of(turn).add_call(route, call.method, checksums.pop(call.number))
+        return len(checksums) < count
+
+    def _take_needed(self, effects: Effects, keys: Collection[Key]) -> list[HeldCall]:
+        references, passed = self._session.references, self._session.resolver.waiting
+        awaited = {task_number_of(each) for each in (*keys, *passed.copy()) if type(each) is int}
+        needed, targets = list[HeldCall](), set[tuple[ActorRoute, bytes | None]]()
+        for number, each in reversed([*effects.held.items()]):
+            target = each.route, key_of(each.call.method)
+            if number in awaited or references.is_shared(number) or target in targets:
+                targets.add(target)
+                needed.append(effects.held.pop(number, each))
+        return needed[::-1]
+
+    def _release(self, turn: Turn, keys: Collection[Key]) -> None:
+        effects, scheduler = turn.effects, self._scheduler
+        if effects is None or not effects.held:
+            return
+        if needed := self._take_needed(effects, keys):
+            if self.compare(turn, needed):
+                scheduler.open_calls.open(turn)
+            self._log_attempt(turn)
+            if scheduler.commits.count and not all(each.route.is_journaled for each in needed):
+                self._commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
+            scheduler.commits.add([], needed)
+        if effects.held:
+            scheduler.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
+
+    def _warn_of_held(self) -> None:
+        for turn in self._scheduler.turns:
+            if turn.effects is not None and turn.effects.held:
+                due_at = turn.running.started_at + _HELD_WARNING_S
+                if due_at > time.monotonic():
+                    self._scheduler.hub.at(due_at, self._warn_of_held)
+                    continue
+                method = name_of(next(iter(turn.effects.held.values())).call.method)
+                print(
+                    f"zray: {turn.running.name} has run for {_HELD_WARNING_S:g} s, and its call of"
+                    f" {method} leaves only when it returns. Wait for that call to send it earlier",
+                    file=sys.stderr,
+                )
+                return
+
+    def cancel_held(self, effects: Effects, numbers: Collection[int], reason: str) -> None:
+        error = errors.TaskCancelledError(f"this call was not sent, because {reason}")
+        result, session = outcome.error(encode_exception(error, where="a key")), self._session
+        with self._runtime.lock:
+            for number in [each for each in numbers if each in effects.held]:
+                del effects.held[number]
+                session.references.unhandled_errors.passed_on(number)
+                session.cancel_unsent(number, result)
+
+    # -- The Turns protocol ----------------------------------------------------------------------
+
+    def before_await(self, keys: Collection[Key]) -> None:
+        turn = self._fibers.turn
+        if get_ident() != self._thread:
+            # The turn may be blocking the main thread, and no other one may write to the journal.
+            for each in [*self._scheduler.turns]:
+                if (effects := each.effects) is not None and each.running is current_task.current():
+                    self._scheduler.commits.release(self._take_needed(effects, keys))
+        elif turn is not None:
+            self._release(turn, keys)
+            if self._scheduler.hub.loop is None:
+                self._commit_now(turn)  # The method may block on a future next.
+
+    def suspend(
+        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[Key]
+    ) -> bool:
+        turn, worker = self._fibers.turn, self._runtime.hooks.worker
+        if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
+            self.before_await(keys)
+            return False
+        self._release(turn, keys)
+        assert worker is not None
+        frees_cpu = worker.blocked_after_s(False) is not None
+        if frees_cpu:
+            worker.on_blocked(True)
+        try:
+            self._fibers.park(is_ready, None if timeout_s is None else time.monotonic() + timeout_s)
+        finally:
+            if frees_cpu:
+                worker.on_blocked(False)
+        if turn.is_killed:
+            raise turn.running.exit_request or SystemExit()
+        return True
+
+    # -- Deadlocks -------------------------------------------------------------------------------
+
+    def check_await(self, key: Key) -> None:
+        self.check_wait((key,), None)
+
+    def check_wait(
+        self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
+    ) -> None:
+        turn = self._fibers.turn
+        if turn is None or get_ident() != self._thread:
+            return
+        calls = dict(self._calls_to_keys(turn, keys))
+        if not calls:
+            return
+        effects, fiber = turn.own_effects(), self._fibers.running
+        effects.waits[fiber] = Wait(calls, 0 if needed is None else len(keys) - needed)
+        if not (cycle := deadlocked_keys(turn.key.packed, self._waits_of)):
+            return
+        del effects.waits[fiber]
+        labels = " waits for ".join(map(self._scheduler.activations.label, (*cycle, cycle[0])))
+        text = (
+            f"deadlock in {turn.running.name}: {labels}, and a key runs one call at a time. Pass"
+            " the needed values as arguments, or do not wait for one of these calls"
+        )
+        if timeout_s is not None and len(cycle) == 1:
+            raise errors.GetTimeoutError(text, timeout_s=timeout_s)
+        self.cancel_held(effects, [n for n, key in calls.items() if key in cycle], "of a deadlock")
+        raise errors.DeadlockError(text)
+
+    def _calls_to_keys(self, turn: Turn, keys: Collection[Key]) -> Iterator[tuple[int, bytes]]:
+        pending = self._scheduler.timers.own_route.pending
+        for each in keys:
+            number = task_number_of(each) if type(each) is int else 0
+            timer = self._session.timers.get(number)
+            if isinstance(timer, KeyTimer) and timer.result is None:
+                yield number, timer.key  # It fires in a turn of that key.
+            elif (call := pending.get(timer.tick if timer else number)) is not None:
+                key = key_of(call.method)
+                if key and (name_of(call.method) != WATCH_KEY or key == turn.key.packed):
+                    yield call.number, key
+
+    def _waits_of(self, packed: bytes) -> Iterator[Wait]:
+        """Yield a key's waits, without the calls that have run and whose replies are in flight."""
+        key = self._scheduler.activations.keys.get(packed)
+        if key is None or key.turn is None or key.turn.effects is None:
+            return
+        pending, answered = (
+            self._scheduler.timers.own_route.pending,
+            self._scheduler.runner.answered,
+        )
+        for calls, spare in key.turn.effects.waits.values():
+            unfinished = {
+                n: each
+                for n, each in calls.items()
+                if (n in pending and n not in answered) or n in self._session.timers
+            }
+            yield Wait(unfinished, spare)

@@ -1,0 +1,330 @@
+"""Runs one turn in its fiber, and commits or undoes its effects.
+
+A turn commits its state, its timers and its held calls together, also after an exception. It is
+undone if its state cannot be pickled, if its key was killed or has failed to start, or after an
+exception that the RestartPolicy lists. The next turn then loads the stored state again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from typing import TYPE_CHECKING, Any
+
+from zray import errors
+from zray.actor import ActorExit
+from zray.client.actor_client import STREAMING
+from zray.protocol import outcome
+from zray.protocol.end_reasons import CRASHED, EXITED
+from zray.protocol.method_names import name_of
+from zray.protocol.specs import RestartSpec
+from zray.serialization.exceptions import decode_exception, encode_exception
+from zray.serialization.instance_state import EncodedState
+from zray.store.journal import FATAL, RUNNING
+
+from .. import current_task
+from ..methods.batches import BATCHED
+from ..methods.call_executor import CallExecutor
+from ..replay.idempotency_keys import key_bytes_of
+from .open_calls import open_row
+from .timers import END, FIRE
+from .turn import RESTARTS, Turn
+
+if TYPE_CHECKING:
+    from .scheduler import Scheduler
+    from .stored_refs import Ref
+
+_now = time.monotonic
+_ANSWERED_MIN = 64
+
+
+class TurnRunner:
+    """Runs the turns of one shard. It is also the CallValues of their CallExecutor."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler, self._context, self._parts = scheduler, scheduler.context, scheduler.parts
+        self._values, self._session = scheduler.context.values, scheduler.context.runtime.session
+        self._log, self._deduplicator = scheduler.parts.log, scheduler.parts.deduplicator
+        self.make_error = self._values.make_error
+        self._calls = CallExecutor(scheduler.context, self._on_exit, values=self, reply=self._reply)
+        self._calls.filter_items = self._checked_items
+        self._turn: Turn
+        self._entered_at = 0.0
+        self.inputs: list[tuple[bytes, Ref]] | None = None
+        """Collects the references of the arguments that are being loaded."""
+        self.answered: set[int] = set()
+        """The shard's finished calls to itself, at least until their replies have arrived."""
+        self.in_thread: dict[Turn, None] = {}
+        """The turns that have started a job in an executor. A crash may be their fault."""
+
+    # -- Context switches ------------------------------------------------------------------------
+
+    def enter(self, turn: Turn) -> None:
+        scheduler, fibers = self._scheduler, self._scheduler.fibers
+        if scheduler.commits.count:
+            fibers.turn = None
+            scheduler.commits.before_run(turn.name)
+            fibers.turn = turn
+        self._turn, current_task.main = turn, turn.running
+        self.blame(turn)
+        if turn.entered is not None:
+            self._deduplicator.resume(turn.entered)
+        if turn.effects is not None:
+            turn.effects.waits.pop(fibers.running, None)
+            scheduler.hooks.idempotent_calls.keys.resume(turn.effects.positions)
+        if scheduler.random.is_used:
+            scheduler.random.enter(turn)
+        self._entered_at = _now()
+
+    def leave(self, turn: Turn) -> None:
+        scheduler = self._scheduler
+        scheduler.commits.after_run(turn.name, _now() - self._entered_at)
+        current_task.main = None
+        if turn.entered is not None:
+            self._deduplicator.stop_holding()
+        if not turn.is_finished:
+            scheduler.random.suspend(turn)
+            if turn.effects is not None:
+                turn.effects.positions = scheduler.hooks.idempotent_calls.keys.suspend()
+        self.blame(None)
+        del self._turn
+        if not scheduler.is_running:
+            scheduler.run_soon()
+
+    def blame(self, turn: Turn | None) -> None:
+        """Record the turn whose attempts count a crash of the worker from now on."""
+        log = self._log
+        if turn is None and self.in_thread:
+            turn = next(reversed(self.in_thread))
+        if turn is not None:
+            log.journal.cells[FATAL] = turn.call_id
+        log.journal.cells[RUNNING] = 0 if turn is None else log.completed + 1
+
+    # -- For the CallExecutor --------------------------------------------------------------------
+
+    def load_arguments(self, data: bytes, writable: bool = False) -> Any:
+        turn = self._turn
+        self.inputs, turn.may_park = [], False
+        try:
+            if not turn.is_open:
+                return self._values.load_arguments(data, writable)
+            with self._scheduler.shard.refs.loading(open_row(turn.call_id)):
+                arguments = self._values.load_arguments(data, writable)
+                self._values.evict_pins(idle=True)  # The pins know the objects by the stored ids.
+                return arguments
+        finally:
+            if self.inputs:
+                turn.inputs += (*self.inputs,)
+            self.inputs, turn.may_park = None, True
+
+    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+        turn = self._turn
+        if turn.attempts is not None and turn.attempts.is_repeat:
+            self._compare_held()
+            turn.attempts.check_result()
+        turn.may_park = False
+        try:
+            return self._values.make_outcome(value, client, number)
+        finally:
+            turn.may_park = True
+
+    def _compare_held(self) -> None:
+        self._scheduler.hooks.compare(self._turn, self._turn.own_effects().held.values())
+
+    def _checked_items(self, generator: Any) -> Any:
+        return self._scheduler.hooks.attempts_of(self._turn).checked_items(generator)
+
+    def _reply(self, client: bytes, number: int, result: bytes, special: bool) -> None:
+        self._turn.replies.append((client, number, result, special))
+        if self._turn.entered is not None:
+            self._deduplicator.hold_nested(result)
+
+    def _on_exit(self, _instance: object, label: str, error: SystemExit) -> None:
+        turn = self._turn
+        is_orderly = isinstance(error, ActorExit) or error.code in (None, 0)
+        cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
+        if turn.end is None:
+            turn.end = EXITED if is_orderly else CRASHED, f"it ended itself: {cause} in {label}"
+        turn.is_killed |= not is_orderly
+        self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
+
+    def death_of(self, key: bytes, reason: str) -> bytes:
+        label = self._scheduler.activations.label(key)
+        text = f"{label} has ended: {reason}. The next call starts it with its stored state"
+        actor = self._scheduler.instance.actor.hex()
+        error = errors.ActorDiedError(text, actor_id=actor, reason=reason)
+        return outcome.error(encode_exception(error, where=label))
+
+    def _fail(self, turn: Turn, error: bytes) -> None:
+        turn.replies.clear()
+        turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
+        self._calls.reply_all(turn.call, error)
+
+    # -- A turn ----------------------------------------------------------------------------------
+
+    def run(self, turn: Turn) -> None:
+        scheduler, call, key = self._scheduler, turn.call, turn.key
+        turn.first_number, turn.running.thread = (
+            self._session.tasks.next_number,
+            self._context.main_thread,
+        )
+        if scheduler.hub.loop is not None:
+            scheduler.starting -= 1
+            turn.running.task = asyncio.current_task()
+            current_task.local.set(turn.running)
+        is_plain = turn.local is None and call.returns != BATCHED and not key_bytes_of(call.method)
+        if (is_plain and not self._parts.attempts.earlier) or self._admit(turn):
+            addressed, call.method = call.method, turn.name
+            encoded = self._execute(turn)
+            if turn.end is not None or encoded is None:
+                self._shut_down(turn)
+            if scheduler.hub.is_closed or self._context.exiting is not None:
+                return  # The end of the worker has cancelled the turn.
+            self._apply(turn, encoded)  # From here on, no checkpoint may come in between.
+            call.method, turn.may_park = addressed, False
+            if turn.entered is not None:
+                record = (
+                    self._deduplicator.record_batch
+                    if call.returns == BATCHED
+                    else self._deduplicator.record
+                )
+                record(call, turn.replies, self._log.completed + 1)
+        self._finish(turn)
+        scheduler.on_finished(key, turn)
+
+    def _admit(self, turn: Turn) -> bool:
+        """Return False, with the replies, for a call that has already run or that must not."""
+        call, deduplicator, scheduler = turn.call, self._deduplicator, self._scheduler
+        if turn.local is not None:
+            turn.is_open = turn.local.is_open
+            if call.returns == STREAMING and not turn.local.has_caller:
+                self._context.outbound.abandon_stream(call.client, call.number)
+        else:
+            refusal, turn.held = self._parts.executor.orphans.check(call)
+            if refusal is not None:
+                self._fail(turn, refusal)
+                return False
+        if turn.call_id in self._parts.attempts.earlier:
+            attempts = scheduler.hooks.attempts_of(turn)
+            if (poison := attempts.begin(call)) is not None:
+                self._fail(turn, self.make_error(poison, scheduler.methods.class_name))
+                return False
+            scheduler.open_calls.add_record(turn, attempts.running.snapshot())
+            scheduler.random.repeat(turn)
+        if (duplicate := deduplicator.enter(call)) is not True:
+            turn.replies += deduplicator.replies(call, duplicate)
+            return False
+        if call.returns == BATCHED:
+            deduplicator.enter_batch(call)
+        turn.entered = deduplicator.entered
+        deduplicator.hold_results()
+        return True
+
+    def _execute(self, turn: Turn) -> EncodedState | None:
+        """Run the method. Return the new state, or None if the turn must be undone."""
+        scheduler = self._scheduler
+        while True:
+            self._calls.execute(scheduler.methods, turn.call, turn.running)
+            if not (turn.has_crashed and self._prepare_retry(turn)):
+                break
+        turn.may_park = False
+        if turn.is_killed and turn.end is not None:
+            self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
+        if turn.has_crashed or turn.is_killed or turn.deletes or turn.key.transient is None:
+            return None
+        try:
+            return scheduler.activations.encode(turn.key)
+        except errors.SerializationError as error:
+            self._fail(turn, self.make_error(error, turn.running.name))
+            return None
+
+    def _prepare_retry(self, turn: Turn) -> bool:
+        scheduler, attempts = self._scheduler, self._scheduler.hooks.attempts_of(turn)
+        failures = attempts.running.failures
+        if turn.is_killed or failures == scheduler.methods.retries_of(
+            name_of(turn.name), turn.name
+        ):
+            return False
+        self._shut_down(turn)
+        self._apply(turn, None)
+        scheduler.hooks.idempotent_calls.keys.suspend()  # The next attempt has the same positions.
+        policy = RestartSpec(*scheduler.instance.details.get("restart_policy", ()))
+        backoff_s = min(policy.backoff_max_s, policy.backoff_min_s * 2 ** min(failures, 30))
+        try:
+            scheduler.fibers.park(bool, _now() + backoff_s)
+        except asyncio.CancelledError:
+            return False
+        attempts.running.rewind()
+        attempts.is_repeat, turn.has_crashed = True, False
+        scheduler.random.repeat(turn)
+        turn.replies.clear()
+        turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
+        return True
+
+    def _shut_down(self, turn: Turn) -> None:
+        turn.is_journaled, turn.may_park = False, not turn.is_killed
+        self._scheduler.activations.shut_down(turn.key, self._scheduler.fibers.drive)
+        turn.is_journaled, turn.may_park = True, False
+
+    def _apply(self, turn: Turn, encoded: EncodedState | None) -> None:
+        """Write the rows of a turn, or undo it if it has no new state."""
+        scheduler, key, effects = self._scheduler, turn.key, turn.effects
+        if encoded is not None:
+            if effects is not None and effects.timers:
+                scheduler.timers.commit(key, effects.timers)
+            scheduler.activations.save(key, encoded)
+            if turn.end is None:
+                return
+        elif effects is not None:
+            scheduler.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
+            scheduler.timers.roll_back(key, effects.timers)
+            effects.timers.clear()
+        if turn.deletes:
+            scheduler.activations.delete(key)
+        scheduler.activations.unload(key)
+        if turn.end is not None and turn.end != RESTARTS:
+            scheduler.notify_watches(key.packed, *turn.end)
+
+    def _finish(self, turn: Turn) -> None:
+        """Hand a turn's replies and calls to the next checkpoint."""
+        scheduler, effects, replies = self._scheduler, turn.effects, turn.replies
+        self.in_thread.pop(turn, None)
+        if turn.is_open or turn.record_count:
+            scheduler.open_calls.close(turn)
+        if turn.local is None or turn.local.has_caller:
+            for each in turn.members:
+                scheduler.open_calls.finish(each.client, each.number)
+                if each.client == self._session.process:
+                    self._note_answered(each.number)
+        else:
+            self._report_errors(turn)
+            replies = []
+        if effects is None:
+            scheduler.commits.add(replies)
+            return
+        for target, number in effects.numbers:
+            self._parts.outgoing.on_sent(target, number)
+        scheduler.hooks.idempotent_calls.keys.end()
+        scheduler.commits.add(replies, effects.held.values())
+        turn.effects = None
+
+    def _note_answered(self, number: int) -> None:
+        pending = self._scheduler.timers.own_route.pending
+        if len(self.answered) > 2 * len(pending) + _ANSWERED_MIN:
+            self.answered &= pending.keys()
+        self.answered.add(number)
+
+    def _report_errors(self, turn: Turn) -> None:
+        for _client, _number, result, _special in turn.replies[:1]:
+            if result[0] == outcome.ERROR:
+                is_timer = turn.name in (FIRE, END)
+                what = (
+                    "will try its timer again"
+                    if is_timer
+                    else "has failed in a call of its last run"
+                )
+                label = self._scheduler.activations.label(turn.key.packed)
+                print(f"{label} {what}: {decode_exception(result[1:])}", file=sys.stderr)
+                if is_timer:
+                    self._scheduler.timers.retry(turn)
