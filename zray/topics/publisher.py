@@ -299,7 +299,9 @@ class Publisher(Library):
             if self._queue:  # Sending the queue wakes no waiter.
                 receiver.wait_until(lambda: not self._queue, min(_STEP_S, left_s or _STEP_S))
             else:
-                receiver.wait_until(partial(_is_answered, self._oldest_and_newest(topic)), left_s)
+                deliveries = self._oldest_and_newest(topic)
+                numbers = [number for _subscription, number in deliveries]
+                receiver.wait_until(partial(_is_answered, deliveries), left_s, keys=numbers)
         return True
 
     def _oldest_and_newest(self, topic: Subscriptions) -> list[tuple[Subscription, int]]:
