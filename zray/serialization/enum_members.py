@@ -12,7 +12,7 @@ from . import bindings
 from .snapshots import is_by_reference
 
 
-def reduce_in_message(member: Enum) -> Any:
+def reduce_in_message(member: Any) -> Any:
     """Reduce a member by name if its class may be rebound, or if a journal may keep the message."""
     if bindings.active is None and is_by_reference(type(member)):
         return None
