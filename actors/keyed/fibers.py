@@ -164,7 +164,8 @@ class Fibers:
     @calls_user_code
     def drive(self, awaitable: Awaitable[Any]) -> Any:
         """Do as `await` does, in the synchronous code of a task's fiber."""
-        steps, error = awaitable.__await__(), None
+        steps: Any = awaitable if hasattr(awaitable, "send") else awaitable.__await__()
+        error = None
         try:
             while True:
                 error = self._main.switch(steps.send(None) if error is None else steps.throw(error))
