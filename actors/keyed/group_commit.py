@@ -14,8 +14,10 @@ from ..replay.deduplication import Reply
 if TYPE_CHECKING:
     from .scheduler import Scheduler
 
-_GROUP_MAX = 128
-_QUICK_S, _PEAK_DECAY = 0.0002, 0.9
+_GROUP_MAX = 256
+_QUICK_S, _PEAK_DECAY = 0.0002, 0.5
+_DELAY_S_MAX = 0.01
+"""The longest time for which later turns delay a commit, if they take as long as before."""
 _IDLE_S = 0.05
 
 
@@ -28,6 +30,7 @@ class GroupCommit:
         self.count = 0
         """The number of changes. Each takes one sequence number of the journal."""
         self._calls: list[HeldCall] = []
+        self._quick_s, self._delayed_s = _QUICK_S, 0.0
         self._peak_s: dict[str | bytes, float] = {}
 
     def add(self, replies: list[Reply], calls: Iterable[HeldCall] = ()) -> None:
@@ -40,13 +43,14 @@ class GroupCommit:
         self._calls += calls
 
     def before_run(self, method: str | bytes) -> None:
-        """Commit before a method's code runs, unless that is known to be quick."""
-        if self.count >= _GROUP_MAX or self._peak_s.get(method, 1.0) > _QUICK_S:
+        """Commit before a method runs, unless that is known to take less time than a commit."""
+        is_due = self.count >= _GROUP_MAX or self._delayed_s > _DELAY_S_MAX
+        if is_due or self._peak_s.get(method, 1.0) > self._quick_s:
             self.commit()
-            self._context.flush_if_due(more=True)
-            self._runtime.timers.arm()
+            self._runtime.sender.flush()
 
     def after_run(self, method: str | bytes, took_s: float) -> None:
+        self._delayed_s += took_s
         peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
         if not peak_s and len(self._peak_s) > _GROUP_MAX:  # Each call may have a name of its own.
             self._peak_s.clear()
@@ -62,7 +66,10 @@ class GroupCommit:
             self.release(each for each in calls if not each.route.is_journaled)
             self._runtime.sender.flush()
         log.replies.trim_sent()
+        started_at = time.monotonic()
         parts.checkpointer.write()
+        self._quick_s = min(_QUICK_S + time.monotonic() - started_at, _DELAY_S_MAX)
+        self._delayed_s = 0.0
         self._scheduler.random.on_checkpoint(parts.checkpointer.rng.last)
         log.journal.cells[RUNNING] = log.completed
         if parts.output_commit is not None and (calls or has_output):

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import inspect
 import pickle
-import time
 from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -35,6 +34,7 @@ from ..replay import rng_state
 from ..replay.attempts import call_id_of
 from ..replay.components import Components
 from ..replay.idempotency_keys import key_bytes_of, split_key
+from ..replay.recorded_clocks import monotonic as _now
 from .activations import Activations
 from .fibers import Fibers
 from .group_commit import GroupCommit
@@ -51,13 +51,12 @@ if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
     from .shard import Shard
 
-_SLICE_S, _STARTING_MAX = 0.005, 128
+_SLICE_S, _STARTING_MAX = 0.01, 128
 _CONGESTED_S = 0.01
 _HOLES_S = 3600.0
 _UPGRADE_WAIT_S = 10.0
 """An upgrade waits this long for the running turns. The new code then runs those again."""
 _HOOKS = ("__init__", "__zray_start__", "__ray_shutdown__")
-_now = time.monotonic
 
 
 def _is_async(cls: type) -> bool:
@@ -191,7 +190,7 @@ class Scheduler:
             if ready:
                 self._start(ready.popitem(last=False)[0], now)
         self.is_running = False
-        if mailbox.is_closed or self.starting:
+        if mailbox.is_closed or self.starting or (ready and not self._upgrades):
             return
         self.commits.commit()
         self.runner.blame(None)

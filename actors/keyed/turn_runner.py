@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -27,6 +26,7 @@ from .. import current_task
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..replay.idempotency_keys import key_bytes_of
+from ..replay.recorded_clocks import monotonic as _now
 from .open_calls import open_row
 from .timers import END, FIRE
 from .turn import RESTARTS, Turn
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from .scheduler import Scheduler
     from .stored_refs import Ref
 
-_now = time.monotonic
 _ANSWERED_MIN = 64
 
 

@@ -18,6 +18,8 @@ from typing import Any
 
 from zray.host.stdlib_patches import CLOCKS, patch
 
+monotonic = time.monotonic
+"""The unpatched clock, for the modules that are imported after install()."""
 _UNRECORDED_MODULES = ("zray.", "asyncio.")
 """Modules that read clocks for their timeouts, which differ in a replay. They are not recorded."""
 ReadDeterminant = Callable[[str, Callable[[], Any]], Any]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import time
@@ -52,7 +53,7 @@ DBOS.destroy()
 
 def measure(bench: Bench) -> list[Curve]:
     with started_node(bench):
-        return [_calls(bench), _interactions(bench), *_keys(bench)]
+        return [_calls(bench), _interactions(bench), _key_calls(bench), *_keys(bench)]
 
 
 def _calls(bench: Bench) -> Curve:
@@ -140,6 +141,59 @@ def _interactions(bench: Bench) -> Curve:
 
 def _waiting_for(method: Any) -> Callable[[], Any]:
     return lambda: zray.get(method.remote())
+
+
+def _key_calls(bench: Bench) -> Curve:
+    class Counter:
+        def __init__(self, _key: object = None) -> None:
+            self.total = 0
+
+        def add(self, number: int) -> int:
+            self.total += number
+            return self.total
+
+        def remind(self) -> None:
+            self.timer = zray.get_runtime_context().current_actor.add.options(after=1e6).remote(1)
+
+    class Sleeper(Counter):
+        async def sleep(self) -> None:
+            await asyncio.sleep(0.1)
+
+    options: dict[str, Any] = {"durable": str(bench.folder / "key calls")}
+    single = zray.remote(Counter).options(recovery="state", name="single", **options).remote()
+    classes = {"idle": Counter, "reminded": Counter, "sleepers": Sleeper}
+    keyed = [zray.KeyedActors(cls, name=name, shards=1, **options) for name, cls in classes.items()]
+    idle, reminded, sleepers = keyed
+    timers = 1000 if bench.quick else 100_000
+    for first in range(0, timers, 1000):
+        zray.get([reminded[key].remind.remote() for key in range(first, first + 1000)])
+
+    def pipelined_us(actor: Any) -> float:
+        return measuring.elapsed_s(partial(_add, actor, CALLS)) / CALLS * 1e6
+
+    def synchronous_us(actor: Any) -> float:
+        return measuring.latency(partial(_add, actor, 1), 0.3).p50_us
+
+    def sleep_us(count: int) -> float:
+        calls = (sleepers[key].sleep.remote() for key in range(count))
+        return measuring.elapsed_s(lambda: zray.get([*calls])) * 1e6
+
+    comparisons: list[tuple[str, str, Callable[[Any], float], Any, Any]] = [
+        ("a pipelined call", 'a single `"state"` actor', pipelined_us, idle["a"], single),
+        ("a synchronous call", 'a single `"state"` actor', synchronous_us, idle["a"], single),
+        (f"the same beside {timers:,} timers", "none", synchronous_us, reminded["a"], idle["a"]),
+        ("1,000 keys await 100 ms each", "one key", sleep_us, 1000, 1),
+    ]
+    note = "One durable shard. Medians of alternating rounds."
+    curve = Curve("key-calls", "Calls to keys", note=note)
+    for what, baseline, time_us, *subjects in comparisons:
+        rounds = [[*map(time_us, subjects)] for _ in range(1 if bench.quick else 7)]
+        took_us, raw_us = (measuring.median([*each]) for each in zip(*rounds, strict=True))
+        row = {"what": what, "µs": took_us, "baseline": baseline, "baseline µs": raw_us}
+        curve.add({**row, "ratio": took_us / raw_us})
+    for each in keyed:
+        each.close()
+    return curve
 
 
 def _keys(bench: Bench) -> list[Curve]:

@@ -20,7 +20,7 @@ ACTIVE_MAX = 2048
 
 
 def get(refs):
-    return zray.get(refs, timeout=20)
+    return zray.get(refs, timeout=60)
 
 
 def me():

@@ -136,6 +136,38 @@ DURABLE = (
         "tests/cluster/test_upgrade.py::test_state_queued_calls_and_handles_carry_over",
     ),
     Fault(
+        "keys: a checkpoint counts a waiting call as finished",
+        "actors/keyed/scheduler.py",
+        "self.open_calls.record_holes()",
+        "pass",
+        "tests/cluster/test_key_turns.py::"
+        "test_waiting_keys_block_no_others_and_keep_their_own_order_through_a_crash",
+    ),
+    Fault(
+        "keys: a call leaves before its sender commits",
+        "actors/keyed/turn_hooks.py",
+        "None if turn is None else turn.own_effects().held",
+        "None",
+        "tests/cluster/test_key_turns.py::"
+        "test_state_timers_and_unawaited_calls_commit_together_or_not_at_all",
+    ),
+    Fault(
+        "keys: a call that has sent is not finished in the next run",
+        "actors/keyed/turn_hooks.py",
+        "scheduler.open_calls.open(turn)",
+        "pass",
+        "tests/cluster/test_key_turns.py::"
+        "test_an_interrupted_call_finishes_with_the_values_that_it_has_sent",
+    ),
+    Fault(
+        "keys: a deleted key keeps its timers",
+        "actors/keyed/activations.py",
+        "self._scheduler.timers.delete_all(key)",
+        "pass",
+        "tests/cluster/test_key_turns.py::"
+        "test_timers_outlive_eviction_and_resume_and_end_with_their_key",
+    ),
+    Fault(
         "durable: a shard drops changed states without storing them",
         "actors/keyed/shard.py",
         "self._database.commit(self._rows)",
