@@ -63,6 +63,7 @@ from zray.protocol.roles import Role
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
 from .failover import object_recovery
+from .state_api.journal_backup import ShardSnapshots
 from .failover.disk_jobs import DiskJobs
 from .failover.journaled_names import JournaledNames
 from .failover.lost_jobs import LostJobs
@@ -257,6 +258,7 @@ class Node:
         self.shared_tables: SharedTables = StandaloneTables(self)
         """join() replaces these tables with those of the GCS."""
         self.replica_syncs = DiskJobs(self.loop)
+        self.shard_snapshots = ShardSnapshots(self.loop)
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self)
         self.lost_jobs = LostJobs(self, io.restart_jobs)
@@ -645,6 +647,7 @@ class Node:
             self.output_log.close()
         self.driver_exits.close()
         self.replica_syncs.close()
+        self.shard_snapshots.close()
         self.revival.close()
         self.local_tables.close(self.clock())
         if self.cluster is not None:

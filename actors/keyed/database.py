@@ -2,7 +2,8 @@
 
 The journal is the commit point. Each checkpoint names a generation of this file with the checksum
 of its pages (zray/store/lmdb_pages.py), and an open goes back to exactly that generation. LMDB
-keeps only one earlier generation, so a synced checkpoint must lie between any two commits.
+keeps only one earlier generation, so a synced checkpoint must lie between any two commits. A
+replica must have that checkpoint too (zray/store/journal_copy.py).
 
 In format 2, the first byte of a row's key gives its kind:
 
@@ -26,6 +27,7 @@ replaces it atomically. A kill during that migration only makes the next open re
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -136,7 +138,8 @@ class StateDatabase:
         """Write rows as the next generation. A value of None deletes its row."""
         try:
             version = self._verified_version()
-            _commit(self._environment, rows)
+            with self._pages.locked(fcntl.LOCK_SH):
+                _commit(self._environment, rows)
             self.anchor.version = self._pages.version_after(version)
             self._last_change = self._pages.last_change()
         except _FAILURES as error:

@@ -33,6 +33,7 @@ from .durability import Durability
 from .fencing import FencingToken
 from .object_archive import Ref
 from .outgoing_calls import OutgoingCalls
+from .output_commit import OutputCommit
 from .pending_refs import PendingSubmissions, Row
 from .rng_state import RngChanges
 from .timer_table import TimerTable
@@ -106,10 +107,11 @@ class Checkpointer:
         outgoing: OutgoingCalls,
         timers: TimerTable,
         durability: Durability | None,
+        output_commit: OutputCommit | None,
     ) -> None:
         self._runtime, self._instance, self._log = runtime, instance, log
         self._deduplicator, self._outgoing, self._durability = deduplicator, outgoing, durability
-        self._timers = timers
+        self._timers, self._output_commit = timers, output_commit
         self.fencing = FencingToken(instance, log.journal, durability)
         self.pending = PendingSubmissions(runtime)
         self.policy = CheckpointPolicy(instance, log)
@@ -185,10 +187,17 @@ class Checkpointer:
         if after is not None:
             self._run_hook(after)
 
+    def _sync_copies(self) -> None:
+        """Wait until the disk and the replica have the journal, if the actor has those."""
+        if self._durability is not None:
+            self._durability.sync()
+        if self._output_commit is not None:
+            self._output_commit.await_journal(self._log.journal)
+
     def _run_hook(self, after: Callable[..., None]) -> None:
         durability = self._durability
         try:
-            after(self._instance.value, durability.sync if durability else lambda: None)
+            after(self._instance.value, self._sync_copies)
         except errors.DurabilityError as error:
             if durability is not None:
                 durability.abort(str(error))

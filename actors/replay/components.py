@@ -13,7 +13,7 @@ from zray import errors
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
 from zray.protocol.specs import DurableSpec
 from zray.serialization import earlier_run
-from zray.store.journal import Journal, is_partial, journal_exists, journal_path
+from zray.store.journal import DATABASE_SUFFIX, Journal, is_partial, journal_exists, journal_path
 from zray.store.journal_reader import DatabaseAnchor
 
 from .. import current_task
@@ -91,7 +91,7 @@ class Components:
             lambda: is_actor_thread() and current_task.current() is instance.running,
         )
         self.checkpointer = checkpointer = Checkpointer(
-            runtime, instance, log, deduplicator, outgoing, self.timers, self.durability
+            runtime, instance, log, deduplicator, outgoing, self.timers, self.durability, commit
         )
         self.determinants = DeterminantLog(log, checkpointer, attempts)
         self.recorder = recorder = InteractionLog(
@@ -159,7 +159,8 @@ def _open_journal(
     connection, details = context.runtime.connection, instance.details
     directory = connection.welcome.get("journal_directory") or connection.directory
     path = journal_path(directory, instance.actor)
-    while is_partial(path):  # The node has no space for the rest of the replica.
+    while is_partial(path) or is_partial(path + DATABASE_SUFFIX):
+        # The node has no space for the rest of the replica.
         wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
     if spec := details.get("durable"):
         durability = Durability(context, instance, DurableSpec(*spec), path)

@@ -6,7 +6,8 @@ actor runs on its owner node. Replication also starts at the owner node's reques
 (journal_copies.py), and starts over whenever the replica's node changes.
 
 One part of a journal is in flight at a time, and whatever is appended meanwhile goes with the next
-part. A part that the receiver cannot write to disk is sent again.
+part. A part that the receiver cannot write to disk is sent again. The parts of a shard include its
+key database (zray/store/journal_copy.py).
 
 The replica of a durable journal is synced before it is acknowledged. The owner node also delays an
 acknowledgement until the journal catalog lists the nodes that have the part
@@ -20,6 +21,7 @@ import errno
 import os
 import re
 import shutil
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -33,35 +35,47 @@ from zray.protocol.packing import unpackb
 from zray.store.durable_journal import mark_synced, stage_durable_part, sync_replica
 from zray.store.journal import (
     DURABLE_MAGICS,
+    DamagedFileError,
     DamagedJournalError,
     is_partial,
     journal_path,
     read_journal,
 )
-from zray.store.journal_files import JournalPart, drop_partial, read_part, read_progress, write_part
+from zray.store.journal_copy import CopyCursor
+from zray.store.journal_files import JournalPart, drop_partial, install, sync_database, read_progress, write_part
 from zray.store.journal_reader import PINNED_OBJECTS
+
+from .manager import Actor, Start
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
 
 
 _PART_BYTES = 1 << 20
+_BURST_PARTS, _BURST_PAUSE_S = 4, 0.002
+"""A transfer lets the event loop run after this many parts."""
 _NOT_PLACED_HERE = "that node does not know that the actor runs here"
 _SYNC_FAILED = "syncing the copy has failed"
 _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
 
 
+class _Transfer(Struct):
+    """A journal on its way to the node where its actor restarts."""
+
+    node: NodeId
+    parts: Iterator[JournalPart]
+    delayed: tuple[int, ProcessId | None] | None = None
+    """The incarnation and the worker of the Start command that waits for the last part."""
+
+
 class _Replica(Struct):
+    cursor: CopyCursor
     worker: ProcessId = b""
     """The worker that waits for acknowledgements, or b"" if none has sent JOURNALED."""
     node: NodeId = b""
     """The node that has the replica. If it changes, replication starts again from the beginning."""
-    file: int = 0
-    end: int = 0
     is_dirty: bool = True
-    in_flight: bool = False
-    is_last_part: bool = False
-    """The part in flight completes the replica."""
+    in_flight: JournalPart | None = None
     is_complete: bool = False
     """The node has acknowledged a complete replica, which covers every released reply."""
     progress: tuple[int, int] = (0, 0)
@@ -69,7 +83,7 @@ class _Replica(Struct):
     request: int = 0
     """All objects that the worker has named up to this request are on two nodes."""
     error: str = ""
-    """The reason why the replica node could not write the last part."""
+    """The reason why the replica node lacks the last part."""
 
 
 class JournalReplication:
@@ -79,6 +93,8 @@ class JournalReplication:
         self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
         self._node_id, self._directory = cluster.node.node_id, cluster.node.journal_directory
         self._replicas: dict[ActorId, _Replica] = {}
+        self._transfers: dict[ActorId, _Transfer] = {}
+        self._sync_directory = partial(sync_directory, self._directory)
         self._unacknowledged: dict[ActorId, tuple[NodeId, JournalPart]] = {}
         """The received parts whose acknowledgement waits for the disk or the catalog."""
         self._unwritten: dict[ActorId, tuple[int, str]] = {}
@@ -107,8 +123,11 @@ class JournalReplication:
     def start(self, actor: ActorId) -> None:
         """Keep a replica of a journal, although no reply waits for it."""
         if actor not in self._replicas and not is_partial(journal_path(self._directory, actor)):
-            self._replicas[actor] = replica = _Replica()
+            self._replicas[actor] = replica = _Replica(self._new_cursor(actor))
             self._send_next_part(actor, replica)
+
+    def _new_cursor(self, actor: ActorId) -> CopyCursor:
+        return CopyCursor(journal_path(self._directory, actor), _PART_BYTES)
 
     def stop(self, actor: ActorId) -> None:
         """Stop replicating a journal whose primary copy is no longer on this node."""
@@ -126,7 +145,8 @@ class JournalReplication:
 
     def on_journaled(self, worker: ProcessId, actor: ActorId) -> None:
         """Handle JOURNALED: replicate the new part of a journal."""
-        replica = self._replicas.setdefault(actor, _Replica())
+        if (replica := self._replicas.get(actor)) is None:
+            replica = self._replicas[actor] = _Replica(self._new_cursor(actor))
         replica.worker, replica.is_dirty = worker, True
         self._send_next_part(actor, replica)
 
@@ -141,8 +161,9 @@ class JournalReplication:
     def _send_next_part(self, actor: ActorId, replica: _Replica) -> None:
         replica_node = self._replica_node(actor)
         if replica_node is not None and replica_node != replica.node:
-            replica.node, replica.file, replica.end = replica_node, 0, 0
-            replica.in_flight, replica.is_dirty, replica.is_complete = False, True, False
+            replica.node = replica_node
+            replica.cursor.rewind()
+            replica.in_flight, replica.is_dirty, replica.is_complete = None, True, False
         if replica.in_flight or not replica.is_dirty or replica_node == b"":
             return
         path = journal_path(self._directory, actor)
@@ -154,14 +175,17 @@ class JournalReplication:
                     actor, self._node_id
                 )  # The actor needs no second copy.
                 return
-            part = read_part(path, replica.file, replica.end, _PART_BYTES)
+            part = replica.cursor.read()
         except FileNotFoundError:
             del self._replicas[actor]  # The actor has ended.
             return
-        replica.is_dirty, replica.is_last_part = not part.page, bool(part.page)
-        replica.in_flight = self._send(replica_node, peer_messages.JournalPart, actor, part)
-        # If the node is unreachable, retry later.
-        replica.is_dirty = replica.is_dirty or not replica.in_flight
+        except DamagedFileError as error:
+            replica.error = str(error)  # The replica keeps its last commit, and tick() retries.
+            return
+        # If the node is unreachable, tick() retries.
+        if self._send(replica_node, peer_messages.JournalPart, actor, part):
+            # The journal may have grown while a commit has waited for its pages.
+            replica.in_flight, replica.is_dirty = part, not part.page or bool(part.change)
 
     def _commit(
         self, actor: ActorId, replica: _Replica, nodes: list[NodeId], done: int, begun: int
@@ -211,7 +235,8 @@ class JournalReplication:
     def _send(
         self, node: NodeId, kind: type[peer_messages.JournalData], actor: ActorId, part: JournalPart
     ) -> bool:
-        message = kind(actor, part.file, part.is_first, part.begin, part.done, part.started)
+        place = (part.file, part.is_first, part.begin)
+        message = kind(actor, *place, part.done, part.started, int(part.change), part.numbers)
         return self._members.send(node, message, (part.data, part.page))
 
     def on_ack(self, replica_node: NodeId, ack: peer_messages.JournalPartAck) -> None:
@@ -221,14 +246,18 @@ class JournalReplication:
         replica = self._replicas.get(actor)
         if replica is None or replica.node != replica_node:
             return
-        replica.file, replica.end, replica.in_flight, replica.error = ack.file, ack.end, False, ""
-        if replica.is_last_part and not replica.is_complete:
+        part = replica.in_flight
+        if part is None or ack != _ack_of(actor, part):
+            return  # Replication has started over since that part.
+        replica.cursor.advance(part)
+        replica.in_flight, replica.error = None, ""
+        if part.page and not replica.is_complete:
             replica.is_complete = True
             self._cluster.actor_failover.on_journal_replicated(actor, self._node_id)
             if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
                 with contextlib.suppress(OSError, DamagedJournalError):
                     self._node.objects.replication.replicate(self.objects_of(actor))
-        if replica.is_last_part:
+        if part.page:
             self._commit(actor, replica, [self._node_id, replica_node], ack.done, ack.started)
         self._send_next_part(actor, replica)
 
@@ -240,9 +269,9 @@ class JournalReplication:
         actor, reason = message.actor, message.reason
         replica = self._replicas.get(actor)
         if replica is not None and replica.node == peer:
-            replica.in_flight, replica.is_dirty, replica.error = False, True, reason
+            replica.in_flight, replica.is_dirty, replica.error = None, True, reason
             if reason.startswith(_SYNC_FAILED):
-                replica.file = 0  # Any unsynced part may be lost, so replication starts over.
+                replica.cursor.rewind()  # Any unsynced part may be lost.
             is_from_owner = (
                 reason == _NOT_PLACED_HERE and peer == self._cluster.successors.owner_node_of(actor)
             )
@@ -262,8 +291,8 @@ class JournalReplication:
                 del self._unacknowledged[actor]
         for actor, replica in list(self._replicas.items()):
             if replica.node == replica_node:
-                replica.in_flight, replica.is_dirty, replica.file = False, True, 0
-                replica.is_complete = False
+                replica.in_flight, replica.is_dirty, replica.is_complete = None, True, False
+                replica.cursor.rewind()
                 self._send_next_part(actor, replica)
 
     def stored(self) -> list[ActorId]:
@@ -309,11 +338,10 @@ class JournalReplication:
             return
         path = journal_path(self._directory, actor)
         self._unacknowledged[actor] = executing_node, part
+        if part.page.startswith(DURABLE_MAGICS):
+            self._node.loop.spawn(self._sync(actor, part))
+            return
         try:
-            if part.page.startswith(DURABLE_MAGICS):
-                staged = stage_durable_part(path, part)
-                self._node.loop.spawn(self._sync(actor, part, staged))
-                return
             write_part(path, part)
         except OSError as error:  # The file's length is unchanged, so the part can be resent.
             del self._unacknowledged[actor]
@@ -338,21 +366,31 @@ class JournalReplication:
             return b""
         return source
 
-    async def _sync(self, actor: ActorId, part: JournalPart, staged: str) -> None:
-        """Sync a part and acknowledge it. A new replica first replaces the old one, durably."""
+    async def _sync(self, actor: ActorId, part: JournalPart) -> None:
+        """Write, sync and acknowledge a commit. A new replica first replaces the old one."""
         path, disk = journal_path(self._directory, actor), self._node.replica_syncs
+        failure = f"{_SYNC_FAILED}: "
         try:
+            if part.change:
+                await disk.run(partial(sync_database, path, part, self._sync_directory))
+                if not self._source_of(actor, part):
+                    return
+            try:
+                staged = stage_durable_part(path, part)
+            except OSError:
+                failure = ""  # The earlier parts are intact, so this one can be resent.
+                raise
             await disk.run(partial(sync_replica, staged))
             if not self._source_of(actor, part):
                 return
-            mark_synced(staged, part.begin + len(part.data))
+            mark_synced(staged, part.end)
             if staged != path:
-                os.replace(staged, path)
-                await disk.run(partial(sync_directory, self._directory))
+                install(path, staged, part, self._sync_directory)
+                await disk.run(self._sync_directory)
         except OSError as error:
             if source := self._source_of(actor, part):
                 del self._unacknowledged[actor]
-                self._refuse(source, actor, f"{_SYNC_FAILED}: {error}")
+                self._refuse(source, actor, f"{failure}{error}")
             return
         if self._source_of(actor, part):
             self._on_stored(actor, part)
@@ -361,8 +399,7 @@ class JournalReplication:
         def acknowledge() -> None:
             if self._source_of(actor, part):
                 del self._unacknowledged[actor]
-                progress = (part.file, part.begin + len(part.data), part.done, part.started)
-                self._members.send(source, peer_messages.JournalPartAck(actor, *progress))
+                self._members.send(source, _ack_of(actor, part))
 
         source, _part = self._unacknowledged[actor]
         if part.page:
@@ -383,16 +420,47 @@ class JournalReplication:
         If there is no replica, no reply of an earlier incarnation was released, so the actor starts
         fresh. The caller checks that (Actor.has_journal).
         """
-        file, end, path = 0, 0, journal_path(self._directory, actor)
+        path, previous = journal_path(self._directory, actor), self._transfers.pop(actor, None)
         self._unacknowledged.pop(actor, None)
         if executing_node == self._node_id:
             drop_partial(path)  # The node that was to complete the copy is dead.
-        while executing_node != self._node_id and os.path.exists(path):
-            part = read_part(path, file, end, _PART_BYTES)
-            self._send(executing_node, peer_messages.JournalRestore, actor, part)
-            file, end = part.file, part.begin + len(part.data)
-            if part.page:
-                return
+        elif os.path.exists(path):
+            transfer = _Transfer(executing_node, iter(self._new_cursor(actor)))
+            if previous is not None and previous.node == executing_node:
+                transfer.delayed = previous.delayed
+            self._transfers[actor] = transfer
+            self._node.loop.spawn(self._run_transfer(actor, transfer))
+
+    def delays_start(self, actor: Actor) -> bool:
+        """Return whether a transfer is in progress. It repeats the Start command at its end."""
+        transfer = self._transfers.get(actor.actor)
+        if transfer is not None:
+            transfer.delayed = actor.incarnation, actor.worker
+        return transfer is not None
+
+    async def _run_transfer(self, actor_id: ActorId, transfer: _Transfer) -> None:
+        manager = self._node.actor_manager
+        try:
+            for count, part in enumerate(transfer.parts, 1):
+                self._send(transfer.node, peer_messages.JournalRestore, actor_id, part)
+                is_paused = count % _BURST_PARTS == 0 and not part.page
+                while is_paused:
+                    await self._node.loop.sleep(_BURST_PAUSE_S)
+                    member = self._members.get(transfer.node)
+                    is_current = self._transfers.get(actor_id) is transfer
+                    if member is None or not is_current or actor_id not in manager.actors:
+                        return
+                    is_paused = self._members.is_congested(member.link)
+        except (OSError, DamagedFileError) as error:
+            reason = f"its journal can't be sent to another node: {error}"
+            manager.kill(actor_id, reason, no_restart=True, lost=True)
+        else:
+            actor = manager.actors.get(actor_id)
+            if actor is not None and transfer.delayed == (actor.incarnation, actor.worker):
+                manager.commands.append(Start(actor_id))
+        finally:
+            if self._transfers.get(actor_id) is transfer:
+                del self._transfers[actor_id]
 
     def on_transferred_part(
         self, owner_node: NodeId, message: peer_messages.JournalRestore, *payloads: Payload
@@ -409,7 +477,7 @@ class JournalReplication:
         try:
             _restore_part(journal_path(self._directory, actor), part)
         except OSError as error:
-            self._unwritten[actor] = part.begin + len(part.data), str(error)
+            self._unwritten[actor] = part.end, str(error)
         else:
             if part.page:
                 self._members.send(owner_node, peer_messages.JournalRestored(actor))
@@ -420,16 +488,25 @@ class JournalReplication:
 
 def _part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:
     place = (message.file, message.is_first, message.start)
-    return JournalPart(*place, bytes(data), bytes(page), message.done, message.started)
+    rest = (message.done, message.started, message.change, message.numbers)
+    return JournalPart(*place, bytes(data), bytes(page), *rest)
+
+
+def _ack_of(actor: ActorId, part: JournalPart) -> peer_messages.JournalPartAck:
+    return peer_messages.JournalPartAck(actor, part.file, part.end, part.done, part.started)
 
 
 def _restore_part(path: str, part: JournalPart) -> None:
     """Write a part of a journal for a restart. The worker syncs the journal when it opens it."""
+    sync = partial(sync_directory, os.path.dirname(path))
     if not part.page.startswith(DURABLE_MAGICS):
         write_part(path, part)
+        if part.numbers:  # One sync of a whole database would block the event loop for too long.
+            sync_database(path, part, sync)
         return
+    sync_database(path, part, sync)
     staged = stage_durable_part(path, part)
     if os.path.exists(path):
         sync_replica(staged)  # The catalog may count on the copy that this one replaces.
-    mark_synced(staged, part.begin + len(part.data))
-    os.replace(staged, path)
+    mark_synced(staged, part.end)
+    install(path, staged, part, sync)

@@ -202,6 +202,8 @@ class Revival:
         The replies of an actor without a replica do not pass through the node, so its directory is
         recorded before it starts.
         """
+        if (cluster := self._node.cluster) is not None and cluster.journals.delays_start(actor):
+            return False
         if actor.survives_node or actor.actor not in self._sets:
             return True
         node, holder = self._node, self.present().get(actor.journal_node)

@@ -19,6 +19,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,7 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import unpackb
 from zray.store.durable_journal import stage_durable_part, sync_replica
-from zray.store.journal_files import JournalPart, stage_part
+from zray.store.journal_files import JournalPart, install, stage_part, sync_database
 
 from ..raft.configuration import Configuration
 from ..raft.log import HardState
@@ -215,9 +216,11 @@ def restore_journals(node_directory: str, parts: Iterable[bytes], rows: list[Row
         if not part.page:
             stage_part(store.path(actor), part)
             continue
+        sync = partial(sync_directory, store.directory)
+        sync_database(store.path(actor), part, sync)
         staged = stage_durable_part(store.path(actor), part)
         sync_replica(staged)
-        os.replace(staged, store.path(actor))
+        install(store.path(actor), staged, part, sync)
         state = ENDED if record.state == ENDED else LOST
         records[record.key] = record._replace(
             actor=actor, previous=b"", state=state, holders=(store.holder,)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from typing import Annotated
 
 import typer
@@ -70,13 +71,14 @@ def _add_journal(client: AdminClient, backup_file: BackupFile, packed: bytes, no
     """Copy a journal from a node as replication does, and return the number of parts."""
     record = JournalRecord.unpack(packed)
     parts = file = end = 0
+    source = {"node": node, "key": record.key, "actor": record.actor, "token": os.urandom(16)}
     while True:
         fields = client.query(
-            "journal_part", node=node, key=record.key, actor=record.actor, file=file, end=end
+            "journal_part", **source, index=parts, file=file, end=end
         )
         backup_file.add(packb((BACKUP_PART, [packed, *fields])))
         part = JournalPart(*fields)
-        parts, file, end = parts + 1, part.file, part.begin + len(part.data)
+        parts, file, end = parts + 1, part.file, part.end
         if part.page:
             return parts
 

@@ -12,8 +12,8 @@ from typing import Self
 from zray.errors import GcsError
 from zray.host.fsync import sync_directory
 
-VERSION = 2
-"""Format 2 adds the parts with the journals of durable actors."""
+VERSION = 3
+"""Format 2 adds the journals of durable actors, and format 3 the key databases of shards."""
 _HEADER = struct.Struct("<10sH")
 _MAGIC = b"zraybackup"
 _LENGTH = struct.Struct("<Q")

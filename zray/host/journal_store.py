@@ -4,6 +4,7 @@ It is the node's directory, unless that has a link named "state" (state_director
 
     journals.id              The directory's random id, which outlives the node's id.
     ACTOR.journal            A journal (zray/store/journal.py).
+    ACTOR.journal.keys       The key database of a shard (actors/keyed/database.py).
     ACTOR.journal.manifest   Marks the journal as retained, and says how to revive its actor.
     ACTOR.journal.code       On a standalone node, the code that a durable actor needs to start.
 """
@@ -21,7 +22,8 @@ from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.packing import packb, unpackb
 from zray.store.durable_journal import DurableJournal, boot_id
-from zray.store.journal import MANIFEST_SUFFIX, journal_exists, journal_path, remove_journal
+from zray.store.journal import DATABASE_SUFFIX, staged_database_path, MANIFEST_SUFFIX, journal_exists, journal_path, remove_journal
+from zray.store.journal_copy import recover_staged_database
 from zray.store.journal_files import is_open
 
 _EXIT_WAIT_S = 3.0
@@ -29,7 +31,8 @@ _EXIT_WAIT_S = 3.0
 _POLL_S = 0.01
 ID_FILE = "journals.id"
 _CODE_SUFFIX = ".code"
-_LINKED_SUFFIXES = ("", _CODE_SUFFIX, ".keys")
+_LINKED_SUFFIXES = ("", _CODE_SUFFIX, DATABASE_SUFFIX)
+_STAGED_SUFFIX = staged_database_path("")
 
 
 def pack_manifest(manifest: Manifest) -> bytes:
@@ -60,6 +63,9 @@ class JournalStore:
         for name in sorted(os.listdir(self.directory)):
             if name.endswith(MANIFEST_SUFFIX):
                 self._load_manifest(os.path.join(self.directory, name))
+            elif name.endswith(_STAGED_SUFFIX):
+                journal = name.removesuffix(_STAGED_SUFFIX)
+                recover_staged_database(os.path.join(self.directory, journal))
 
     def _load_id(self) -> str:
         path = os.path.join(self.directory, ID_FILE)

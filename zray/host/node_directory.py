@@ -219,10 +219,16 @@ def stale_files(directory: str) -> list[str]:
         entry.path
         for entry in os.scandir(directory)
         if entry.name == "node.json"
-        or entry.name.endswith((".journal.new", ".journal.copy", ".journal.failed"))
-        or (entry.name.endswith(".journal") and not _is_retained(entry.path))
+        or entry.name.endswith((".journal.new", ".journal.copy", ".journal.failed", ".keys.new"))
+        or _is_unretained(entry.path)
         or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode)
     ]
+
+
+def _is_unretained(path: str) -> bool:
+    """Return whether a file is a journal that ends with its node, or the key database of one."""
+    journal = path.removesuffix(".copy").removesuffix(".keys")
+    return journal.endswith(".journal") and not _is_retained(journal)
 
 
 def _is_retained(journal: str) -> bool:

@@ -585,6 +585,10 @@ class JournalData(PeerMessage):
     start: Count
     done: Count
     started: Count
+    change: Count = 0
+    """A DatabaseChange, if the part has or commits pages of a shard's key database."""
+    numbers: list[Count] = []
+    """The numbers of those pages."""
 
 
 class ReplicateJournal(PeerMessage, tag=190):

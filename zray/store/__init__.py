@@ -11,6 +11,7 @@ This package provides access to the bytes. The node decides which process may us
     lmdb_pages.py           Checksums and reads the pages of a key database without LMDB.
     fallback_allocation.py  Extents on disk, for objects that do not fit into the segment.
     journal.py              The journal file of a recoverable actor.
+    journal_copy.py         Reads a journal and its key database as the parts of a copy.
     journal_files.py        The inspection and replication of journal files.
     journal_reader.py       The record types of a journal, and their parser.
     lease_table.py          The expiry times of actor leases, shared with the zygote.

@@ -94,7 +94,7 @@ def journal_path(directory: str, actor: ActorId) -> str:
 def remove_journal(directory: str, actor: ActorId) -> None:
     """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
-    keys = (path + DATABASE_SUFFIX, f"{path}{DATABASE_SUFFIX}.new")
+    keys = (path + DATABASE_SUFFIX, f"{path}{DATABASE_SUFFIX}.new", staged_database_path(path))
     for each in (path, _compacted_path(path), partial_path(path), *keys):
         with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
@@ -107,6 +107,11 @@ def _compacted_path(path: str) -> str:
 def partial_path(path: str) -> str:
     """Return the path at which a new replica is received (journal_files.py)."""
     return f"{path}.copy"
+
+
+def staged_database_path(path: str) -> str:
+    """Return the path at which the key database of a new replica is received."""
+    return partial_path(path + DATABASE_SUFFIX)
 
 
 def is_partial(path: str) -> bool:

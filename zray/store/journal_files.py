@@ -3,7 +3,8 @@
 read_part() returns the bytes that a replica lacks, while the worker keeps writing. The
 last part includes the first page, which commits the replica up to that point. Compaction changes
 the file id, and replication then starts over into a temporary file, so the previous complete
-replica remains usable until the new one replaces it.
+replica remains usable until the new one replaces it. journal_copy.py adds the parts with the
+pages of a shard's key database.
 """
 
 from __future__ import annotations
@@ -12,10 +13,15 @@ import contextlib
 import fcntl
 import os
 import struct
+from collections.abc import Callable
+from enum import IntEnum
 
 from msgspec import Struct
 
+from . import lmdb_pages
 from .journal import (
+    DATABASE_SUFFIX,
+    staged_database_path,
     DURABLE_MAGICS,
     END,
     FILE_ID,
@@ -46,8 +52,17 @@ def is_durable(path: str) -> bool:
 
 def drop_partial(path: str) -> None:
     """Delete an incomplete replica."""
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(partial_path(path))
+    for each in (staged_database_path(path), partial_path(path)):
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(each)
+
+
+class DatabaseChange(IntEnum):
+    """What a copy's next commit does to its key database."""
+
+    NONE = 0
+    UPDATE = 1
+    REPLACE = 2
 
 
 class JournalPart(Struct, frozen=True):
@@ -64,6 +79,13 @@ class JournalPart(Struct, frozen=True):
     """The number of finished calls according to that page."""
     started: int
     """The call that is running, or that ran last."""
+    change: int = DatabaseChange.NONE
+    numbers: list[int] = []
+    """If there are any, the data consists of these pages of the key database."""
+
+    @property
+    def end(self) -> int:
+        return self.begin + len(self.data)
 
 
 def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
@@ -75,20 +97,24 @@ def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
         nbytes_max: the maximum size of the part's data.
     """
     with open(path, "rb", buffering=0) as journal:
-        # Read the progress cells before the end offset, so that the range covers every finished
-        # call.
-        page = os.pread(journal.fileno(), PAGE_BYTES, 0)
-        bounds = os.pread(journal.fileno(), 16, 8 * START)
-        start, journal_end = struct.unpack("=QQ", bounds)
-        # The inode would not identify the file, because a replacement may reuse an earlier inode.
-        (file_id,) = struct.unpack_from("=Q", page, 8 * FILE_ID)
-        is_first = file_id != file
-        begin = max(start, PAGE_BYTES if is_first else end)
-        data = os.pread(journal.fileno(), min(nbytes_max, journal_end - begin), begin)
-        is_complete = begin + len(data) == journal_end
-        page = page[: 8 * START] + bounds + page[8 * END + 8 :] if is_complete else b""
-        started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
-        return JournalPart(file_id, is_first, begin, data, page, done, started)
+        return read_open_part(journal.fileno(), file, end, nbytes_max)
+
+
+def read_open_part(descriptor: int, file: int, end: int, nbytes_max: int) -> JournalPart:
+    # Read the progress cells before the end offset, so that the range covers every finished
+    # call.
+    page = os.pread(descriptor, PAGE_BYTES, 0)
+    bounds = os.pread(descriptor, 16, 8 * START)
+    start, journal_end = struct.unpack("=QQ", bounds)
+    # The inode would not identify the file, because a replacement may reuse an earlier inode.
+    (file_id,) = struct.unpack_from("=Q", page, 8 * FILE_ID)
+    is_first = file_id != file
+    begin = max(start, PAGE_BYTES if is_first else end)
+    data = os.pread(descriptor, min(nbytes_max, journal_end - begin), begin)
+    is_complete = begin + len(data) == journal_end
+    page = page[: 8 * START] + bounds + page[8 * END + 8 :] if is_complete else b""
+    started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
+    return JournalPart(file_id, is_first, begin, data, page, done, started)
 
 
 def read_progress(path: str) -> tuple[int, int]:
@@ -102,11 +128,58 @@ def write_part(path: str, part: JournalPart) -> None:
     """Add a part to a replica. A new replica replaces the old one only once it is complete."""
     written = stage_part(path, part)
     if written != path and part.page:
-        os.replace(written, path)
+        install(path, written, part, sync_directory=lambda: None)
+
+
+def install(path: str, staged: str, commit: JournalPart, sync_directory: Callable[[], None]) -> None:
+    """Replace a replica with a complete new one.
+
+    The journal's rename commits both files. After a crash, recover_staged_database() does the rest.
+    """
+    os.replace(staged, path)
+    if commit.change == DatabaseChange.REPLACE:
+        try:
+            sync_directory()
+        finally:
+            os.replace(staged_database_path(path), path + DATABASE_SUFFIX)
+
+
+def _database_of(path: str, part: JournalPart) -> str:
+    is_new = part.change == DatabaseChange.REPLACE
+    return staged_database_path(path) if is_new else path + DATABASE_SUFFIX
+
+
+def sync_database(path: str, part: JournalPart, sync_directory: Callable[[], None]) -> None:
+    """Sync the pages so far, which must precede the commit that names them (any thread)."""
+    if part.change:
+        with open(_database_of(path, part), "rb", buffering=0) as file:
+            os.fdatasync(file.fileno())
+    if part.page and part.change == DatabaseChange.REPLACE:
+        sync_directory()
+
+
+def _write_pages(path: str, part: JournalPart) -> str:
+    written, is_new = _database_of(path, part), part.change == DatabaseChange.REPLACE
+    flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if is_new and not part.begin else 0)
+    descriptor = os.open(written, flags, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)  # See PageFile.locked().
+        for number, page in lmdb_pages.split_pages(part.numbers, part.data):
+            write_at(descriptor, page, number * lmdb_pages.PAGE_BYTES)
+    except BlockingIOError:
+        raise OSError(f"a backup is reading {written}") from None
+    finally:
+        os.close(descriptor)
+    return written
 
 
 def stage_part(path: str, part: JournalPart) -> str:
     """Write a part, and return the file that has it: the replica, or a new one beside it."""
+    if part.numbers:
+        return _write_pages(path, part)
+    if part.is_first:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(staged_database_path(path))
     written = partial_path(path) if part.is_first or is_partial(path) else path
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if part.is_first else 0)
     descriptor = os.open(written, flags, 0o600)

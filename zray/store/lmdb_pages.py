@@ -15,10 +15,11 @@ cause SIGBUS.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import mmap
 import os
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import NamedTuple
 from zlib import crc32
 
@@ -145,11 +146,16 @@ class PageFile:
     def version_after(self, version: DatabaseVersion) -> DatabaseVersion:
         """Compute the version of the commit after `version`, from the pages that it has changed."""
         old, new = self.meta_of(version.generation), self.latest()
+        written, freed = self._changes(old, new)
+        added = crc32(new.data) + self._checksum(written)
+        removed = crc32(old.data) + self._checksum(freed)
+        return DatabaseVersion(new.generation, version.checksum + added - removed, new.rows)
+
+    def _changes(self, old: Meta, new: Meta) -> tuple[set[int], set[int]]:
+        """Return the pages that one commit has written, and those that it has freed."""
         was_free, is_free = self._free_pages(old), self._free_pages(new)
         was_free.update(range(old.last_page + 1, new.last_page + 1))
-        added = crc32(new.data) + self._checksum(was_free - is_free)
-        removed = crc32(old.data) + self._checksum(is_free - was_free)
-        return DatabaseVersion(new.generation, version.checksum + added - removed, new.rows)
+        return was_free - is_free, is_free - was_free
 
     def _checksum(self, pages: Iterable[int]) -> int:
         descriptor = self._descriptor
@@ -164,6 +170,34 @@ class PageFile:
                 words = memoryview(value).cast("Q")
                 free.update(words[1 : 1 + words[0]])
         return free
+
+    # -- Copies ----------------------------------------------------------------------------------
+
+    def pages_between(self, old: DatabaseVersion, new: DatabaseVersion) -> list[int]:
+        """Return the pages that turn one version into the next, or [] if the file lacks either."""
+        with contextlib.suppress(DamagedFileError):
+            if self.version_after(old) == new:
+                metas = self.meta_of(old.generation), self.meta_of(new.generation)
+                written, _freed = self._changes(*metas)
+                return [*sorted(written), new.generation % _META_PAGES]
+        return []
+
+    def read_pages(self, version: DatabaseVersion, numbers: Iterable[int]) -> bytes:
+        """Return pages of a version, while another process may commit."""
+        pages = [os.pread(self._descriptor, PAGE_BYTES, at * PAGE_BYTES) for at in numbers]
+        self.meta_of(version.generation)  # LMDB replaces this page before it reuses the others.
+        return b"".join(page.ljust(PAGE_BYTES, b"\0") for page in pages)
+
+    @contextlib.contextmanager
+    def locked(self, operation: int) -> Generator[None]:
+        """Hold an flock(). Writers share it, and a backup holds it alone for its snapshot."""
+        with contextlib.suppress(OSError):  # Without locks, a backup fails at its checksum.
+            fcntl.flock(self._descriptor, operation)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
 
     # -- Rows ------------------------------------------------------------------------------------
 
@@ -236,3 +270,29 @@ class PageFile:
         except struct.error:
             raise self._damaged(number) from None
         return children, rows
+
+
+class RunningChecksum:
+    """Verifies a version in steps, from the pages that a copy reads anyway."""
+
+    def __init__(self, file: PageFile, version: DatabaseVersion) -> None:
+        meta = file.meta_of(version.generation)
+        self.numbers = range(meta.last_page + 1)
+        self._path, self._missing = file.path, version.checksum - crc32(meta.data)
+        self._skipped = file._free_pages(meta).union(range(_META_PAGES))
+
+    def add(self, numbers: Iterable[int], data: bytes) -> None:
+        for number, page in split_pages(numbers, data):
+            if number not in self._skipped:
+                self._missing -= crc32(page, number)
+
+    def verify(self) -> None:
+        if self._missing:
+            raise DamagedFileError(f"{self._path} is damaged: the checksum of its pages is wrong")
+
+
+def split_pages(numbers: Iterable[int], data: bytes) -> Iterator[tuple[int, memoryview]]:
+    """Yield each page of a result of read_pages() with its number."""
+    view = memoryview(data)
+    for index, number in enumerate(numbers):
+        yield number, view[index * PAGE_BYTES : (index + 1) * PAGE_BYTES]

@@ -1,0 +1,160 @@
+"""Reads a journal and its key database as the parts that bring a copy of both up to date.
+
+A replica, a transfer for a restart and a backup all use this order: the journal's new records, the
+pages of the database generation that its last checkpoint names, and the journal's first page, which
+commits the copy. journal_files.py writes the parts.
+
+The database is replicated physically. A new copy gets all pages, in a new file. After that it gets
+only the pages of each commit, and writes them in place. Shadow paging makes that crash-safe: those
+pages are free in the generation that the copy's journal still names (lmdb_pages.py).
+
+The source keeps two generations, so a shard commits only after its replica has the latest
+checkpoint. A copy that falls further behind starts over.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from .durable_journal import verify_journal
+from .journal import DATABASE_SUFFIX, START, DamagedFileError, read_records, staged_database_path
+from .journal_files import DatabaseChange, JournalPart, is_durable, read_open_part
+from .journal_reader import CHECKPOINT, DatabaseVersion, unpack_checkpoint
+from .lmdb_pages import PAGE_BYTES, PageFile, RunningChecksum
+
+
+class _PageCopy(Struct):
+    """The pages that a copy must get before a commit."""
+
+    commit: JournalPart
+    version: DatabaseVersion
+    left: Sequence[int]
+    checksum: RunningChecksum | None
+    """None if the pages are verified already."""
+
+
+class CopyCursor:
+    """The progress of one copy of a journal, whose worker may be writing to it."""
+
+    def __init__(self, path: str, part_bytes: int) -> None:
+        self._path, self._part_bytes = path, part_bytes
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Start a new copy."""
+        self._file = self._end = 0
+        self._committed = (0, 0)
+        """The file id and the end offset of the copy's last commit."""
+        self._version: DatabaseVersion | None = None
+        self._planned: _PageCopy | None = None
+        """This follows the part that read() has returned last."""
+        self._pages: _PageCopy | None = None
+
+    def __iter__(self) -> Iterator[JournalPart]:
+        """Yield the parts up to the next commit."""
+        while True:
+            yield (part := self.read())
+            self.advance(part)
+            if part.page:
+                return
+
+    def read(self) -> JournalPart:
+        """Return the next part, and stay at it until advance() is called.
+
+        Raises:
+            FileNotFoundError: the journal does not exist.
+            DamagedFileError: the database does not match the journal. The cursor has rewound.
+        """
+        try:
+            return self._read_records() if self._pages is None else self._read_pages(self._pages)
+        except DamagedFileError:
+            self.rewind()
+            raise
+
+    def advance(self, part: JournalPart) -> None:
+        """Record that the copy has the part that read() has returned last."""
+        pages = self._pages
+        if pages is None:
+            self._file, self._end, self._pages = part.file, part.end, self._planned
+        elif part.page:
+            self._version, self._pages = pages.version, None
+        else:
+            pages.left = pages.left[len(part.numbers) :]
+            if pages.checksum is not None:
+                pages.checksum.add(part.numbers, part.data)
+        if part.page:
+            self._committed = part.file, part.end
+
+    def _read_records(self) -> JournalPart:
+        self._planned = None
+        with open(self._path, "rb", buffering=0) as journal:
+            part = read_open_part(journal.fileno(), self._file, self._end, self._part_bytes)
+            if not part.page or not (self._version or has_database(self._path)):
+                return part
+            file, end = self._committed
+            version = _named_version(self._path, journal.fileno(), part.page, end * (file == part.file))
+        if version is None or version == self._version:
+            return part
+        commit = replace(part, is_first=False, begin=part.end, data=b"")
+        with closing(PageFile(self._path + DATABASE_SUFFIX)) as database:
+            if not file:
+                checksum = RunningChecksum(database, version)
+                commit = replace(commit, change=DatabaseChange.REPLACE)
+                self._planned = _PageCopy(commit, version, checksum.numbers, checksum)
+            elif self._version and (numbers := database.pages_between(self._version, version)):
+                commit = replace(commit, change=DatabaseChange.UPDATE)
+                self._planned = _PageCopy(commit, version, numbers, None)
+            else:
+                self.rewind()
+                return self._read_records()
+        return replace(part, page=b"", done=0, started=0)
+
+    def _read_pages(self, pages: _PageCopy) -> JournalPart:
+        numbers, commit = [*pages.left[: max(1, self._part_bytes // PAGE_BYTES)]], pages.commit
+        if not numbers:
+            if pages.checksum is not None:
+                pages.checksum.verify()  # A damaged database must not replace an intact copy.
+            return commit
+        with closing(PageFile(self._path + DATABASE_SUFFIX)) as database:
+            data = database.read_pages(pages.version, numbers)
+        begin = numbers[0] * PAGE_BYTES
+        return JournalPart(commit.file, False, begin, data, b"", 0, 0, commit.change, numbers)
+
+
+def has_database(path: str) -> bool:
+    return os.path.exists(path + DATABASE_SUFFIX)
+
+
+def _named_version(path: str, descriptor: int, page: bytes, after: int) -> DatabaseVersion | None:
+    """Return the version in the last checkpoint between an offset and the end that `page` gives."""
+    start, end = struct.unpack_from("=QQ", page, 8 * START)
+    records = read_records(path, descriptor, max(start, after), end, kind=CHECKPOINT)
+    for _kind, data in deque(records, maxlen=1):
+        checkpoint, _state = unpack_checkpoint(data)
+        return checkpoint.database_version
+    return None
+
+
+def recover_staged_database(path: str) -> None:
+    """After a crash, install a received database if the journal names it, or else delete it."""
+    staged = staged_database_path(path)
+    with contextlib.suppress(FileNotFoundError, DamagedFileError):
+        if is_durable(path):
+            version = verify_journal(path).database
+        else:
+            with open(path, "rb") as file:
+                version = _named_version(path, file.fileno(), file.read(PAGE_BYTES), 0)
+        if version is not None:
+            with closing(PageFile(staged)) as database:
+                database.verify(version)
+            os.replace(staged, path + DATABASE_SUFFIX)
+            return
+    os.unlink(staged)
