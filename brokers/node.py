@@ -63,7 +63,6 @@ from zray.protocol.roles import Role
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
 from .failover import object_recovery
-from .state_api.journal_backup import ShardSnapshots
 from .failover.disk_jobs import DiskJobs
 from .failover.journaled_names import JournaledNames
 from .failover.lost_jobs import LostJobs
@@ -98,6 +97,7 @@ from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
 from .state_api.autoscaler_status import AutoscalerStatus
 from .state_api.deadlock_monitor import DeadlockMonitor
+from .state_api.journal_backup import ShardSnapshots
 from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
 

@@ -11,15 +11,16 @@ from typing import Any
 from zray import api, errors
 from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
 from zray.actor.special_methods import with_special_methods
+from zray.client import global_state
 from zray.client.method_signature import ANY, check_arguments
 from zray.options.table import ActorOptions
 from zray.protocol.method_names import DELETE_KEY
 from zray.protocol.packing import unpackb
-from zray.protocol.specs import MethodSpec
+from zray.protocol.specs import MethodSpec, is_anonymous
 from zray.serialization import bindings, earlier_run
 from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
 
-_FIXED_OPTIONS = ("recovery", "checkpoint_every", "survives", "get_if_exists")
+_FIXED_OPTIONS = ("recovery", "checkpoint_every", "get_if_exists")
 _RETRY_OPTIONS = ("retry_exceptions", "max_task_retries")
 
 
@@ -37,9 +38,11 @@ class KeyedActors:
         cls: a class whose __init__ takes the key. Its methods must not be async.
         name: the shards are the named actors ``name/0``, ``name/1`` and so on.
         shards: their number, which cannot change once there is state.
-        durable: a directory in which the state outlives the program. Without it, the state lasts
-            as long as the shards.
-        options: further options for the shards, such as namespace or lifetime.
+        durable: a directory in which the state outlives the program, or True for detached shards
+            whose state the nodes keep. Without it, the state lasts as long as the shards.
+        options: further options for the shards, such as namespace or lifetime. With
+            survives="node", a second node has a replica of each shard. That option and
+            durable=True spread the shards over the nodes.
 
     Raises:
         OptionError: an argument is invalid, or the name has a different number of shards.
@@ -57,7 +60,7 @@ class KeyedActors:
         *,
         name: str,
         shards: int = 8,
-        durable: str | os.PathLike[str] | None = None,
+        durable: str | os.PathLike[str] | bool | None = None,
         **options: Any,
     ) -> None:
         from zray.actors.keyed.shard import shard_class
@@ -67,6 +70,7 @@ class KeyedActors:
         self._name, self._class_name = name, cls.__name__
         self._methods = info.methods
         self._retry_options = _retry_options(cls, info)
+        options = _with_cluster_defaults(durable, options)
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
         shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
@@ -196,6 +200,23 @@ def _retry_options(cls: type, info: ClassInfo) -> dict[str, dict[str, Any]]:
     }
 
 
+def _with_cluster_defaults(durable: Any, options: dict[str, Any]) -> dict[str, Any]:
+    """Detach the shards whose state the cluster keeps, and spread those that need no directory."""
+    options = {**options}
+    if durable is True and options.get("lifetime") is None:
+        options["lifetime"] = "detached"
+    if (
+        durable is True
+        and options.get("namespace") is None
+        and is_anonymous(global_state.runtime().job.namespace)
+    ):
+        options["namespace"] = "default"  # The next run would not find this job's own namespace.
+    is_placed = options.get("scheduling_strategy") or options.get("placement_group")
+    if (durable is True or options.get("survives") == "node") and not is_placed:
+        options["scheduling_strategy"] = "SPREAD"
+    return options
+
+
 def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> ClassInfo:
     if not inspect.isclass(cls):
         raise errors.OptionTypeError(f"KeyedActors takes a class, not {cls!r}", option="cls")
@@ -205,11 +226,6 @@ def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, An
         )
     if type(shards) is not int or shards < 1:
         raise errors.OptionError(f"shards={shards!r}: it must be 1 or more", option="shards")
-    if durable is True:
-        raise errors.OptionError(
-            'KeyedActors keeps its files in a directory of its own: use durable="DIRECTORY"',
-            option="durable",
-        )
     for option in _FIXED_OPTIONS:
         if option in options:
             raise errors.OptionError(f"KeyedActors does not take {option}", option=option)

@@ -42,7 +42,14 @@ from zray.store.journal import (
     read_journal,
 )
 from zray.store.journal_copy import CopyCursor
-from zray.store.journal_files import JournalPart, drop_partial, install, sync_database, read_progress, write_part
+from zray.store.journal_files import (
+    JournalPart,
+    drop_partial,
+    install,
+    read_progress,
+    sync_database,
+    write_part,
+)
 from zray.store.journal_reader import PINNED_OBJECTS
 
 from .manager import Actor, Start
@@ -488,8 +495,9 @@ class JournalReplication:
 
 def _part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:
     place = (message.file, message.is_first, message.start)
-    rest = (message.done, message.started, message.change, message.numbers)
-    return JournalPart(*place, bytes(data), bytes(page), *rest)
+    content = (bytes(data), bytes(page), message.done, message.started)
+    fields = (*place, *content, message.change, message.numbers)
+    return JournalPart(*fields)
 
 
 def _ack_of(actor: ActorId, part: JournalPart) -> peer_messages.JournalPartAck:

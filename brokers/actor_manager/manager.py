@@ -57,7 +57,7 @@ from zray.protocol.specs import NEW, ROLLBACK, ActorSpec, CodeChange, RestartSpe
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment
 from ..processes.outbox import Outbox
 from ..resources.node_resources import Grant, read_request
-from ..resources.node_selection import NodeConstraints, read_where
+from ..resources.node_selection import SPREAD, NodeConstraints, read_where
 from ..scheduling.types import Kill, WorkerRequest
 from .recent_names import RecentNames
 from .restarts import IncarnationEnd, Restart, RestartTracker
@@ -510,6 +510,9 @@ class ActorManager:
         journal_node = actor.journal_node
         if actor.can_change_node and journal_node in actor.where.failed_nodes:
             return False
+        is_revived = actor.has_replica and not actor.incarnation
+        if is_revived and actor.survives_node and actor.where.strategy == SPREAD:
+            return False  # One node may have had the replicas of all such actors.
         return bool(journal_node) and (
             not actor.can_change_node or self.is_node_available(journal_node)
         )

@@ -310,6 +310,8 @@ class Spillback:
         """
         if where.strategy != SPREAD or not self.table.has_others():
             return where
+        if where.node:  # The actor's journal is there, so a hard affinity must stay hard.
+            return replace(where, strategy=DEFAULT)
         self._spread_counter += 1
         node = choose(where.request(amounts), self.table, seed=self._spread_counter, now=0.0)
         return where if node is None else replace(where, node=node, soft=True, strategy=DEFAULT)

@@ -123,8 +123,8 @@ def test_mistakes_are_reported_at_once(carts):
         zray.KeyedActors(Cart, name="carts", shards=3)
     with pytest.raises(OptionError, match="1 or more"):
         zray.KeyedActors(Cart, name="other", shards=0)
-    with pytest.raises(OptionError, match="DIRECTORY"):
-        zray.KeyedActors(Cart, name="other", durable=True)
+    with pytest.raises(OptionError, match="one copy"):
+        zray.KeyedActors(Cart, name="other", durable="data", survives="node")
 
 
 def test_a_missing_database_is_an_error_and_deletion_is_explicit(node, tmp_path):

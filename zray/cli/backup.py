@@ -73,9 +73,7 @@ def _add_journal(client: AdminClient, backup_file: BackupFile, packed: bytes, no
     parts = file = end = 0
     source = {"node": node, "key": record.key, "actor": record.actor, "token": os.urandom(16)}
     while True:
-        fields = client.query(
-            "journal_part", **source, index=parts, file=file, end=end
-        )
+        fields = client.query("journal_part", **source, index=parts, file=file, end=end)
         backup_file.add(packb((BACKUP_PART, [packed, *fields])))
         part = JournalPart(*fields)
         parts, file, end = parts + 1, part.file, part.end

@@ -22,7 +22,14 @@ from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.packing import packb, unpackb
 from zray.store.durable_journal import DurableJournal, boot_id
-from zray.store.journal import DATABASE_SUFFIX, staged_database_path, MANIFEST_SUFFIX, journal_exists, journal_path, remove_journal
+from zray.store.journal import (
+    DATABASE_SUFFIX,
+    MANIFEST_SUFFIX,
+    journal_exists,
+    journal_path,
+    remove_journal,
+    staged_database_path,
+)
 from zray.store.journal_copy import recover_staged_database
 from zray.store.journal_files import is_open
 

@@ -585,9 +585,9 @@ class JournalData(PeerMessage):
     start: Count
     done: Count
     started: Count
-    change: Count = 0
+    change: Count
     """A DatabaseChange, if the part has or commits pages of a shard's key database."""
-    numbers: list[Count] = []
+    numbers: list[Count]
     """The numbers of those pages."""
 
 

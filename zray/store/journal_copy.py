@@ -100,7 +100,9 @@ class CopyCursor:
             if not part.page or not (self._version or has_database(self._path)):
                 return part
             file, end = self._committed
-            version = _named_version(self._path, journal.fileno(), part.page, end * (file == part.file))
+            version = _named_version(
+                self._path, journal.fileno(), part.page, end * (file == part.file)
+            )
         if version is None or version == self._version:
             return part
         commit = replace(part, is_first=False, begin=part.end, data=b"")

@@ -21,7 +21,6 @@ from msgspec import Struct
 from . import lmdb_pages
 from .journal import (
     DATABASE_SUFFIX,
-    staged_database_path,
     DURABLE_MAGICS,
     END,
     FILE_ID,
@@ -30,6 +29,7 @@ from .journal import (
     START,
     is_partial,
     partial_path,
+    staged_database_path,
     write_at,
 )
 
@@ -131,7 +131,9 @@ def write_part(path: str, part: JournalPart) -> None:
         install(path, written, part, sync_directory=lambda: None)
 
 
-def install(path: str, staged: str, commit: JournalPart, sync_directory: Callable[[], None]) -> None:
+def install(
+    path: str, staged: str, commit: JournalPart, sync_directory: Callable[[], None]
+) -> None:
     """Replace a replica with a complete new one.
 
     The journal's rename commits both files. After a crash, recover_staged_database() does the rest.

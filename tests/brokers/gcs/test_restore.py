@@ -124,7 +124,7 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     [
         (lambda data: data[:-30], "damaged"),
         (lambda data: data[:100] + b"?" + data[101:], "damaged"),
-        (lambda data: data[:10] + b"\3" + data[11:], "format 3"),
+        (lambda data: data[:10] + b"\4" + data[11:], "format 4"),
         (lambda data: b"something else", "not a backup"),
         (lambda data: b"", "not a backup"),
     ],
