@@ -449,6 +449,9 @@ class WorkerLoop(Worker):
             self._enqueue(
                 deliveries_of(sender, message.calls, message.incarnation, time.monotonic())
             )
+            loop = self.runtime.hooks.reader_loop
+            if loop is not None and threading.get_ident() != self.context.main_thread:
+                loop.released()  # This thread may go on reading for as long as it waits.
             if self.context.early_ready.actors:
                 self.context.early_ready.answer()
         elif isinstance(message, messages.Run):

@@ -14,10 +14,10 @@ from ..replay.deduplication import Reply
 if TYPE_CHECKING:
     from .scheduler import Scheduler
 
-_GROUP_MAX = 256
+_METHODS_MAX = 256
 _QUICK_S, _PEAK_DECAY = 0.0002, 0.5
-_DELAY_S_MAX = 0.01
-"""The longest time for which later turns delay a commit, if they take as long as before."""
+_DELAY_S = 0.01
+"""Later turns delay a commit by this time, and by more if it has many rows or unanswered calls."""
 _IDLE_S = 0.05
 
 
@@ -30,7 +30,7 @@ class GroupCommit:
         self.count = 0
         """The number of changes. Each takes one sequence number of the journal."""
         self._calls: list[HeldCall] = []
-        self._quick_s, self._delayed_s = _QUICK_S, 0.0
+        self._commit_s = self._delayed_s = 0.0
         self._peak_s: dict[str | bytes, float] = {}
 
     def add(self, replies: list[Reply], calls: Iterable[HeldCall] = ()) -> None:
@@ -44,15 +44,15 @@ class GroupCommit:
 
     def before_run(self, method: str | bytes) -> None:
         """Commit before a method runs, unless that is known to take less time than a commit."""
-        is_due = self.count >= _GROUP_MAX or self._delayed_s > _DELAY_S_MAX
-        if is_due or self._peak_s.get(method, 1.0) > self._quick_s:
+        is_due = self._delayed_s > _DELAY_S + 2 * self._commit_s
+        if is_due or self._peak_s.get(method, 1.0) > _QUICK_S + self._commit_s:
             self.commit()
             self._runtime.sender.flush()
 
     def after_run(self, method: str | bytes, took_s: float) -> None:
         self._delayed_s += took_s
         peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
-        if not peak_s and len(self._peak_s) > _GROUP_MAX:  # Each call may have a name of its own.
+        if not peak_s and len(self._peak_s) > _METHODS_MAX:  # Each call may have a name of its own.
             self._peak_s.clear()
         self._peak_s[method] = took_s if took_s > peak_s else peak_s
 
@@ -68,7 +68,7 @@ class GroupCommit:
         log.replies.trim_sent()
         started_at = time.monotonic()
         parts.checkpointer.write()
-        self._quick_s = min(_QUICK_S + time.monotonic() - started_at, _DELAY_S_MAX)
+        self._commit_s = time.monotonic() - started_at
         self._delayed_s = 0.0
         self._scheduler.random.on_checkpoint(parts.checkpointer.rng.last)
         log.journal.cells[RUNNING] = log.completed

@@ -190,7 +190,7 @@ class Scheduler:
             if ready:
                 self._start(ready.popitem(last=False)[0], now)
         self.is_running = False
-        if mailbox.is_closed or self.starting or (ready and not self._upgrades):
+        if mailbox.is_closed or self.starting or ((ready or mailbox.inbox) and not self._upgrades):
             return
         self.commits.commit()
         self.runner.blame(None)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from zray.session.routes import HeldCall
 
     from ..replay.deduplication import Entered, Reply
+    from ..replay.idempotent_calls import IdempotentCalls
     from ..replay.object_archive import Ref
     from .timers import KeyTimer, TimerRow
     from .turn_hooks import TurnAttempts
@@ -79,6 +80,8 @@ class Effects:
         """The target and number of each call with an idempotency key."""
         self.positions: Any = None
         """While the turn waits, the result of KeyGenerator.suspend()."""
+        self.thread_calls: IdempotentCalls | None = None
+        """Submits the calls of its threads, which go on while other turns run."""
         self.timers: dict[KeyTimer, TimerRow | Ref | bytes] = {}
         """The new row of each changed timer, the result of its only call, or its error."""
         self.waits: dict[object, Wait] = {}

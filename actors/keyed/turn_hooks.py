@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
+from hashlib import blake2b
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
@@ -63,6 +64,7 @@ class TurnHooks:
         self._session = self._runtime.session
         worker: Any = self._runtime.hooks.worker
         self.idempotent_calls: IdempotentCalls = worker.idempotent_calls
+        self.idempotent_calls.of_thread = self._calls_of_thread
         self._checksum = 0
 
     def install(self) -> None:
@@ -76,6 +78,24 @@ class TurnHooks:
         turn = self._fibers.turn
         is_own = turn is not None and turn.is_journaled and get_ident() == self._thread
         return turn if is_own else None
+
+    def _caller(self) -> Turn | None:
+        """Return the running turn, or the one that has started the calling thread."""
+        if get_ident() == self._thread:
+            return self._fibers.turn
+        running = current_task.current()
+        key = running and self._scheduler.activations.keys.get(running.info.key or b"")
+        turn = key.turn if key else None
+        return turn if turn is not None and turn.running is running else None
+
+    def _calls_of_thread(self) -> IdempotentCalls | None:
+        if get_ident() == self._thread:
+            return None
+        calls, turn = IdempotentCalls(self._scheduler.context), self._caller()
+        with self._runtime.lock:
+            effects = Effects() if turn is None else turn.own_effects()
+            effects.thread_calls = effects.thread_calls or calls
+            return effects.thread_calls
 
     def attempts_of(self, turn: Turn) -> TurnAttempts:
         if turn.attempts is None:
@@ -136,12 +156,13 @@ class TurnHooks:
 
     @property
     def parent_id(self) -> bytes:
-        turn = self._fibers.turn  # A thread that the turn waits for has keys, as in any actor.
-        if turn is None or not turn.is_journaled or current_task.current() is not turn.running:
+        turn = self._caller()
+        if turn is None or not turn.is_journaled:
             return b""
         turn.own_effects()
         call, (_method, key) = turn.call, split_key(turn.wire_name)
-        return parent_id_of(self._parts.deduplicator.identity, call.client, call.number, key)
+        parent = parent_id_of(self._parts.deduplicator.identity, call.client, call.number, key)
+        return parent if get_ident() == self._thread else blake2b(parent, digest_size=16).digest()
 
     @property
     def has_pending(self) -> bool:
@@ -150,10 +171,11 @@ class TurnHooks:
     def before_outgoing_call(
         self, _route: ActorRoute, _method: str | bytes, arguments: object, /
     ) -> None:
-        self._checksum = checksum_of(arguments)
+        if get_ident() == self._thread:
+            self._checksum = checksum_of(arguments)
 
     def on_sent(self, actor: bytes, number: int) -> None:
-        if (turn := self._fibers.turn) is not None:
+        if (turn := self._caller()) is not None:
             effects = turn.own_effects()
             effects.numbers.append((actor, number))
             effects.checksums[number] = self._checksum
@@ -197,8 +219,11 @@ class TurnHooks:
             if scheduler.commits.count and not all(each.route.is_journaled for each in needed):
                 self._commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
             scheduler.commits.add([], needed)
+
+    def on_suspended(self, effects: Effects) -> None:
+        effects.positions = self.idempotent_calls.keys.suspend()
         if effects.held:
-            scheduler.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
+            self._scheduler.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
 
     def _warn_of_held(self) -> None:
         for turn in self._scheduler.turns:
@@ -227,12 +252,11 @@ class TurnHooks:
     # -- The Turns protocol ----------------------------------------------------------------------
 
     def before_await(self, keys: Collection[Key]) -> None:
-        turn = self._fibers.turn
+        turn = self._caller()
         if get_ident() != self._thread:
             # The turn may be blocking the main thread, and no other one may write to the journal.
-            for each in [*self._scheduler.turns]:
-                if (effects := each.effects) is not None and each.running is current_task.current():
-                    self._scheduler.commits.release(self._take_needed(effects, keys))
+            if turn is not None and (effects := turn.effects) is not None:
+                self._scheduler.commits.release(self._take_needed(effects, keys))
         elif turn is not None:
             self._release(turn, keys)
             if self._scheduler.hub.loop is None:
@@ -263,6 +287,13 @@ class TurnHooks:
 
     def check_await(self, key: Key) -> None:
         self.check_wait((key,), None)
+        own = (
+            self._scheduler.timers.own_route.pending.get(task_number_of(key))
+            if type(key) is int
+            else None
+        )
+        if own and own.returns >= 0 and self._scheduler.hub.loop is None and self.turn():
+            self._runtime.waiter.await_keys([key], None)  # The method's own loop would block.
 
     def check_wait(
         self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None

@@ -85,7 +85,7 @@ class TurnRunner:
         if not turn.is_finished:
             scheduler.random.suspend(turn)
             if turn.effects is not None:
-                turn.effects.positions = scheduler.hooks.idempotent_calls.keys.suspend()
+                scheduler.hooks.on_suspended(turn.effects)
         self.blame(None)
         del self._turn
         if not scheduler.is_running:
@@ -248,6 +248,7 @@ class TurnRunner:
         self._shut_down(turn)
         self._apply(turn, None)
         scheduler.hooks.idempotent_calls.keys.suspend()  # The next attempt has the same positions.
+        turn.own_effects().thread_calls = None
         policy = RestartSpec(*scheduler.instance.details.get("restart_policy", ()))
         backoff_s = min(policy.backoff_max_s, policy.backoff_min_s * 2 ** min(failures, 30))
         try:
@@ -304,7 +305,10 @@ class TurnRunner:
             return
         for target, number in effects.numbers:
             self._parts.outgoing.on_sent(target, number)
-        scheduler.hooks.idempotent_calls.keys.end()
+        keys = scheduler.hooks.idempotent_calls.keys
+        if effects.thread_calls is not None:
+            keys.resume(effects.thread_calls.keys.suspend())
+        keys.end()
         scheduler.commits.add(replies, effects.held.values())
         turn.effects = None
 

@@ -34,6 +34,7 @@ POSITION_BYTES = 8
 """The position ends a keyed name. The prefix is the same for all of a parent's calls to one method,
 so neither side packs or parses it for each call."""
 _KEY_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
+_FEW = 8
 LANE_LEN = 1 << 32
 _LANES = (1 << 30) - 1
 
@@ -125,6 +126,8 @@ class KeyGenerator:
         self._calls = _ParentCalls({}, {})
         self._returned: dict[ParentId, _ParentCalls] = {}
         """Parents that have returned but may still be retried, because their results are unsent."""
+        self._settle_above = 0
+        """Amortizes settle(), because thousands of parents may have an unanswered call."""
         self._unreported: dict[bytes, dict[ParentId, None]] = {}
         """The finished parents that have not been reported to each actor."""
 
@@ -146,7 +149,7 @@ class KeyGenerator:
         self._returned.pop(parent, None)
         for parents in self._unreported.values():
             parents.pop(parent, None)
-        return bool(self._returned)
+        return len(self._returned) > self._settle_above
 
     def next(self, actor: bytes, lane: int = 0) -> IdempotencyKey:
         """Return the key of the current parent's next call to an actor."""
@@ -201,6 +204,7 @@ class KeyGenerator:
                 del self._returned[parent]
                 for actor, _lane in calls.counts:
                     self._unreported.setdefault(actor, {})[parent] = None
+        self._settle_above = 2 * len(self._returned) if len(self._returned) > _FEW else 0
 
     def take_finished(self) -> dict[bytes, list[ParentId]]:
         """Remove and return the finished parents to report to each actor."""

@@ -11,6 +11,7 @@ result, the task may be retried after the actor has forgotten its calls.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from typing import Any
 
 from zray import errors
@@ -43,6 +44,8 @@ class IdempotentCalls:
         self._runtime = context.runtime
         self.keys = KeyGenerator()
         """In a shared worker, a context switch installs the active actor's generator here."""
+        self.of_thread: Callable[[], IdempotentCalls | None] | None = None
+        """In a shard, returns the object that counts the calls of a thread apart from its key's."""
         self._lock = threading.Lock()
         """A task may call from several threads."""
         self.has_unreported = False
@@ -103,6 +106,8 @@ class IdempotentCalls:
         if not parent:
             return call(route, method, returns, args, kwargs, retries, *rest)
         journaled, lane = self._context.journaled, lane_of(method)
+        if self.of_thread is not None and (other := self.of_thread()) is not None:
+            return other.call(route, method, returns, args, kwargs, retries, *rest)
         if journaled is not None:
             if journaled.is_skipping:
                 self.keys.begin(parent)

@@ -26,6 +26,7 @@ from .call_log import CallLog
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
 from .checksums import ChecksummedValues
 from .deduplication import PLAIN, Deduplicator, Reply
+from .idempotency_keys import split_key
 from .interaction_log import InteractionLog
 from .orphan_calls import OrphanCalls
 from .outgoing_calls import OutgoingCalls
@@ -250,7 +251,21 @@ class JournaledExecutor:
 
     def resend(self, call: ActorCall) -> bool:
         """Answer a retry with the replies of an earlier incarnation, if there are any."""
-        return self._replies.resend(call, self._log.completed)
+        if self._replies.resend(call, self._log.completed):
+            return True
+        # A link or a node may have lost more replies than the journal retains.
+        _method, key = split_key(call.method)
+        unanswered = self._replies.outbound.reply_cache.running.get(call.client)
+        entry = key and self._deduplicator.table.get(key)
+        if (
+            not entry
+            or unanswered is None
+            or call.number in unanswered
+            or any(each[0] not in PLAIN for each in entry.outcomes)
+        ):
+            return False
+        self._replies.release(self._deduplicator.replies(call, entry), self._log.completed)
+        return True
 
     def _commit_skipped(self) -> None:
         self._log.skip()

@@ -18,7 +18,7 @@ from .output_commit import OutputCommit
 
 DEFERRED = b"\xff"
 """Prefixes a replayed result that is stored as an object only if its caller retries."""
-_RECOVERED_S = 3600.0
+_RECOVERED_S = 600.0
 """A caller that has not resent its calls by then is dead."""
 _TRIM_INTERVAL = 64
 """The log is trimmed after this many replies. It retains as many if callers are on other nodes,
@@ -113,10 +113,12 @@ class ReplyLog:
         unsent = len(self.withheld) + (len(self.output_commit.waiting) if self.output_commit else 0)
         unsent += len(self.outbound.unsent)
         if not (outbox.messages or transport.backlog_bytes):
-            retained = unsent + (_TRIM_INTERVAL if self.outbound.reply_cache.running else 0)
+            in_transit = _TRIM_INTERVAL + 2 * unsent if self.outbound.reply_cache.running else 1
+            retained = unsent + in_transit
             recovered = [each for replies in self.recovered.values() for each in replies.values()]
-            self.unconfirmed[: max(0, len(self.unconfirmed) - retained)] = recovered
-            self.trim_at = len(self.unconfirmed) - unsent + _TRIM_INTERVAL
+            if len(self.unconfirmed) - retained > len(recovered):
+                self.unconfirmed[:-retained] = recovered
+            self.trim_at = len(recovered) + _TRIM_INTERVAL + min(in_transit, _TRIM_INTERVAL)
 
     def trim(self, completed: int) -> None:
         """Drop the unconfirmed replies if all of them have left this process."""

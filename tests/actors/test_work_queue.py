@@ -81,6 +81,7 @@ def test_work_is_queued_in_the_same_step_that_consumes_its_message(queue):
     host = SimpleNamespace(queue=queue, runtime=SimpleNamespace(connection=SimpleNamespace()))
     host.runtime.connection.transport = SimpleNamespace(arrived=arrived)
     host._enqueue = partial(WorkerLoop._enqueue, host)
+    host.runtime.hooks = SimpleNamespace(reader_loop=None)
     host.context = SimpleNamespace(early_ready=SimpleNamespace(actors=()))
     WorkerLoop.on_work(host, CALLER, messages.Call([MethodCall(b"actor", 1, "m", 1, b"")], 0), [])
     assert [each.number for each in queue.calls()] == [1]

@@ -286,10 +286,10 @@ def test_a_synchronous_key_keeps_its_thread_and_may_run_its_own_loop(make, tmp_p
     keys, plain = make(Connected), zray.remote(Account).remote("plain")
 
     async def awaited():
-        return await plain.add.remote(1) + zray.get(keys["b"].add.remote(1))
+        return await plain.add.remote(1) + await keys["b"].add.remote(1)
 
     def work(self):
-        total = asyncio.run(awaited()) + plain.add.remote(1).future().result()
+        total = asyncio.run(awaited()) + keys["b"].add.remote(1).future().result()
         return self.database.execute("select ?", [total]).fetchone()
 
     assert get([keys[each].run.remote(work) for each in range(3)]) == [(3,)] * 3
@@ -319,3 +319,19 @@ def test_random_transfers_keep_every_balance_through_kills(keys):
     get(refs)
     wait_until(lambda: sum(map(len, get([keys[each].read.remote() for each in range(12)]))) >= 1200)
     assert [*map(sum, get([keys[each].read.remote() for each in range(12)]))] == expected
+
+
+def test_the_tasks_and_threads_of_an_async_key_are_a_part_of_its_call(make, tmp_path):
+    keys = make(AsyncAccount)
+
+    async def work(self, add):
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(asyncio.wait_for(add.remote(1), 60))
+        held = await asyncio.to_thread(zray.get, add.remote(2))
+        own = await asyncio.to_thread(lambda: zray.get(add.remote(3)))
+        return die() if attempt(tmp_path / "once") == 1 else [task.result(), held, own]
+
+    assert get(keys["a"].run.remote(work, keys["b"].add)) == [1, 2, 3]
+    with pytest.raises(errors.CallRecoveryError):
+        get(keys["a"].run.remote(lambda self: asyncio.to_thread(lambda: time.sleep(0.05) or die())))
+    assert get(keys["b"].read.remote()) == [1, 2, 3]

@@ -12,6 +12,7 @@ import contextlib
 import queue
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
@@ -79,6 +80,10 @@ class RefFuture(concurrent.futures.Future[T]):
         ref = self._awaited
         if timeout is None and ref is not None and ref.client.hooks.check_wait is not None:
             ref.client.hooks.check_wait((ref.key,), None)
+        if ref is not None and (turns := ref.client.hooks.turns) is not None:
+            is_ready = partial(ref.client.waiter.is_ready, ref.key)
+            if not is_ready() and turns.suspend(is_ready, timeout, (ref.key,)) and not is_ready():
+                raise TimeoutError
         client, self._unsent = self._unsent, None
         if client is not None and not self.done():
             client.sender.flush_submissions()
