@@ -24,6 +24,7 @@ from zlib import crc32
 from zray.errors import ClusterError
 from zray.protocol import outcome
 from zray.serialization import blob
+from zray.serialization.module_sources import is_users_class
 
 if TYPE_CHECKING:
     from ..values import ValueIO
@@ -206,14 +207,8 @@ def _is_record(kind: Any) -> bool:
         return False
     if kind is SimpleNamespace or any(hasattr(kind, mark) for mark in _RECORD_MARKS):
         return True
-    for base in kind.__mro__:
-        package = base.__module__.partition(".")[0]
-        if base is object or package in ("abc", "typing", "__main__"):
-            continue
-        path = getattr(sys.modules.get(base.__module__), "__file__", None) or ""
-        if package in sys.stdlib_module_names or "-packages/" in path:
-            return False
-    return True
+    bases = (each for each in kind.__mro__[:-1] if each.__module__ not in ("abc", "typing"))
+    return all(map(is_users_class, bases))
 
 
 def _public_values(value: Any) -> list[Any]:
