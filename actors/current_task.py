@@ -22,6 +22,20 @@ local: ContextVar[Execution | None] = ContextVar("zray_execution", default=None)
 """The execution of any other thread or coroutine."""
 
 
+class Scope:
+    """The asyncio tasks that one call or hook of a journaled actor has created."""
+
+    has_ended = False
+
+
+scope: ContextVar[Scope | None] = ContextVar("zray_scope", default=None)
+
+
+def is_background() -> bool:
+    """Return whether the calling asyncio task has outlived its call, and is part of no other."""
+    return (own := scope.get()) is not None and own.has_ended
+
+
 def current() -> Execution | None:
     """Return the caller's execution, or None outside of a task or call."""
     return local.get() or main
@@ -33,13 +47,13 @@ def deadline(main_thread: int) -> float | None:
     A thread that user code has started inherits none: it may have nothing to do with this call.
     """
     execution = local.get() or (main if get_ident() == main_thread else None)
-    return None if execution is None else execution.deadline
+    return None if execution is None or is_background() else execution.deadline
 
 
 def record_child(runtime: CoreWorker, number: int) -> None:
     """Record a task that the running one has submitted. A map is its negated batch number."""
     execution = current()
-    if execution is None:
+    if execution is None or (execution.task is not None and is_background()):
         return
     if execution.values is not None:
         runtime.lineage.record_map_child(execution, number)

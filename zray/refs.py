@@ -411,7 +411,7 @@ class ObjectRefGenerator(Generic[T]):
 
     async def __anext__(self) -> ObjectRef[T]:
         while not self.next_ready():
-            if self._client.hooks.check_await is not None and self._client.hooks.turns is not None:
+            if self._client.hooks.check_await is not None:
                 self._client.hooks.check_await(self._completion.key)
             loop = asyncio.get_running_loop()
             woken = asyncio.Event()

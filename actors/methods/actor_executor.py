@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -45,6 +45,7 @@ from .handover import restore_handover
 from .incarnations import Incarnations
 from .instance import Instance
 from .self_waits import SelfWaits
+from .serial_loop import SerialLoop
 from .thread_pool import ThreadPools
 from .upgrade import Upgrades
 
@@ -186,7 +187,7 @@ class ActorExecutor:
 
     def _reload(self, instance: Instance, change: CodeChange, *, has_served: bool) -> None:
         """Pass an ended incarnation, whose state is saved, on to a fresh process."""
-        with self.calls.entered(instance.running), self._switched_to(instance):
+        with _occupied(instance), self.calls.entered(instance.running), self._switched_to(instance):
             self._upgrades.stop(instance)
         self._close_journal(instance)
         if instance.recovery is not None:
@@ -263,6 +264,38 @@ class ActorExecutor:
             instance.executor = self.loop
         elif not instance.mailbox.is_serial:
             instance.executor = self.threads
+        elif details.get("recovery") == "state":
+            instance.make_loop = self._make_serial_loop
+
+    def _make_serial_loop(self, instance: Instance) -> SerialLoop:
+        return SerialLoop(self.context, partial(self._run_background_tasks, instance))
+
+    def _run_background_tasks(self, instance: Instance) -> None:
+        """Run one iteration of a serial actor's loop, in place of a call."""
+        assert instance.loop is not None
+        with instance.lock:
+            if instance.ended or instance.error is not None:
+                return
+            if instance.busy or instance.place in self.creating:
+                instance.loop.postpone()
+                return
+            instance.busy = True
+        before = current_task.local.set(instance.running)
+        try:
+            with self._switched_to(instance):
+                instance.loop.step()
+        except SystemExit as error:
+            self._exit(instance, "a task of its event loop", error)
+        finally:
+            current_task.local.reset(before)
+            with instance.lock:
+                instance.busy = False
+        self.dispatcher.dispatch(instance, self.span)  # Calls or a kill may have found it busy.
+
+    def _close_loop(self, instance: Instance) -> None:
+        if instance.loop is not None:
+            with self.calls.entered(instance.running), suppress(SystemExit):
+                instance.loop.close()
 
     def _construct(self, instance: Instance, start: ActorStart) -> None:
         running = instance.running
@@ -296,11 +329,14 @@ class ActorExecutor:
             except errors.SerializationError as error:
                 self.context.load_failed(error)
                 raise
+            if instance.recovery is not None:
+                instance.prepare_loop(cls)
+            loop = instance.loop
             if not inspect.iscoroutinefunction(getattr(cls, "__init__", None)):
-                return cls(*args, **kwargs)
+                return loop.call(partial(cls, *args, **kwargs)) if loop else cls(*args, **kwargs)
             # Do what calling the class does, but leave __init__ to the loop.
             value = cls.__new__(cls, *args, **kwargs)
-            instance.init_coroutine = value.__init__(*args, **kwargs)
+            instance.init_coroutine = instance.on_loop(value.__init__)(*args, **kwargs)
             return value
 
         if instance.recovery is not None:
@@ -399,6 +435,8 @@ class ActorExecutor:
         if self.dispatcher.switcher is not None and instance.recovery is not None:
             with self._close_lock:  # A kill may arrive while the actor's last call closes it.
                 self.dispatcher.switcher.remove(instance.recovery)
+            if instance.loop is not None:
+                self.context.call_soon(partial(self._close_loop, instance))
 
     def end(self, end: ActorEnd) -> None:
         """End an actor whose last handle was dropped, after its pending calls."""
@@ -475,7 +513,7 @@ class ActorExecutor:
             context.runtime.sender.notify(messages.ActorExit(instance.actor, cause, reason))
 
         if context.shared:
-            with self._switched_to(instance):
+            with _occupied(instance), self._switched_to(instance):
                 loop = self._shut_down(instance, then=report)
             if loop is None:
                 report()
@@ -528,11 +566,12 @@ class ActorExecutor:
         stop_executor()
         with self.calls.entered(running):
             try:
-                if hook is not None and inspect.iscoroutine(result := hook()):
+                if hook is not None and inspect.iscoroutine(result := instance.on_loop(hook)()):
                     asyncio.run(result)
                 del hook, value
             except BaseException as error:
                 self.context.report_failure(running.name, error)
+        self._close_loop(instance)
         return None
 
     def close(self) -> None:
@@ -549,6 +588,18 @@ class ActorExecutor:
                         instance.actor, self.incarnations.cause(instance.actor), EXITED
                     )
                 )
+
+
+@contextmanager
+def _occupied(instance: Instance) -> Iterator[None]:
+    """Keep other threads from closing an actor's journal while its last hook waits."""
+    with instance.lock:
+        was_busy, instance.busy = instance.busy, True
+    try:
+        yield
+    finally:
+        if not was_busy:
+            instance.busy = False
 
 
 @calls_user_code

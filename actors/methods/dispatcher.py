@@ -338,13 +338,12 @@ class Dispatcher:
                     continue
                 if (execution := call.execution) is not None:
                     execution.cancel(number)
+                    execution.cancel_task()  # A serial actor's next call reuses the execution.
             if call.is_answered:
                 self.calls.reply_cancelled(call)
                 context.runtime.sender.flush()
-            elif execution is not None:
-                execution.cancel_task()
-                if recursive:
-                    current_task.cancel_children(context.runtime, execution.children_to_cancel)
+            elif execution is not None and recursive:
+                current_task.cancel_children(context.runtime, execution.children_to_cancel)
             return
         # If its mailbox has seen the early cancellation meanwhile, that has caused a reply.
         if queued is not None and not queued.is_cancelled:

@@ -9,13 +9,13 @@ import inspect
 import pickle
 import threading
 from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol, cast
 
 import msgpack
 
 from zray import errors
-from zray.actor import ActorExit
+from zray.actor import ActorExit, ClassInfo
 from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.options.table import MethodOptions
@@ -31,6 +31,7 @@ from ..replay.idempotency_keys import split_key
 from ..work_queue import group_of
 from .code_changes import CodeChanges
 from .mailbox import Callers, Mailbox
+from .serial_loop import SerialLoop
 from .versions import ClassVersion
 
 _PRINTED_NAME_LEN_MAX = 100
@@ -110,7 +111,9 @@ class Instance:
         "init_coroutine",
         "keys",
         "lock",
+        "loop",
         "mailbox",
+        "make_loop",
         "methods",
         "place",
         "recovery",
@@ -156,6 +159,10 @@ class Instance:
         """The actor's CrashHandler (crashes.py), if its restart_policy lists exceptions."""
         self.executor: Executor | None = None
         """The executor of its methods, or None if they run in the dequeuing thread."""
+        self.loop: SerialLoop | None = None
+        """The event loop of a serial actor whose class has async methods."""
+        self.make_loop: Callable[[Instance], SerialLoop] | None = None
+        """Creates that loop. It is None unless the actor has recovery="state"."""
         self.keys: Any = None
         """The Scheduler (keyed/scheduler.py) of a shard, whose keys have their own mailboxes."""
         self.methods: dict[str | bytes, Method] = {}
@@ -199,11 +206,27 @@ class Instance:
 
     def adopt(self, version: ClassVersion, value: Any) -> None:
         """Replace the instance and its class."""
+        self.prepare_loop(version.cls)
         self.version, self.value, self.transient = version, value, Transient()
         self.methods.clear()
         self.set_policies(version.cls)
         if self.recovery is not None:
             bindings.activate(version.codec.table)
+
+    def prepare_loop(self, cls: type) -> None:
+        """Give a serial actor a loop if its class needs one. A change of code may add that need."""
+        if self.loop is None and _is_async(cls):
+            if self.make_loop is None:
+                raise errors.OptionError(
+                    f"{cls.__name__} has async methods, which run one at a time only with"
+                    ' recovery="state"',
+                    option="recovery",
+                )
+            self.loop = self.make_loop(self)
+
+    def on_loop(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function that runs this one on the actor's serial loop, if it has one."""
+        return function if self.loop is None else self.loop.wrap(function)
 
     def set_policies(self, cls: type) -> None:
         """Have the mailbox look up the method of each call, if the actor has groups or batches."""
@@ -215,9 +238,13 @@ class Instance:
             self.mailbox.policy_of = self.find_method
 
     def run_start_hook(self) -> bool:
-        """Run a synchronous __zray_start__, and return whether the class has one."""
+        """Run __zray_start__ to its end, and return whether the class has one."""
         tasks = global_state.runtime().session.tasks
-        first, self.transient = tasks.next_number, run_start_hook(self.value)
+        first = tasks.next_number
+        if inspect.iscoroutinefunction(getattr(type(self.value), START_HOOK, None)):
+            self.transient = run_start_hook(self.value, self.on_loop(lambda coroutine: coroutine))
+        else:
+            self.transient = self.on_loop(run_start_hook)(self.value)
         self.start_numbers = range(first, tasks.next_number)
         self.has_started = True
         return has_start_hook(self.value)
@@ -225,7 +252,7 @@ class Instance:
     def stop_started(self) -> None:
         """Let an instance that is being replaced release what its __zray_start__ has acquired."""
         if hasattr(type(self.value), START_HOOK) and hasattr(type(self.value), "__ray_shutdown__"):
-            self.value.__ray_shutdown__()
+            self.on_loop(self.value.__ray_shutdown__)()
 
     def is_crash(self, error: BaseException) -> bool:
         """Return whether the actor's restart_policy lists this exception."""
@@ -329,7 +356,9 @@ class Instance:
                 f" which serves {', '.join(sorted(self.details['methods']))}"
             )
         if name == "__ray_call__":
-            return lambda function, *args, **kwargs: function(self.value, *args, **kwargs)
+            return self.on_loop(
+                lambda function, *args, **kwargs: function(self.value, *args, **kwargs)
+            )
         if name in self.system_methods:
             return partial(self.system_methods[name], self)
         if name == TERMINATE:
@@ -338,7 +367,7 @@ class Instance:
         if not callable(function) and callable(getattr(type(self.value), name, None)):
             # An instance attribute shadows the method, but the caller means the method.
             function = inspect.getattr_static(type(self.value), name).__get__(self.value)
-        return cast("Callable[..., Any]", function)
+        return self.on_loop(cast("Callable[..., Any]", function))
 
     def _served_methods(self) -> set[str]:
         """Return the only methods that callers may invoke on a served object."""
@@ -353,6 +382,11 @@ class Instance:
         if retry_exceptions is True:
             return (Exception,)
         return tuple(retry_exceptions) if retry_exceptions else ()
+
+
+@lru_cache(maxsize=64)
+def _is_async(cls: Any) -> bool:
+    return ClassInfo(cls).asynchronous
 
 
 def _terminate() -> None:

@@ -6,7 +6,8 @@ The wait is a deadlock if the waiting code holds something that the call needs:
 - the only slot of the call's concurrency group;
 - the thread of the call's event loop, if it blocks instead of awaiting.
 
-A thread or an asyncio task that a method has started holds none of these, and may wait.
+A thread or an asyncio task that a method has started holds none of these, and may wait, unless
+the method awaits that task.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ from .instance import Instance
 
 if TYPE_CHECKING:
     from .actor_executor import ActorExecutor
+
+_GATHERED_MAX = 1000
+"""The largest gather() that is searched. Each of its tasks searches, which takes quadratic time."""
 
 
 class _Waiter(NamedTuple):
@@ -87,7 +91,7 @@ class SelfWaits:
         else:
             loop = running.task.get_loop()
             is_on_loop = asyncio._get_running_loop() is loop
-            is_own = is_on_loop and asyncio.current_task(loop) is running.task
+            is_own = is_on_loop and _awaits(running.task, asyncio.current_task(loop))
         if not is_own:
             return None
         if (instance := self._actors.creating.get(running.info)) is not None:
@@ -119,6 +123,14 @@ class SelfWaits:
         return _holds(waiter, call.method, is_blocking=is_blocking) and _is_unfinished(
             instance, session.process, number
         )
+
+
+def _awaits(future: object, task: object) -> bool:
+    """Return whether a future is this task, or awaits it directly or through gather()."""
+    if future is None or future is task:
+        return future is not None
+    awaited = getattr(future, "_children", None) or [getattr(future, "_fut_waiter", None)]
+    return len(awaited) <= _GATHERED_MAX and any(_awaits(each, task) for each in awaited)
 
 
 def _holds(waiter: _Waiter, method: str | bytes | None, *, is_blocking: bool) -> bool:
@@ -155,6 +167,8 @@ def _error(waiter: _Waiter, timeout_s: float | None, *, is_blocking: bool) -> er
         advice = "Await the ObjectRef, because a blocking wait stops the actor's event loop"
     elif waiter.instance.executor is not None:
         advice = "Call the method on self, or raise the concurrency limit above 1"
+    elif waiter.instance.recovery is not None:
+        advice = "Call the method on self, or return the ObjectRef"
     else:
         advice = "Call the method on self, return the ObjectRef, or make the actor async"
     text = (

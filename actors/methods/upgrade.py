@@ -107,6 +107,8 @@ class Upgrades:
             try:
                 if instance.has_started:
                     instance.stop_started()
+                if instance.loop is not None:
+                    instance.loop.close()
             except BaseException as error:
                 self._context.report_failure(f"{instance.class_name}.__ray_shutdown__", error)
             instance.value = None

@@ -65,9 +65,11 @@ class Components:
         journal, self.durability = _open_journal(context, instance)
         instance.place.journal_path = journal.path
         self.rng_state = None if switcher is None else RngState()
-        is_actor_thread = (
-            switcher.is_active_thread if switcher else lambda: get_ident() == main_thread
-        )
+
+        def is_actor_thread() -> bool:
+            is_active = switcher.is_active_thread() if switcher else get_ident() == main_thread
+            return is_active and (instance.loop is None or not current_task.is_background())
+
         archive = ObjectArchive(runtime, journal, is_durable=self.durability is not None)
         self.log = log = CallLog(
             journal,

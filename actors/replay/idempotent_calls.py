@@ -62,7 +62,7 @@ class IdempotentCalls:
             return b""
         if execution.info.actor_id:
             journaled = self._context.journaled
-            return b"" if journaled is None else journaled.parent_id
+            return b"" if journaled is None or current_task.is_background() else journaled.parent_id
         work = self._context.queue.running
         return b"" if work is None or work.task_class.runs_once else execution.task_id
 

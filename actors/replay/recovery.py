@@ -157,6 +157,8 @@ class Recovery:
         hooks.before_passing = parts.log.pins.await_replicas if parts.output_commit else None
 
     def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
+        if self._instance.loop is not None and current_task.is_background():
+            return source()
         return (self.read_for_keys or self.parts.determinants.read)(name, source)
 
     def mark_unreplayable(self) -> None:

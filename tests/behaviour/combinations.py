@@ -5,7 +5,7 @@ import random
 from typing import NamedTuple
 
 from tests.behaviour.features import FEATURES
-from tests.behaviour.kinds import CALLERS, KINDS, MODES
+from tests.behaviour.kinds import CALLERS, JOURNALED, KINDS, MODES
 
 
 class Combination(NamedTuple):
@@ -33,7 +33,9 @@ REGRESSIONS = (
 
 
 def product():
-    return [Combination(*each) for each in itertools.product(CALLERS, FEATURES, KINDS, MODES)]
+    every = map(Combination._make, itertools.product(CALLERS, FEATURES, KINDS, MODES))
+    # Without a journal, an async class is of the kind "async" or "shared async".
+    return [each for each in every if each.mode in JOURNALED or "serial async" not in each.kind]
 
 
 def all_pairs():

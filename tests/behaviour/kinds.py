@@ -21,6 +21,7 @@ MODES = {
 }
 JOURNALED = ("replay", "state", "replicated", "durable")
 _UNJOURNALED = ("none", "restart")
+_STATE = ("state", "durable")
 _TWO, _SHARED = {"max_concurrency": 2}, {"isolation": "shared"}
 
 
@@ -38,6 +39,8 @@ KINDS = {
     "threaded": Kind("`max_concurrency` above 1", _UNJOURNALED, _TWO),
     "async": Kind("a class with `async def`", _UNJOURNALED, _TWO, is_async=True),
     "shared async": Kind("an async class, shared", _UNJOURNALED, _TWO | _SHARED, is_async=True),
+    "serial async": Kind('an async class with `recovery="state"`', _STATE, is_async=True),
+    "shared serial async": Kind("the same, shared", _STATE, _SHARED, is_async=True),
     "member": Kind("a serial member of an `ActorGroup`"),
     "keyed": Kind("one key of `KeyedActors`", ("state", "durable")),
     "served": Kind("an object that `embed()` serves", ("none",)),

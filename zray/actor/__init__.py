@@ -117,10 +117,10 @@ class ActorClass(CalledWithOptions):
         self._options = options
         if facts is not None:
             self._facts = facts
-        if options.recovery in JOURNALED and (facts or ClassInfo(cls)).asynchronous:
+        if options.recovery == "replay" and (facts or ClassInfo(cls)).asynchronous:
             raise errors.OptionError(
-                f'recovery="{options.recovery}" replays calls one after the other, and'
-                f" {cls.__name__} has async methods",
+                f'{cls.__name__} has async methods, and recovery="replay" cannot repeat what they'
+                ' await: use recovery="state"',
                 option="recovery",
             )
         self._variants: dict[Any, ActorClass] = {}
@@ -323,7 +323,7 @@ class ActorClass(CalledWithOptions):
         self._details = options.spec(
             self.__name__,
             facts.method_specs(options),
-            is_async=facts.asynchronous,
+            is_async=facts.asynchronous and options.recovery not in JOURNALED,  # It stays serial.
             namespace=runtime.job.namespace,
             env=env_vars_for(
                 runtime, options.runtime_env, gpus=options.num_gpus, outlives_job=detached

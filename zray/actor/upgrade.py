@@ -33,9 +33,6 @@ def prepare_upgrade(actor: ActorHandle, cls: Any) -> tuple[UpgradeSpec, list[Any
     if not inspect.isclass(cls):
         raise errors.OptionTypeError(f"zray.upgrade() takes a class, not {cls!r}", option="cls")
     info, runtime = ClassInfo(cls), actor._runtime
-    if info.asynchronous:
-        reason = f"{cls.__name__} has async methods, so its calls would not run one at a time"
-        raise errors.UpgradeError(f"{actor!r} was not upgraded: {reason}", reason=reason)
     runtime.connection.check_usable()
     runtime.hooks.on_unreplayable()
     # A handle does not have the actor's max_task_retries, but most of its methods do.

@@ -284,7 +284,8 @@ class Session:
 
     def _expires_alone(self, route: ActorRoute, number: int) -> bool:
         is_local = route.process is not None and node_of(route.process) == self.node
-        return is_local and route.has_order and route.pending[number].returns >= 0
+        is_ordinary = route.has_order and not route.is_journaled  # A journaled one may be async.
+        return is_local and is_ordinary and route.pending[number].returns >= 0
 
     def pending_numbers(self) -> set[int]:
         """Return the numbers of all tasks and calls that have no outcome."""
