@@ -15,7 +15,7 @@ from zray.client.core_worker import CoreWorker
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode_unbounded
-from zray.protocol.ids import node_of, object_id
+from zray.protocol.ids import node_of, number_of, object_id, owner_of
 from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_MAX_US, RESULT_DELAY_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Report
@@ -31,6 +31,8 @@ _Results = tuple[TaskRange, int, int, list[bytes] | bytes, bool, int]
 _Started = tuple[()]
 """A marker for an ACTOR_STARTED that is in the outbox."""
 _DELAY_S, _DELAY_MAX_S = RESULT_DELAY_US / 1e6, RESULT_DELAY_MAX_US / 1e6
+_PROBE_S_MIN, _PROBE_S_MAX = 0.05, 1.0
+"""The bounds of the backoff with which stalled generators probe their consumers."""
 _first_of = itemgetter(0)
 _SEPARATE_BYTES_MIN = 4 * 1024
 _SEPARATE_MAX = 512
@@ -66,6 +68,7 @@ class ResultBatcher:
         self._limits: dict[tuple[bytes, int], int] = {}
         """For each generator that has had to wait: the credit that it last needed to exceed."""
         self._credit_callbacks: dict[tuple[bytes, int], Callable[[], None]] = {}
+        self._probe_s = _PROBE_S_MIN
 
     def results(
         self,
@@ -266,8 +269,26 @@ class ResultBatcher:
         credit = self._credit.get((client, number), -1)
         if credit < 0 or sent - credit < backlog:
             return True
+        is_first = (client, number) not in self._limits
         self._limits[(client, number)] = sent - backlog
+        if is_first:
+            self._probe_in(_PROBE_S_MIN)
         return False
+
+    def _probe_in(self, delay_s: float) -> None:
+        self._probe_s = delay_s
+        with self.runtime.lock:
+            self.runtime.timers.set_alarm(self._probe_consumers, time.monotonic() + delay_s)
+
+    def _probe_consumers(self) -> None:
+        """Ask the node about the consumers of stalled generators: a dead one sends no CONSUMED."""
+        with self.runtime.lock:
+            for each in self.stalled():
+                probe = messages.ProbeConsumer(owner_of(each), number_of(each))
+                self.runtime.session.outbox.call(probe)
+            if self._limits:
+                self._probe_in(min(2 * self._probe_s, _PROBE_S_MAX))
+        self.runtime.sender.flush()
 
     def stalled(self) -> list[bytes]:
         """Return the ids of the generators that wait for their consumers (any thread)."""
@@ -284,7 +305,7 @@ class ResultBatcher:
     def consumed(self, client: bytes, number: int, index: int) -> None:
         """Handle CONSUMED: the consumer has reached `index`, or has gone if that is -1."""
         key = (client, number)
-        if key in self._credit:
+        if self._credit.get(key, -1) >= 0:  # A dead consumer's last message may arrive late.
             self._credit[key] = -1 if index < 0 else max(self._credit[key], index)
             callback = self._credit_callbacks.get(key)
             if callback is not None:

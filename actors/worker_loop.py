@@ -460,6 +460,8 @@ class WorkerLoop(Worker):
             self._enqueue(message.actors)
         elif isinstance(message, messages.Consumed):
             self.context.outbound.consumed(sender, message.number, message.index)
+        elif isinstance(message, messages.ConsumerDied):
+            self.context.outbound.consumed(message.consumer, message.number, -1)
 
     def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""

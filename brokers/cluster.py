@@ -40,7 +40,7 @@ from .failover.actors import ActorFailover
 from .failover.lineage import LineageFailover
 from .gcs_client.function_table import RemoteFunctions
 from .gcs_service import GcsService
-from .handlers import process_death
+from .handlers import consumer_probes, process_death
 from .handlers.commands import kill_worker, perform_objects
 from .handlers.process_rpc import code_arrived
 from .handlers.spillback import SpillbackHandlers
@@ -162,6 +162,7 @@ class Cluster:
         self.gcs: GcsConnection = self.gcs_service.open_session()
 
         self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)
+        self.members.on(peer_messages.ProbeConsumer, partial(consumer_probes.on_peer_probe, self))
         self.members.on(peer_messages.JobEnded, self._on_job_ended)
         arrivals, control = self.inbox.descriptors
         node.loop.watch(arrivals, self._readable, may_only_relay=True)

@@ -215,6 +215,8 @@ class Service(ExecutionContext, Worker):
             items.extend(message.actors)
         elif isinstance(message, messages.Consumed):
             self.outbound.consumed(sender, message.number, message.index)
+        elif isinstance(message, messages.ConsumerDied):
+            self.outbound.consumed(message.consumer, message.number, -1)
         self._wake()  # A thread that waits for something else may have read it.
 
     def send_reports(self, request_id: int | None = None) -> None:

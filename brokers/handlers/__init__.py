@@ -8,6 +8,7 @@ Files (P = pure state machine, S = does I/O):
     spillback.py         S  sends and receives the messages of spillback
     commands.py          S  carries out the commands of the state machines
     process_death.py     S  cleans up after a dead process or an ended job
+    consumer_probes.py   S  tells a stalled generator that its consumer has died
     preloading.py        S  starts the templates of `preload`, and handles their reports
     fate_sharing.py      S  ends the work of a detached actor when that actor dies
 """

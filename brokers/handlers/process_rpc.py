@@ -22,7 +22,7 @@ from ..objects.allocator import Extent
 from ..objects.types import LocateTicket
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, with_job_and_owner
 from ..processes.registry import Process
-from . import preloading
+from . import consumer_probes, preloading
 from .commands import cancel
 
 if TYPE_CHECKING:
@@ -36,6 +36,7 @@ Handler = Callable[["Node", Process, R], None]
 RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
     messages.Preload: preloading.start_for_job,
     messages.Cancel: cancel,
+    messages.ProbeConsumer: consumer_probes.on_probe,
 }
 
 

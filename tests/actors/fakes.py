@@ -66,6 +66,9 @@ class FakeRuntime(AllParts):
     def flush(self) -> None:
         self.flushed += 1
 
+    def set_alarm(self, _callback: Callable[[], None], _at: float) -> None:
+        """Do nothing, because the fake has no timers."""
+
     def report_in(self, _seconds: float) -> None:
         """Do nothing, because the fake has no timers."""
 

@@ -75,6 +75,7 @@ class SimWorker(SimRuntime):
         self.unsent: tuple[Any, ...] = ()
         self.connection = self.sender = self  # The result batcher uses this worker as its runtime.
         self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
+        self.timers = SimpleNamespace(set_alarm=lambda *_: None)  # It probes no consumers.
         self.forwarded: list[bytes] = []
         self.outbound = ResultBatcher(cast(CoreWorker, self))
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}

@@ -166,7 +166,7 @@ class Worker(ABC):
 
     @abstractmethod
     def on_work(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes], /) -> None:
-        """Handle RUN, CALL, START_ACTOR or CONSUMED."""
+        """Handle RUN, CALL, START_ACTOR, CONSUMED or CONSUMER_DIED."""
 
     @abstractmethod
     def before_flush(self) -> None:

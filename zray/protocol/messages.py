@@ -202,6 +202,14 @@ class Consumed(ToWorker, tag=18):
     index: CountOrMinusOne
 
 
+class ConsumerDied(ToWorker, tag=27):
+    """The reply to PROBE_CONSUMER if the consumer or its node has gone. The generator stops."""
+
+    sender = "node"
+    consumer: ProcessId
+    number: Count
+
+
 # -- messages for a client -------------------------------------------------------------------------
 
 
@@ -673,6 +681,14 @@ class ActorUpgraded(Rpc, tag=74):
     sender = "worker"
     actor: ActorId
     failure: str
+
+
+class ProbeConsumer(Rpc, tag=79):
+    """A generator waits for this consumer, which may have died."""
+
+    sender = "worker"
+    consumer: ProcessId
+    number: Count
 
 
 class ActorKilled(Rpc, tag=66):

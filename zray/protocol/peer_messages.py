@@ -895,6 +895,18 @@ class FailoverDone(PeerMessage, tag=139):
 # -- jobs, code and lineage ------------------------------------------------------------------------
 
 
+class ProbeConsumer(PeerMessage, tag=209):
+    """A worker's generator waits. If its consumer has died, the receiver relays a last CONSUMED."""
+
+    senders = _NODES_AND_CLIENTS
+    consumer: ProcessId
+    number: Count
+    worker: ProcessId
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return node_of(self.worker) in sender and node_of(self.consumer) in receiver
+
+
 class JobEnded(PeerMessage, tag=150):
     """A driver on the sender has exited, so all work of its job ends."""
 

@@ -104,6 +104,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.JournalRefused: [_object(THEIRS), "No space left on device"],
     peer_messages.LinkJournal: [1, _object(THEIRS), "catalog", b"record"],
     peer_messages.JournalLinked: [1, ""],
+    peer_messages.ProbeConsumer: [_process(OURS), 5, _process(THEIRS)],
     peer_messages.JobEnded: [_job(THEIRS)],
     peer_messages.Output: [_job(OURS), [["worker 7", False, "text"]]],
     peer_messages.CodeRequest: [bytes(16), _job(OURS)],
