@@ -42,6 +42,11 @@ class Journaled(Protocol):
         """The id of the running call in idempotency keys. It is the same after a restart."""
 
     @property
+    def is_from_0_2(self) -> bool:
+        """Whether release 0.2 has begun the running call, whose calls to keys keep that form."""
+        ...
+
+    @property
     def has_pending(self) -> bool:
         """Whether on_idle() may have to record more answers."""
 

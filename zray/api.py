@@ -245,10 +245,11 @@ def cancel(
 def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = False) -> None:
     """Kill an actor immediately. Its unfinished calls fail with ActorDiedError.
 
-    When this function returns, the actor is dead for all callers and its name is free.
+    When this function returns, the actor is dead for all callers and its name is free. A key of
+    KeyedActors only ends its activation: its next call finds its state, unless that is deleted.
 
     Args:
-        actor: a handle to the actor, or an ActorGroup.
+        actor: a handle to the actor, an ActorGroup or KeyedActors.
         no_restart: if false, only the current process is killed, and the actor restarts if
             max_restarts allows it.
         delete_state: if true, also delete the files of a durable actor, which may be dead already.
@@ -266,10 +267,15 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
             f"zray.kill() takes an actor handle, not {actor!r}: use zray.cancel() for tasks",
             option="actor",
         )
-    if delete_state and not (no_restart and actor._route.durable):
+    if delete_state and not (no_restart and (actor._route.durable or actor._key)):
         raise errors.OptionError(
             "delete_state=True is for a durable actor that does not restart", option="delete_state"
         )
+    if actor._key is not None:
+        from zray.actor.keys import kill_key
+
+        kill_key(actor, no_restart=no_restart, delete_state=delete_state)
+        return
     actor._runtime.connection.check_usable()
     current, route = actor._runtime, actor._route
 
@@ -291,7 +297,7 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
 
 
 def get_actor(name: str, namespace: str | None = None) -> Any:
-    """Return a handle to a named actor, or the ActorGroup with this name.
+    """Return a handle to a named actor, or the ActorGroup or KeyedActors with this name.
 
     Args:
         name: the name that the actor was created with.
@@ -312,6 +318,10 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
         raise TypeError(f"namespace={namespace!r}: get_actor() takes a string")
     handle = named_handle(name, namespace)
     if handle is None:
+        from zray.keyed_actors import find_keyed
+
+        if (keyed := find_keyed(name, namespace)) is not None:
+            return keyed
         searched = runtime().job.namespace if namespace is None else namespace
         query = {"name": name, "namespace": searched}
         reason = runtime().rpc.request(messages.Inspect("missing_actor", query))
@@ -328,7 +338,7 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
 
 
 def upgrade(actor: Any, cls: Any) -> None:
-    """Move a running actor, or each member of a group, to a new class, and wait for that.
+    """Move a running actor, a group or KeyedActors to a new class, and wait for that.
 
     The actor first runs the calls that this process has already sent. Its state is then pickled,
     and a fresh process unpickles it as an instance of `cls`, whose __setstate__ can migrate it. Its

@@ -18,6 +18,7 @@ from zray.actor import ActorHandle, exit_actor, restore_handle
 from zray.client import global_state
 from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.protocol import messages
+from zray.protocol.method_names import SHARD_SUFFIX
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
@@ -274,7 +275,8 @@ class RuntimeContext:
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
         place = self._require_actor("current_actor").info
-        fields = (place.class_name, place.methods, place.pending_calls_max)
+        class_name = place.class_name + ("" if place.key is None else SHARD_SUFFIX)
+        fields = (class_name, place.methods, place.pending_calls_max)
         return restore_handle(
             place.actor_id,
             *fields,

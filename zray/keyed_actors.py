@@ -3,39 +3,54 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
-from collections.abc import Mapping
-from types import MappingProxyType
+from collections.abc import Callable
+from dataclasses import fields
 from typing import Any
 
 from zray import api, errors
-from zray.actor import METHOD_OPTIONS, ActorClass, ActorHandle, ClassInfo
-from zray.actor.special_methods import with_special_methods
+from zray.actor import (
+    Actor,
+    ActorClass,
+    ActorHandle,
+    ActorMethod,
+    actor_class,
+    named_handle,
+)
+from zray.actor.keys import wait_for_shard
 from zray.client import global_state
-from zray.client.method_signature import ANY, check_arguments
 from zray.options.table import ActorOptions
-from zray.protocol.method_names import DELETE_KEY
-from zray.protocol.packing import unpackb
+from zray.protocol.ids import owner_of
+from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX, options_of
 from zray.protocol.specs import MethodSpec, is_anonymous
-from zray.serialization import bindings, earlier_run
+from zray.serialization.module_sources import SCRIPT, source_of
 from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
 
 _FIXED_OPTIONS = ("recovery", "checkpoint_every", "get_if_exists")
-_RETRY_OPTIONS = ("retry_exceptions", "max_task_retries")
+_CLASS_OPTIONS = (
+    "max_task_retries",
+    "max_pending_calls",
+    "restart_policy",
+    "writable",
+    "runtime_env",
+)
+"""The options of @zray.remote that mean for a key what they mean for a single actor."""
+_log = logging.getLogger("zray")
 
 
 class KeyedActors:
     """One instance of a class for each key, such as one cart for each user.
 
     ``carts["user-17"].add.remote("tea")`` calls ``Cart("user-17")``, which is created on first use.
-    The instances live in a fixed number of shards, each an actor with recovery="state". Calls to
-    the keys of one shard run one at a time. Idle instances leave memory for a file.
+    The instances live in a fixed number of shards, each an actor with recovery="state". Each key
+    runs one call at a time. Idle instances leave memory for a file.
 
     This object can be passed to tasks and actors. Creating it again with the same name, while its
     shards run, gives access to the same instances.
 
     Args:
-        cls: a class whose __init__ takes the key. Its methods must not be async.
+        cls: a class whose __init__ takes the key.
         name: the shards are the named actors ``name/0``, ``name/1`` and so on.
         shards: their number, which cannot change once there is state.
         durable: a directory in which the state outlives the program, or True for detached shards
@@ -45,14 +60,9 @@ class KeyedActors:
             durable=True spread the shards over the nodes.
 
     Raises:
-        OptionError: an argument is invalid, or the name has a different number of shards.
+        OptionError: an argument is invalid, or the name has other shards or another directory.
         DurabilityError: the directory is in use, damaged or unsafe.
     """
-
-    _retry_options: Mapping[str, dict[str, Any]] = MappingProxyType({})
-    """The retry options of @zray.method, by method. The pickles of release 0.2 have none."""
-    _is_stored = False
-    """A stored copy may know an older class, so it leaves the check of a call to the shard."""
 
     def __init__(
         self,
@@ -65,48 +75,68 @@ class KeyedActors:
     ) -> None:
         from zray.actors.keyed.shard import shard_class
 
-        cls = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
-        info = _check(cls, name, shards, durable, options)
-        self._name, self._class_name = name, cls.__name__
-        self._methods = info.methods
-        self._retry_options = _retry_options(cls, info)
+        _check(name, shards, durable, options)
+        cls, options = _plain_class(cls), _shard_options(cls, options)
+        self._name = name
         options = _with_cluster_defaults(durable, options)
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
         shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
         first = shard.options(name=f"{name}/0").remote(shards)
-        if (actual := api.get(first._system_method("__zray_shard_count__").remote())) != shards:
+        if (actual := wait_for_shard(_ask_count(first))) != shards:
             raise errors.OptionError(
                 f"shards={shards}: {name!r} has {actual} shards, and its keys can't move to others",
                 option="shards",
             )
         others = [shard.options(name=f"{name}/{each}").remote(shards) for each in range(1, shards)]
         self._shards: list[ActorHandle] = [first, *others]
-        api.get([each.__ray_ready__.remote() for each in others])
+        wait_for_shard([*map(_ask_count, others)])
+        self._warn_of_other_code(cls)
+
+    def _warn_of_other_code(self, cls: type) -> None:
+        """Compare the shards that were running already with this program's class and files."""
+        runtime = global_state.runtime()
+        name = cls.__name__ + SHARD_SUFFIX
+        changes = {
+            f"the class {_class_of(each)}" for each in self._shards if each._class_name != name
+        }
+        if runtime.connection.role == "driver":
+            found = [s for s in self._shards if owner_of(s._actor_id) != runtime.connection.process]
+            replies = wait_for_shard([each._system_method(SHARD_CODE).remote() for each in found])
+            for module, fingerprint in {pair for reply in replies for pair in reply.items()}:
+                is_relevant = module != SCRIPT or cls.__module__ == SCRIPT
+                own = source_of(module) if is_relevant else None
+                if own is not None and own.fingerprint != fingerprint:
+                    changes.add(f"another version of {own.path}")
+        if changes:
+            _log.warning(
+                "zray: the running KeyedActors %r keep their code, which is %s. To change it, call"
+                " zray.upgrade() with them and %s",
+                *(self._name, " and ".join(sorted(changes)), cls.__name__),
+            )
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        self._is_stored = self._is_stored or bool(bindings.load.kind) or earlier_run.is_loading()
+        self._name, self._shards = state["_name"], state["_shards"]
+        if "_methods" in state:  # In release 0.2, a shard's handle lacked the methods of its keys.
+            for shard in self._shards:
+                own = MethodSpec(*shard._specs["call"])
+                specs = {
+                    name: spec._replace(max_retries=own.max_retries, concurrency_group="")
+                    for name, spec in state["_methods"].items()
+                }
+                vars(shard).update(_specs={**specs, SHARD_CODE: own}, _packed=None)
 
-    def _spec_of(self, name: str) -> MethodSpec | None:
-        spec = self._methods.get(name)
-        if not self._is_stored or (spec is None and name[:1] == "_"):
-            return spec
-        return MethodSpec(1, 0, "") if spec is None else spec._replace(parameters=ANY)
+    def __getitem__(self, key: Key) -> Any:
+        """Return a key's ActorHandle. A key is a str, bytes, an int, a UUID or a tuple of them."""
+        return self._handle_of(pack_key(key))
 
-    def __getitem__(self, key: Key) -> ActorHandle:
-        """Return the handle of an instance. A key is a str, bytes, an int or a tuple of them."""
-        return self._shard_of(packed := pack_key(key))._of_key(packed)
-
-    def _shard_of(self, packed: bytes) -> ActorHandle:
-        # This function is part of the stored format.
-        return self._shards[hash_key(packed) % len(self._shards)]
+    def _handle_of(self, packed: bytes) -> ActorHandle:
+        # The choice of the shard is part of the stored format.
+        return self._shards[hash_key(packed) % len(self._shards)]._of_key(packed)
 
     def keys(self) -> list[Key]:
         """Return the keys that have an instance, in no particular order."""
-        per_shard = api.get(
-            [shard._system_method("__zray_keys__").remote() for shard in self._shards]
-        )
+        per_shard = api.get([shard._system_method("keys").remote() for shard in self._shards])
         return [unpack_key(packed) for keys in per_shard for packed in keys]
 
     def delete(self, key: Key) -> bool:
@@ -118,86 +148,60 @@ class KeyedActors:
         for shard in reversed(self._shards):  # The first shard guards the number of the others.
             api.kill(shard, delete_state=delete_state and shard._route.durable is not None)
 
+    def _kill_group(self, kill: Callable[..., None], no_restart: bool, delete_state: bool) -> None:
+        if no_restart:
+            self.close(delete_state=delete_state)
+            return
+        for shard in self._shards:
+            kill(shard, no_restart=False, delete_state=delete_state)
+
+    def _upgrade_group(self, cls: Any) -> None:
+        """Upgrade one shard after the other, so that faulty code stops at the first that fails."""
+        from zray.actor.upgrade import apply_upgrade, prepare_upgrade
+        from zray.actors.keyed.shard import shard_class
+
+        self._shards = [each._renewed() for each in self._shards]
+        spec, _captured = prepare_upgrade(self._shards[0], shard_class(_plain_class(cls)))
+        for index, shard in enumerate(self._shards):
+            try:
+                apply_upgrade(shard, spec)
+            except errors.UpgradeError as error:
+                if not index:
+                    raise
+                raise errors.UpgradeError(
+                    f"{error}. The first {index} of the {len(self._shards)} shards of"
+                    f" {self._name!r} run the new code, and the others the old: upgrade again",
+                    actor_id=error.actor_id,
+                    reason=error.reason,
+                ) from None
+
     __iter__ = None  # Otherwise Python would iterate with __getitem__, over all integers.
 
     def __repr__(self) -> str:
-        return f"KeyedActors({self._class_name}, name={self._name!r}, shards={len(self._shards)})"
+        class_name = _class_of(self._shards[0])
+        return f"KeyedActors({class_name}, name={self._name!r}, shards={len(self._shards)})"
 
 
-@with_special_methods
-class KeyedHandle:
-    """The instance of one key, whose methods are called as ``handle.add.remote(1)``."""
-
-    __slots__ = ("_actors", "_key")
-
-    def __init__(self, actors: KeyedActors, packed_key: bytes) -> None:
-        self._actors, self._key = actors, packed_key
-
-    def __getattr__(self, name: str) -> KeyedMethod:
-        if name in self.__slots__:  # __init__ has not run yet.
-            raise AttributeError(name)
-        actors = self._actors
-        if (spec := actors._spec_of(name)) is None:
-            raise AttributeError(f"class {actors._class_name} has no method {name!r}")
-        call = actors._shard_of(self._key).call
-        options = actors._retry_options.get(name, {})
-        if spec.returns != 1 or spec.timeout_s is not None:
-            returns = "streaming" if spec.returns < 0 else spec.returns
-            options = {**options, "num_returns": returns, "timeout": spec.timeout_s}
-        method = KeyedMethod(call, self._key, name, spec.parameters)
-        return method.options(**options) if options else method
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return KeyedHandle, (self._actors, self._key)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, KeyedHandle) and self._identity() == other._identity()
-
-    def __hash__(self) -> int:
-        return hash(self._identity())
-
-    def _identity(self) -> tuple[ActorHandle, bytes]:
-        return self._actors._shard_of(self._key), self._key
-
-    def __repr__(self) -> str:
-        return f"{self._actors!r}[{unpackb(self._key, use_list=False)!r}]"
+def find_keyed(name: str, namespace: str | None) -> KeyedActors | None:
+    """Return the KeyedActors with a name, if all its shards are alive."""
+    first = named_handle(f"{name}/0", namespace)
+    if first is None or SHARD_CODE not in first._specs:
+        return None
+    found = KeyedActors.__new__(KeyedActors)
+    found._name, found._shards = name, [first]
+    for index in range(1, wait_for_shard(_ask_count(first))):
+        if (shard := named_handle(f"{name}/{index}", namespace)) is None:
+            return None
+        found._shards.append(shard)
+    return found
 
 
-class KeyedMethod:
-    """A method of a KeyedHandle."""
-
-    _options: Mapping[str, Any] = MappingProxyType({})
-    """The options so far. The shard's own method has none to fall back on."""
-
-    def __init__(self, call: Any, packed_key: bytes, name: str, parameters: str) -> None:
-        self._call, self._key, self._name, self._parameters = call, packed_key, name, parameters
-
-    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Submit a call and return its ObjectRef, as ActorMethod.remote() does."""
-        check_arguments(self._name, self._parameters, len(args), *kwargs)
-        return self._call.remote(self._key, self._name, *args, **kwargs)
-
-    def options(self, **options: Any) -> KeyedMethod:
-        """Return a copy of this method whose calls use other options."""
-        inherited = {
-            name: self._options[name]
-            for name in _RETRY_OPTIONS
-            if name in self._options and options.get(name) is None
-        }
-        options = {**options, **inherited}
-        method = KeyedMethod(self._call.options(**options), self._key, self._name, self._parameters)
-        method._options = options
-        return method
+def _ask_count(shard: ActorHandle) -> Any:
+    return shard._system_method("shard_count").remote()
 
 
-def _retry_options(cls: type, info: ClassInfo) -> dict[str, dict[str, Any]]:
-    """Return the retry options that calls must carry, because a shard sees only its own method."""
-    declared = {name: getattr(getattr(cls, name), METHOD_OPTIONS, None) for name in info.methods}
-    return {
-        name: {option: getattr(options, option) for option in _RETRY_OPTIONS}
-        for name, options in declared.items()
-        if options and (options.retry_exceptions or options.max_task_retries is not None)
-    }
+def _class_of(shard: ActorHandle) -> str:
+    return shard._class_name.removesuffix(SHARD_SUFFIX)
 
 
 def _with_cluster_defaults(durable: Any, options: dict[str, Any]) -> dict[str, Any]:
@@ -217,9 +221,73 @@ def _with_cluster_defaults(durable: Any, options: dict[str, Any]) -> dict[str, A
     return options
 
 
-def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> ClassInfo:
-    if not inspect.isclass(cls):
+class _ReleasedName(type):
+    """Makes isinstance() accept the ordinary objects that have replaced a class of release 0.2."""
+
+    def __instancecheck__(cls, value: Any) -> bool:
+        return isinstance(value, cls.__bases__) and getattr(value, "_key", None) is not None
+
+
+class KeyedHandle(ActorHandle, metaclass=_ReleasedName):
+    """Loads a key's handle from a pickle of release 0.2, as an ActorHandle."""
+
+    def __new__(cls, actors: KeyedActors, packed_key: bytes) -> Any:
+        return actors._handle_of(packed_key)
+
+
+class KeyedMethod(ActorMethod, metaclass=_ReleasedName):
+    """Loads a key's method from a pickle of release 0.2, as an ActorMethod."""
+
+    __slots__ = ()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        call: ActorMethod = state["_call"]
+        object.__setattr__(self, "__class__", ActorMethod)
+        ActorMethod.__init__(
+            self,
+            *(call._runtime, call._ref, call._route, state["_name"], call._returns, call._retries),
+            *("", state["_parameters"], call._timeout_s, call._schedule),
+            {**options_of(call._call_name), "key": state["_key"]},
+        )
+
+
+def _plain_class(cls: Any) -> type:
+    plain = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
+    if not inspect.isclass(plain):
         raise errors.OptionTypeError(f"KeyedActors takes a class, not {cls!r}", option="cls")
+    return plain
+
+
+def _shard_options(cls: Any, given: dict[str, Any]) -> dict[str, Any]:
+    """Add the options of a class's @zray.remote. Warn of those that release 0.2 has ignored."""
+    if isinstance(cls, type) and issubclass(cls, Actor):
+        cls = actor_class(cls)
+    options = {**given}
+    if isinstance(cls, ActorClass):
+        defaults = ActorOptions.parse({})
+        declared = {
+            each.name: value
+            for each in fields(defaults)
+            if (value := getattr(cls._options, each.name)) != getattr(defaults, each.name)
+            and each.name not in given
+            and (each.name, value) not in (("recovery", "state"), ("max_concurrency", 1))
+        }
+        if cls._facts.asynchronous:
+            _check_serial(declared)
+        options |= {name: declared.pop(name) for name in _CLASS_OPTIONS if name in declared}
+        if declared:
+            _log.warning(
+                "zray: KeyedActors does not apply %s of @zray.remote on %s, because its keys share"
+                " the processes of the shards. Pass the options of the shards to KeyedActors",
+                *(", ".join(declared), cls.__name__),
+            )
+    if options.get("isolation") == "shared":
+        _log.warning('zray: isolation="shared" has no effect: each shard has a process of its own')
+        options["isolation"] = "process"
+    return options
+
+
+def _check(name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> None:
     if not isinstance(name, str) or not name:
         raise errors.OptionError(
             f"name={name!r}: it must be a string, and not empty", option="name"
@@ -229,5 +297,14 @@ def _check(cls: Any, name: Any, shards: Any, durable: Any, options: dict[str, An
     for option in _FIXED_OPTIONS:
         if option in options:
             raise errors.OptionError(f"KeyedActors does not take {option}", option=option)
-    info = ClassInfo(cls)
-    return info
+    _check_serial(options)
+
+
+def _check_serial(options: dict[str, Any]) -> None:
+    for option in ("max_concurrency", "concurrency_groups"):
+        if options.get(option) not in (None, 1, {}):
+            raise errors.OptionError(
+                f"{option}={options[option]!r}: a key runs one call at a time, so that its saved"
+                " state is always one between two calls. Different keys interleave when they wait",
+                option=option,
+            )

@@ -27,7 +27,7 @@ class ActorEnd:
     """The value of zray.watch(): which actor has ended, and why.
 
     Attributes:
-        actor_id: the actor's id, in hex.
+        actor_id: the actor's id, in hex. A key has the id of its shard.
         reason: "exited" if the actor ended itself or its program stopped serving it; "killed" if
             zray.kill() ended it, or it ended with its job, owner or placement group; "crashed" if
             its process died or it failed to start; "unreferenced" if its last handle was dropped;
@@ -47,7 +47,8 @@ def watch(
 
     A restart or a failover does not resolve the ref. If the actor is already dead, the ref resolves
     at once. The watch does not keep the actor alive. zray.cancel(ref) stops it, and so does
-    dropping the ref.
+    dropping the ref. A key of KeyedActors ends when it exits, is killed or deleted, or its shard
+    ends.
 
     Args:
         notify: a method, such as ``supervisor.on_end``, that is called once with the ActorEnd. The
@@ -68,13 +69,13 @@ def watch(
     if notify is None:
         if args:
             raise errors.OptionError("args are those of the notify method: name one", option="args")
-        return watch_route(actor._runtime, actor._route)
+        return watch_route(actor._runtime, actor._route, actor._key)
     _check_notify(notify, args)
     ref: ObjectRef[Any] = notify._set_timer(
         (*args,),
         {},
         watched=actor.__ray_ready__._weak(),
-        watch=partial(watch_route, actor._runtime, actor._route),
+        watch=partial(watch_route, actor._runtime, actor._route, actor._key),
     )
     return ref
 
@@ -99,8 +100,8 @@ def _check_notify(notify: object, args: object) -> None:
     check_arguments(notify._name, notify._parameters, 1 + len(args))
 
 
-def watch_route(runtime: CoreWorker, route: ActorRoute) -> ObjectRef[ActorEnd]:
-    """Watch the actor of a route, which may be that of a weak method. See watch()."""
+def watch_route(runtime: CoreWorker, route: ActorRoute, key: bytes | None) -> ObjectRef[ActorEnd]:
+    """Watch the actor of a route, or one key of that shard. See watch()."""
     connection, session = runtime.connection, runtime.session
     connection.check_usable()
     connection.refuse_reentry()
@@ -112,12 +113,15 @@ def watch_route(runtime: CoreWorker, route: ActorRoute) -> ObjectRef[ActorEnd]:
             session.watches.encode_end = _encode_end
             number = session.tasks.take_numbers()
             ref: ObjectRef[ActorEnd] = ObjectRef(runtime, number)
-            session.watches.add(number, route.actor)
-            if route.end_reason is not None:
-                session.watches.actor_ended(route.actor, route.end_reason, route.cause)
-                session.after_arrival()
-            elif route.state == UNBOUND:  # This process has never subscribed to that id.
-                session.outbox.call(messages.WatchActor(route.actor))
+            if key is not None:
+                session.watches.add_key(number, route.destination(), key)
+            else:
+                session.watches.add(number, route.actor)
+                if route.end_reason is not None:
+                    session.watches.actor_ended(route.actor, route.end_reason, route.cause)
+                    session.after_arrival()
+                elif route.state == UNBOUND:  # This process has never subscribed to that id.
+                    session.outbox.call(messages.WatchActor(route.actor))
         runtime.sender.flush()
     except BaseException:
         connection.after_interrupt()

@@ -77,7 +77,11 @@ class Activations:
                 del self.keys[key.packed]
 
     def label(self, key: bytes) -> str:
-        return f"{self._shard.instance_class.__name__}({unpack_key(key)!r})"
+        try:
+            shown = unpack_key(key)
+        except (ValueError, TypeError):  # A gateway may send any bytes, and only that call fails.
+            shown = key
+        return f"{self._shard.instance_class.__name__}({shown!r})"
 
     def exists(self, key: ActiveKey) -> bool:
         return key.state is not None or self._shard.read(key.slot) is not None

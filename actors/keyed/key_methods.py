@@ -23,6 +23,7 @@ from zray.protocol.specs import MethodSpec
 from ..actor_call import ActorCall
 from ..methods.instance import TERMINATE, Instance, Method
 from ..replay.idempotency_keys import split_key
+from .database import SUBSCRIPTIONS
 from .timers import END, FIRE
 from .turn import RESTARTS, Turn
 
@@ -94,11 +95,17 @@ class KeyMethods(Instance):
     def _resolve(self, wire_name: str | bytes) -> Method:
         method = super()._resolve(wire_name)
         if options_of(wire_name).get(IF_EXISTS) and not method.batch_size:
-            function, exists = method.function, self._scheduler.activations.exists
+            function = method.function
             method.function = lambda *args, **kwargs: (
-                function(*args, **kwargs) if exists(self._turn.key) else None
+                function(*args, **kwargs) if self._is_known() else None
             )
         return method
+
+    def _is_known(self) -> bool:
+        scheduler, key = self._scheduler, self._turn.key
+        return bool(
+            scheduler.activations.exists(key) or scheduler.shard.subscriptions_of(key.packed)
+        )
 
     def _function(self, name: str) -> Callable[..., Any]:
         timers = self._scheduler.timers
@@ -163,6 +170,14 @@ class KeyMethods(Instance):
             drive(items.aclose())
 
     def _delete(self, *_key: bytes) -> bool:
+        scheduler, key = self._scheduler, self._turn.key
+        if stems := scheduler.shard.subscriptions_of(key.packed):
+            from zray.topics.subscriptions import delete_rows  # Few programs need it.
+
+            delete_rows(scheduler.context.runtime, stems)
+            scheduler.shard.put(SUBSCRIPTIONS + key.slot, None)
+        with scheduler.shard.refs.loading(key.slot) as refs:
+            scheduler.parts.timers.end_for_key(key.packed, {ref.key for ref in refs.values()})
         self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")
         return self._scheduler.activations.exists(self._turn.key)
 

@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from zray.client import global_state
-from zray.protocol.packing import unpackb
+from zray.protocol.method_names import SHARD_SUFFIX
+from zray.protocol.packing import packb, unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
+from zray.serialization.module_sources import SCRIPT, imported
 
-from .database import CODE, LONG_STATE, STATE, StateDatabase, slot_of, state_row
+from .database import CODE, LONG_STATE, STATE, SUBSCRIPTIONS, StateDatabase, slot_of, state_row
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
@@ -32,7 +34,9 @@ _ENTRY_BYTES = 24
 
 def shard_class(cls: type) -> type:
     """Return the actor class of the shards for the instances of `cls`."""
-    return type(f"{cls.__name__}Shard", (Shard,), {"instance_class": cls, "__module__": __name__})
+    return type(
+        cls.__name__ + SHARD_SUFFIX, (Shard,), {"instance_class": cls, "__module__": __name__}
+    )
 
 
 class Shard:
@@ -129,10 +133,27 @@ class Shard:
 
     # -- For callers -----------------------------------------------------------------------------
 
-    def __zray_shard_count__(self) -> int:
+    def __zray_code__(self) -> dict[str, bytes]:
+        """Return the fingerprint of each source file that this incarnation runs."""
+        assert self.scheduler is not None
+        version = self.scheduler.instance.version
+        sources = {**imported.known, SCRIPT: version.script if version else None}
+        return {name: each.fingerprint for name, each in sources.items() if each is not None}
+
+    def subscriptions_of(self, key: bytes) -> list[bytes]:
+        """Return the prefixes of a key's rows in the table of topics."""
+        return [*unpackb(data)] if (data := self.read(SUBSCRIPTIONS + slot_of(key))) else []
+
+    def add_subscription(self, key: bytes, stem: bytes) -> None:
+        if stem not in (stems := self.subscriptions_of(key)):
+            self.put(SUBSCRIPTIONS + slot_of(key), packb([*stems, stem]))
+
+    # The journals of release 0.2 have calls of the next two methods under these names.
+
+    def shard_count(self) -> int:
         return self._count
 
-    def __zray_keys__(self) -> list[bytes]:
+    def keys(self) -> list[bytes]:
         """Return the keys that have an instance, or a call that creates one."""
         assert self.scheduler is not None
         return [*{*self._stored_keys(), *self.scheduler.busy_keys()}]

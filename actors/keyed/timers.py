@@ -135,7 +135,8 @@ class KeyTimers:
     def _watch(self, turn: Turn, timer: KeyTimer, watched: Any) -> None:
         turn.is_journaled = False  # Each incarnation watches for itself.
         try:
-            self._runtime.call_timers.schedule_on(timer, watch_route(self._runtime, watched._route))
+            watch = watch_route(self._runtime, watched._route, watched._key)
+            self._runtime.call_timers.schedule_on(timer, watch)
         finally:
             turn.is_journaled = True
 

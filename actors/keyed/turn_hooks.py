@@ -19,7 +19,7 @@ from greenlet import getcurrent
 from zray import errors
 from zray.protocol import outcome
 from zray.protocol.ids import task_number_of
-from zray.protocol.method_names import WATCH_KEY, key_of, name_of
+from zray.protocol.method_names import KILL_KEY, WATCH_KEY, key_of, name_of
 from zray.serialization.exceptions import encode_exception
 from zray.session.reference_counter import Key
 from zray.session.routes import ActorRoute, HeldCall
@@ -163,6 +163,11 @@ class TurnHooks:
         call, (_method, key) = turn.call, split_key(turn.wire_name)
         parent = parent_id_of(self._parts.deduplicator.identity, call.client, call.number, key)
         return parent if get_ident() == self._thread else blake2b(parent, digest_size=16).digest()
+
+    @property
+    def is_from_0_2(self) -> bool:
+        turn = self._fibers.turn
+        return turn is not None and turn.local is not None and turn.local.is_from_0_2
 
     @property
     def has_pending(self) -> bool:
@@ -327,8 +332,8 @@ class TurnHooks:
             if isinstance(timer, KeyTimer) and timer.result is None:
                 yield number, timer.key  # It fires in a turn of that key.
             elif (call := pending.get(timer.tick if timer else number)) is not None:
-                key = key_of(call.method)
-                if key and (name_of(call.method) != WATCH_KEY or key == turn.key.packed):
+                key, name = key_of(call.method), name_of(call.method)
+                if key and name != KILL_KEY and (name != WATCH_KEY or key == turn.key.packed):
                     yield call.number, key
 
     def _waits_of(self, packed: bytes) -> Iterator[Wait]:

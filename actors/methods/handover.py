@@ -86,7 +86,7 @@ class Handover:
         runtime, keys = self._context.runtime, [ref.key for ref in self.refs]
         with runtime.lock:
             if self._context.shared:  # That worker stays until its tasks and calls have finished.
-                keys = [key for key in keys if key in runtime.session.watches.pending]
+                keys = [key for key in keys if key in runtime.session.watches]
             else:
                 keys = [*own_calls, *keys]
                 for number in own_calls:

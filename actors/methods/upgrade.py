@@ -150,7 +150,7 @@ class Upgrades:
     def _submissions(self) -> int:
         session = self._context.runtime.session
         tasks = len(session.tasks.batches) + len(session.resolver.tasks) + bool(session.tasks.ready)
-        return tasks + len(session.actors.by_number)
+        return tasks + session.actors.work_count
 
     def _await_submissions(self, instance: Instance, own_calls: int) -> None:
         wait_until = self._context.runtime.receiver.wait_until

@@ -22,6 +22,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.protocol import outcome
+from zray.protocol.method_names import key_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.store import journal_reader
 
@@ -93,7 +94,7 @@ class DedupTable:
     def find(self, key: IdempotencyKey, method: str | bytes) -> FinishedCall | None:
         """Return the call that this one repeats, or None if it is new."""
         finished_call = self.get(key)
-        if finished_call is not None and finished_call.method != method:
+        if finished_call is not None and _target_of(finished_call.method) != _target_of(method):
             self._remove_and_write([[key.parent, key.position, (key.position | LANE_LEN - 1) + 1]])
             return None
         return finished_call
@@ -268,6 +269,11 @@ class DedupTable:
         self._mark_written()
         self.written_up_to = max(self.written_up_to, self._last_added)
         self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents)))
+
+
+def _target_of(method: str | bytes) -> tuple[str, bytes | None]:
+    """Leave out a call's options, which an earlier release may have encoded differently."""
+    return name_of(method), key_of(method)
 
 
 @lru_cache(maxsize=256)

@@ -19,6 +19,7 @@ from zray.client.actor_client import STREAMING
 from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
 from zray.protocol.deadlines import Deadline
+from zray.protocol.method_names import in_form_of_0_2
 from zray.session.routes import ActorRoute, persistent
 
 from .. import current_task
@@ -108,6 +109,9 @@ class IdempotentCalls:
         journaled, lane = self._context.journaled, lane_of(method)
         if self.of_thread is not None and (other := self.of_thread()) is not None:
             return other.call(route, method, returns, args, kwargs, retries, *rest)
+        if lane and journaled is not None and journaled.is_from_0_2:
+            method, leading = in_form_of_0_2(method)  # The shard may have run it in that form.
+            args, lane = (*leading, *args), 0
         if journaled is not None:
             if journaled.is_skipping:
                 self.keys.begin(parent)

@@ -28,6 +28,7 @@ from typing import Any
 
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import in_form_of_0_2, name_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
 from zray.session.reference_counter import Key
@@ -190,8 +191,10 @@ class InteractionLog:
         self._after_wait()
         return result
 
-    def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> Ref:
-        key = f"call of {method}"
+    def call(self, route: ActorRoute, method: str | bytes, submit: Callable[[], int]) -> Ref:
+        if self._outgoing.is_from_0_2:
+            method, _leading = in_form_of_0_2(method)
+        key = f"call of {name_of(method)}"
         earlier_id = self._earlier[key].popleft() if self._earlier[key] else None
         if not self._pins.is_replaying or earlier_id is None:
             number = self._inside(submit)

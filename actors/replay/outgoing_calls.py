@@ -39,7 +39,7 @@ class OutgoingCalls:
         self.calls = SentCalls(has_replica=output_commit is not None)
         self.has_keys = True
         """False in code that is meant to run again in each incarnation."""
-        self.is_skipping = False
+        self.is_skipping = self.is_from_0_2 = False
         self._is_resubmitting = False
         self._last_sender = 0
 

@@ -21,7 +21,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import WATCH_KEY, key_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
@@ -45,7 +45,7 @@ class Row(NamedTuple):
     """The TaskSpec of a task, or None."""
     call: Any
     """[actor, the route's flags, method, retries, and its Deadline if any] of a call, or None. A
-    watch is a call without a method."""
+    watch is a call without a method, unless it watches a key."""
     arguments: bytes
     unresolved: Any
     """[id, positions] of each reference that the arguments still lack."""
@@ -222,8 +222,8 @@ class PendingSubmissions:
         actors = self._runtime.actors
         actor, flags, method, retries, *deadline = row.call
         route = actors.route_to(actor, -1, *flags)
-        if not method:
-            watch = watch_route(self._runtime, route)
+        if name_of(method) in ("", WATCH_KEY):
+            watch = watch_route(self._runtime, route, key_of(method))
             assert isinstance(watch.key, int)
             with self._runtime.lock:
                 self._session.references.add(watch.key)  # The caller creates a reference.

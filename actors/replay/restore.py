@@ -112,8 +112,10 @@ class Restorer:
         else:
             if reason := contents.unrecoverable_reason:
                 raise self._error(f"can't be recovered: {reason}", reason)
+            self._parts.outgoing.is_from_0_2 = bool(origin.fingerprints)
             with self._blaming_stored_code():
                 self._bring_back(construct)
+            self._parts.outgoing.is_from_0_2 = False
         if self._parts.checkpointer.failure and not log.is_replayed:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)

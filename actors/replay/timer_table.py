@@ -12,7 +12,7 @@ due while its actor was down fires once, at the restart.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -79,22 +79,26 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
 
 
 class _JournaledTimer(Timer):
-    __slots__ = ("due", "id", "inputs", "payload", "request", "table", "watched")
+    __slots__ = ("due", "id", "inputs", "key", "payload", "request", "table", "watched")
 
     def __init__(self, table: TimerTable, period_s: float | None, due: float) -> None:
         super().__init__(table.own_route(), "", period_s)
         self.table, self.due = table, due
         self.id, self.payload, self.inputs = b"", b"", list[Ref]()
-        self.watched: ActorRoute | None = None
+        self.watched: tuple[ActorRoute, bytes | None] | None = None
+        self.key: bytes | None = None
+        """The packed key that it calls, if release 0.2 has set it in a shard."""
         self.request = 0
         """The number of its last __zray_timer__ call; -1 while that waits to be sent."""
 
     def set_payload(self, payload: Payload) -> None:
-        method, _args, _kwargs, watched = payload
+        method, args, _kwargs, watched = payload
         encoded = self.table.codec.dumps(payload)
         self.payload, self.inputs = b"".join(encoded.parts), [*encoded.refs]
         self.route, self.method_name = method._route, method._name
-        self.watched = None if watched is None else watched._route
+        self.watched = None if watched is None else (watched._route, watched._key)
+        if method._name == "call" and args and isinstance(args[0], bytes):
+            self.key = args[0]
 
     def fire(self) -> None:
         self.table.request_call(self)
@@ -193,6 +197,17 @@ class TimerTable:
             del self._timers[timer_id]
             self._runtime.call_timers.finish(timer, error)
 
+    def end_for_key(self, key: bytes, held: Container[object]) -> None:
+        """End the timers of release 0.2 that call a key, or whose numbers its state holds.
+
+        That release kept the timers of all keys here, and did not record which key had set one.
+        """
+        timers, own = self._runtime.call_timers, self._instance.place.identity
+        for timer in [*self._timers.values()]:
+            if timer.number in held or (timer.key == key and timer.route.identity == own):
+                self.end(timer.id, timers.cancelled_outcome(timer))
+                timers.cancel(timer)  # A call in flight would create the key again.
+
     def _prune(self, *, always: bool = False) -> None:
         """Forget the timers whose calls have returned."""
         pending = self._runtime.session.timers
@@ -283,7 +298,7 @@ class TimerTable:
     def _schedule(self, timer: _JournaledTimer) -> None:
         timers = self._runtime.call_timers
         if timer.watched is not None:
-            timers.schedule_on(timer, watch_route(self._runtime, timer.watched))
+            timers.schedule_on(timer, watch_route(self._runtime, *timer.watched))
         else:
             # The difference of two readings jitters, which would reorder timers with close times.
             if (

@@ -20,6 +20,7 @@ from zray.protocol.ids import (
     NodeId,
     return_number,
 )
+from zray.protocol.method_names import IF_EXISTS
 from zray.protocol.packing import unpackb
 from zray.protocol.relay import check_envelope
 from zray.protocol.roles import Role
@@ -30,7 +31,7 @@ from .validation import RoleError
 _SAFE_METHODS = ("__call__", "__ray_ready__")
 """The dunder methods that a gateway may call. The others give access to the instance's internals.
 """
-_SAFE_OPTIONS = frozenset(("name", "backlog", "retries"))
+_SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS))
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = 1 << 16
 _OF_GATEWAYS = Decoder[messages.ToWorker]([messages.Call, messages.Consumed])
@@ -113,6 +114,8 @@ def _method_name(method: Any) -> str:
             raise RoleError(f"a method of a gateway's call that is not msgpack: {error}") from None
         if type(group) is not str or type(options) is not dict or options.keys() - _SAFE_OPTIONS:
             raise RoleError("a method of a gateway's call with options that may be code")
+        if type(options.get("key", b"")) is not bytes:
+            raise RoleError("a method of a gateway's call with a malformed key")
     else:
         name = method
     if type(name) is not str:

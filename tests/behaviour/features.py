@@ -7,7 +7,7 @@ import pytest
 
 import zray
 from tests.behaviour import subjects
-from tests.behaviour.kinds import CONCURRENT, HOME, JOURNALED, SERVED, get
+from tests.behaviour.kinds import CONCURRENT, HOME, JOURNALED, KEYED, SERVED, get
 from tests.waiting import wait_until
 from zray import errors
 
@@ -131,7 +131,7 @@ def deadlines(case, _actor):
     assert case.rows() == ["kept"]
 
 
-@feature("`batch_size`", has_batches=True, refused_by=("keyed",))
+@feature("`batch_size`", has_batches=True)
 def batches(case, actor):
     refs = [actor.add_all.remote(number) for number in range(6)]
     assert get(refs[:4]) == [(0, 4), (1, 4), (2, 4), (3, 4)]
@@ -158,7 +158,7 @@ def timers(case, actor):
 @feature(
     "`concurrency_groups`",
     options={"concurrency_groups": {"side": 1}},
-    refused_by=("keyed", *SERVED, *JOURNALED),
+    refused_by=(*KEYED, *SERVED, *JOURNALED),
 )
 def concurrency_groups(case, actor):
     with case.saturated():
@@ -172,7 +172,6 @@ def concurrency_groups(case, actor):
     "`max_pending_calls`",
     options={"max_pending_calls": 3},
     refused_by=SERVED,
-    limits={"keyed": "its shard"},
 )
 def pending_calls(case, actor):
     refs = []
@@ -181,11 +180,8 @@ def pending_calls(case, actor):
     assert get(refs) == sorted(case.rows()) != []
 
 
-@feature("`current_actor`", limits={"keyed": "its shard"})
+@feature("`current_actor`")
 def current_actor(case, actor):
-    if case.kind == "keyed":
-        assert get(actor.is_current.remote(zray.get_actor(f"{case.name}/0")))
-        return
     assert get(actor.is_current.remote(actor))
     get(actor.remind.remote("reminder"))
     wait_until(lambda: case.rows() == ["reminder"])
@@ -194,7 +190,6 @@ def current_actor(case, actor):
 @feature(
     "topics",
     attach=lambda case: zray.topic(case.name).subscribe(case.actor.on_message, prefix="a"),
-    refused_by=("keyed",),
 )
 def topics(case, _actor):
     topic = zray.topic(case.name)
@@ -208,18 +203,21 @@ def topics(case, _actor):
     "`watch` and `kill`",
     ends_incarnation=True,
     attach=lambda case: zray.watch(case.actor),
-    refused_by=("keyed",),
+    limits=dict.fromkeys(KEYED, "at a wait"),
 )
 def watch(case, actor):
     assert case.rows() == []
     assert not zray.wait([case.attached], timeout=0)[0]
-    pending = actor.add_all.remote(0) if case.kind in SERVED else case.hold("killed")
+    if case.kind == "keyed":  # The kill of a key takes effect where its method waits.
+        pending = actor.wait_for.remote([actor.add.options(after=600).remote("never")])
+    else:
+        pending = actor.add_all.remote(0) if case.kind in SERVED else case.hold("killed")
     zray.kill(actor)
     assert get(case.attached).reason == "killed"
     fails(pending, errors.ActorDiedError)
 
 
-@feature("`exit_actor`", ends_incarnation=True, limits={"keyed": "its shard"})
+@feature("`exit_actor`", ends_incarnation=True)
 def exits(_case, actor):
     assert get(actor.add.remote("last")) == "last"
     fails(actor.leave.remote(), errors.ActorDiedError)
@@ -253,9 +251,11 @@ def restart_policy(case, actor):
 
 def _upgrade(case):
     get(case.actor.add.remote("old"))
-    zray.upgrade(case.actor, subjects.Upgraded)
+    zray.upgrade(case.keyed if case.kind in KEYED else case.actor, subjects.Upgraded)
+    if case.kind in KEYED:
+        case.actor = case.keyed["key"]
 
 
-@feature("`upgrade`", attach=_upgrade, refused_by=("keyed", *SERVED, *CONCURRENT))
+@feature("`upgrade`", attach=_upgrade, refused_by=(*SERVED, *CONCURRENT))
 def upgrade(_case, actor):
     assert get(actor.count.remote()) == 1

@@ -43,9 +43,11 @@ KINDS = {
     "shared serial async": Kind("the same, shared", _STATE, _SHARED, is_async=True),
     "member": Kind("a serial member of an `ActorGroup`"),
     "keyed": Kind("one key of `KeyedActors`", ("state", "durable")),
+    "keyed async": Kind("a key with `async def`", ("state", "durable"), is_async=True),
     "served": Kind("an object that `embed()` serves", ("none",)),
     "served async": Kind("a served object with `async def`", ("none",), is_async=True),
 }
+KEYED = ("keyed", "keyed async")
 SERVED = ("served", "served async")
 CONCURRENT = ("threaded", "async", "shared async", "served async")
 
@@ -70,15 +72,15 @@ class Case(contextlib.ExitStack):
         options = {**kind.options, **MODES[self.mode], **options}
         if "durable" in options:
             options["durable"] = str(self.folder / "state")
-        if self.kind in (*SERVED, "keyed") and self.mode in kind.modes:
+        if self.kind in (*SERVED, *KEYED) and self.mode in kind.modes:
             del options["recovery"]  # It is implied.
         placed = {**options, "name": name, "num_cpus": 0, "label_selector": HOME}
         if self.kind in SERVED:
             get(zray.get_actor("server").serve.remote(name, cls, options))
             self.actor = zray.get_actor(name)
             self.callback(zray.kill, self.actor)
-        elif self.kind == "keyed":
-            keyed = zray.KeyedActors(cls, shards=1, **placed)
+        elif self.kind in KEYED:
+            keyed = self.keyed = zray.KeyedActors(cls, shards=1, **placed)
             self.callback(keyed.close)
             self.actor = keyed["key"]
         elif self.kind == "member":

@@ -38,6 +38,9 @@ class Plain:
         context = zray.get_runtime_context()
         wait_until(lambda: (folder / "open").exists() or context.is_canceled(), 60)
 
+    def wait_for(self, refs):
+        return zray.get(refs)
+
     def items(self, values):
         for value in values:
             yield Plain.echo(self, value)

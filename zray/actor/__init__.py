@@ -5,6 +5,7 @@ special_methods.py  remote calls of special methods such as __len__
 durable.py          creates durable actors
 remote_durable.py   finds the durable directories of other machines
 delegation.py       tasks that act on behalf of a remote driver
+keys.py             zray.kill() for a key of KeyedActors
 upgrade.py          zray.upgrade()
 """
 
@@ -36,6 +37,7 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions
+from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import ActorSpec, MethodSpec, RestartSpec
 from zray.remote_function import (
     CalledWithOptions,
@@ -77,7 +79,9 @@ class ClassInfo:
         self.asynchronous = False
         self.methods: dict[str, MethodSpec] = {}
         if hasattr(cls, "_zray_schedule"):  # A shard has the methods of its keys.
-            self.methods = ClassInfo(vars(cls)["instance_class"]).methods
+            for name, spec in ClassInfo(vars(cls)["instance_class"]).methods.items():
+                self.methods[name] = spec._replace(concurrency_group="")
+            self.methods[SHARD_CODE] = MethodSpec(1, _DEFAULT, "")
             return
         for name, member in inspect.getmembers(cls, callable):
             if inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member):
@@ -221,7 +225,7 @@ class ActorClass(CalledWithOptions):
         if type(options.durable) is str and runtime.is_remote_driver:
             running = options.get_if_exists and named_handle(options.name or "", options.namespace)
             if isinstance(running, ActorHandle):
-                return running
+                return self._checked(running)
             return self._in_cluster_directory().remote(*args, **kwargs)
         if details["detached"] and runtime.is_remote_driver:
             return self._create_in_cluster(args, kwargs)
@@ -245,6 +249,14 @@ class ActorClass(CalledWithOptions):
         """Ray's name for ``__wrapped__``."""
         return self._cls
 
+    def _checked(self, running: ActorHandle) -> ActorHandle:
+        """Return the actor that get_if_exists has found, unless its state is in another place."""
+        if self._options.durable:
+            from zray.actor.durable import check_same_place
+
+            check_same_place(running._runtime, self._options, running._route.durable)
+        return running
+
     def _get_or_create(
         self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> ActorHandle:
@@ -252,7 +264,7 @@ class ActorClass(CalledWithOptions):
         for _ in range(_NAME_ATTEMPTS_MAX):
             handle = named_handle(name, self._options.namespace)
             if handle is not None:
-                return handle
+                return self._checked(handle)
             try:
                 return self._create(runtime, args, kwargs)
             except errors.NameTakenError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from zray import errors
 from zray.actor import remote_durable
 from zray.client.core_worker import CoreWorker
 from zray.host import durable_directory
@@ -58,6 +59,40 @@ def _locate(
             return found
         remote_durable.record_machine(directory, spec)
     return stored or spec, connection.node
+
+
+def check_same_place(
+    runtime: CoreWorker, options: ActorOptions, running: DurableSpec | None
+) -> None:
+    """Raise OptionError unless a running actor keeps its state where `options` ask for it."""
+    if running is None:
+        actual = "is not durable"
+    elif _is_same_place(runtime, options.durable, running):
+        return
+    else:
+        actual = f"has durable={running.directory or True!r}"
+    raise errors.OptionError(
+        f"durable={options.durable!r}: the actor {options.name!r} is already running, and {actual}."
+        " Use another name or namespace, or end that actor first",
+        option="durable",
+    )
+
+
+def _is_same_place(runtime: CoreWorker, wanted: object, running: DurableSpec) -> bool:
+    if not (isinstance(wanted, str) and running.directory):
+        return wanted is True and not running.directory
+    path = os.path.realpath(os.path.expanduser(wanted))
+    if path == os.path.realpath(running.directory):
+        return True
+    is_local_driver = runtime.connection.role == "driver" and not runtime.is_remote_driver
+    if is_local_driver and durable_directory.is_visible(running):
+        if os.path.exists(path) or running.directory.startswith(os.getcwd() + os.sep):
+            return False
+    elif durable_directory.is_visible(running._replace(directory=path)):
+        return True  # This machine mounts the directory under another path.
+    # The creator has resolved a relative path against its own working or home directory.
+    parts = [each for each in os.path.normpath(wanted).split(os.sep) if each not in ("~", "..")]
+    return running.directory.split(os.sep)[-len(parts) :] == parts
 
 
 def delete_state(runtime: CoreWorker, spec: DurableSpec) -> None:

@@ -157,6 +157,10 @@ class ActorMethod(CalledWithOptions):
         encoded = runtime.actors.snapshot(route, self._call_name, args, kwargs)
         return runtime.deferred.add(partial(self._submit_deferred, encoded), returns)
 
+    @property
+    def _key(self) -> bytes | None:
+        return method_names.key_of(self._call_name)
+
     def _update_signature(self) -> bool:
         """Take the signature from the actor's current class, and return whether it differs."""
         spec = _current_spec(self._runtime, self._route, self._name)
@@ -252,7 +256,7 @@ class ActorMethod(CalledWithOptions):
         recorder, submit = self._runtime.hooks.recorder, partial(self._submit, args, kwargs)
         if recorder is None or not self._is_recorded():
             return ObjectRef(self._runtime, submit())
-        ref: ObjectRef[Any] = recorder.call(self._route, self._name, submit)
+        ref: ObjectRef[Any] = recorder.call(self._route, self._call_name, submit)
         return ref
 
     def options(self, **options: Any) -> ActorMethod:
@@ -271,7 +275,7 @@ class ActorMethod(CalledWithOptions):
         retries = self._retries if parsed.max_task_retries is None else parsed.max_task_retries
         schedule = parsed.after, parsed.every
         overrides: dict[str, Any] = {}
-        if (key := method_names.key_of(self._call_name)) is not None:
+        if (key := self._key) is not None:
             overrides["key"] = key
         if parsed.name is not None:
             overrides["name"] = parsed.name
@@ -383,12 +387,17 @@ class ActorHandle:
     def _ray_actor_id(self) -> ActorID:
         return ActorID(self._route.actor)
 
+    @property
+    def _user_class_name(self) -> str:
+        name: str = self.__dict__.get("_class_name", "")
+        return name if self._key is None else name.removesuffix(method_names.SHARD_SUFFIX)
+
     def __getattr__(self, name: str) -> ActorMethod:
         spec: Any = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
         if spec is None and name[:1] != "_" and "_route" in self.__dict__:
             spec = _current_spec(self._runtime, self._route, name)
         if spec is None:
-            text = f"actor class {self.__dict__.get('_class_name')} has no method {name!r}"
+            text = f"actor class {self._user_class_name} has no method {name!r}"
             raise AttributeError(
                 text if name[:1] == "_" else f"{text}: {self._missing_method_hint(name)}"
             )
@@ -416,7 +425,7 @@ class ActorHandle:
         if not name.startswith("_") and name not in self._specs:
             raise AttributeError(
                 f"setting {name!r} on a handle would not reach the actor: add a method to"
-                f" {self._class_name} that sets it"
+                f" {self._user_class_name} that sets it"
             )
         super().__setattr__(name, value)
 
@@ -469,7 +478,7 @@ class ActorHandle:
 
     def __dir__(self) -> list[str]:
         """List only the callable methods, for tab completion."""
-        return ["__init__", *_SYSTEM_METHODS, *self._specs]
+        return ["__init__", *_SYSTEM_METHODS, *self._specs.keys() - {method_names.SHARD_CODE}]
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ActorHandle) and (other._route.identity, other._key) == (
@@ -481,7 +490,11 @@ class ActorHandle:
         return hash(self._route.identity + (self._key or b""))
 
     def __repr__(self) -> str:
-        return f"Actor({self._class_name}, {self._actor_id.hex()})"
+        if self._key is None:
+            return f"Actor({self._class_name}, {self._actor_id.hex()})"
+        from zray.serialization.routing_keys import unpack_key  # It imports uuid, which is slow.
+
+        return f"Actor({self._user_class_name}({unpack_key(self._key)!r}), {self._actor_id.hex()})"
 
 
 def restore_handle(

@@ -10,6 +10,7 @@ from zray import errors
 from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.client import global_state
 from zray.options.table import ActorOptions
+from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import WORKER_DIED, MethodSpec, UpgradeSpec
 from zray.serialization import script_catalog
 
@@ -20,10 +21,13 @@ def upgrade_actor(actor: Any, cls: Any) -> None:
     if hasattr(type(actor), "_upgrade_group"):
         actor._upgrade_group(cls)
     elif isinstance(actor, ActorHandle):
+        if SHARD_CODE in actor._specs:
+            message = f"all keys share their class: pass the KeyedActors, and not {actor!r}"
+            raise errors.OptionError(message, option="actor")
         spec, _captured = prepare_upgrade(actor, cls)
         apply_upgrade(actor, spec)
     else:
-        message = f"zray.upgrade() takes an actor handle or a group, not {actor!r}"
+        message = f"zray.upgrade() takes an actor handle, a group or KeyedActors, not {actor!r}"
         raise errors.OptionTypeError(message, option="actor")
 
 

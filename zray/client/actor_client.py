@@ -350,7 +350,7 @@ class ActorClient:
             try:
                 if route.successor is not None:
                     route = route.destination()
-                route.check_limits()
+                route.check_limits(method, session.tasks.next_number)
                 try:
                     reserved = session.tasks.take_numbers()
                     if returns == STREAMING:

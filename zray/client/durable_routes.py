@@ -145,7 +145,7 @@ class DurableRoutes:
         started_at, requests = time.monotonic(), list[Any]()
         for route in self.created.values():
             if route.state != UNBOUND:
-                deadline = started_at + (_BUSY_EXIT_S if route.pending else _IDLE_EXIT_S)
+                deadline = started_at + (_BUSY_EXIT_S if route.work_count else _IDLE_EXIT_S)
                 route.pending_calls_max = -1
                 number = self._call(route, "__zray_checkpoint__", 1, (), {}, 0, None)
                 requests.append((route, ObjectRef(self._client, number), deadline))

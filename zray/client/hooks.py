@@ -125,7 +125,7 @@ class Recorder(Protocol):
     def observe(self, key: str, read: Callable[[], Any]) -> Any:
         """Return the plain data that `read` learns from other processes."""
 
-    def call(self, route: ActorRoute, method: str, submit: Callable[[], int]) -> Any:
+    def call(self, route: ActorRoute, method: str | bytes, submit: Callable[[], int]) -> Any:
         """Call an actor. `submit` returns the number of the call's only result."""
         ...
 

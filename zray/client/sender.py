@@ -116,7 +116,7 @@ class Sender:
         elif len(route.outgoing) >= route.batch_size:
             route.grow_batch()
             self.flush()
-        elif len(route.pending) > 1:
+        elif len(route.pending) > 1 + len(route.watch_calls):
             if self.is_synchronous or self._session.outbox.messages or not self._timers.armed:
                 self.submitted()
         else:

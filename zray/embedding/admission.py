@@ -53,7 +53,7 @@ class Admission:
         session, tasks = self._session, self._session.tasks
         with self._runtime.lock:
             return (
-                len(session.actors.by_number)
+                session.actors.work_count
                 + len(session.resolver.tasks)
                 + len(tasks.ready)
                 + sum(len(each.open_calls) for each in tasks.open.values())
@@ -72,7 +72,11 @@ class Admission:
     def unfinished(self) -> set[int]:
         """Return the numbers of the unfinished tasks and calls, except the items of maps."""
         with self._runtime.lock:
-            return {number for number, _returns in self._unfinished()}
+            return {
+                number
+                for number, _returns in self._unfinished()
+                if number not in self._session.watches
+            }
 
     def _unfinished(self) -> Iterator[tuple[int, int]]:
         session, tasks = self._session, self._session.tasks

@@ -11,6 +11,7 @@ Files (P = pure state machine, S = does I/O):
     clients.py        P  The records of clients, calls and actors.
     exports.py        P  The actors and methods that each client may call.
     group_targets.py  S  Sends the calls of an exported group to its least busy member.
+    keyed_targets.py  S  Sends the calls of exported KeyedActors to their keys.
     majordomo.py      P  Translates the Majordomo protocol into calls and replies.
     process.py        S  The event loop.
     values.py         P  Encodes arguments, results and errors.

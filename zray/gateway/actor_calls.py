@@ -26,6 +26,7 @@ from zray.session.routes import DEAD
 from .calls import Gateway
 from .clients import Call, Method
 from .group_targets import GroupTarget, methods_of
+from .keyed_targets import KeyedTarget, keyed_methods
 
 
 class ActorCalls:
@@ -255,7 +256,9 @@ class ActorCalls:
                 handle = named_handle(name, self._namespace)
                 if handle is not None and handle._route.is_served:
                     handle._route.name = None  # The gateway follows names itself, with new methods.
-                methods = None if handle is None else methods_of(handle)
+                methods = (
+                    keyed_methods(name, self._namespace) if handle is None else methods_of(handle)
+                )
             except Exception as error:
                 self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
             else:
@@ -267,8 +270,8 @@ class ActorCalls:
         self._names.put(None)
 
 
-def _is_dead(method: ActorMethod | GroupTarget) -> bool:
-    if isinstance(method, GroupTarget):
+def _is_dead(method: ActorMethod | GroupTarget | KeyedTarget) -> bool:
+    if isinstance(method, (GroupTarget, KeyedTarget)):
         return method.is_outdated
     return method._route.state == DEAD or method._runtime.connection.node_died is not None
 

@@ -17,7 +17,7 @@ from zray.protocol.limits import GATEWAY_CLIENT_CALLS_MAX, GATEWAY_UNREAD_BYTES_
 
 from . import majordomo
 from .clients import Actor, Call, Client, Frames, Method, Send, key_of
-from .exports import Exports, split_target, split_timeout
+from .exports import Exports, split_key, split_target, split_timeout
 from .values import ResultEncoder, call_blob, error_map
 
 VERSION, FAMILY = b"ZR1", b"ZR"
@@ -240,8 +240,12 @@ class Gateway:
 
         If ``data`` is None, the call only asks whether the target exists.
         """
-        name, method = split_target(target.decode(errors="replace"))
+        text, key = target.decode(errors="replace"), None
+        name, method = split_target(text)
         reason = self._exports.denial_reason(call.client.member, name, method)
+        if reason and "[" in text:  # An exported actor may have brackets in its own name.
+            name, method, key = split_key(text)
+            reason = self._exports.denial_reason(call.client.member, name, method)
         if reason:
             self._refuse_target(call, target, reason)
             return
@@ -259,7 +263,17 @@ class Gateway:
         if data is None:
             self.on_returned(call, majordomo.FOUND)
             return
-        call.method = call.client.methods[target] = Method(actor, target, handle)
+        if hasattr(handle, "of_key") != (key is not None):
+            self._refuse_target(call, target, "KeyedActors need a key, and other actors take none")
+            return
+        if key is None:
+            call.method = call.client.methods[target] = Method(actor, target, handle)
+        else:  # The cache would grow with the number of keys.
+            try:
+                call.method = Method(actor, target, handle.of_key(key))
+            except errors.OptionError as error:
+                self.on_failed(call, error)
+                return
         self.commands.calls.append((call, data))
 
     def _refuse_target(self, call: Call, target: bytes, reason: str) -> None:

@@ -1,7 +1,7 @@
 """The actors and methods that the gateway exports, and which members may call them.
 
 A target is "actor.method", split at the last dot, or "actor" for the actor's __call__. It may
-end with "?timeout=SECONDS".
+end with "?timeout=SECONDS". For KeyedActors, the actor is "name[KEY]" with the key in JSON.
 """
 
 from __future__ import annotations
@@ -65,10 +65,17 @@ def split_target(target: str) -> tuple[str, str]:
     return (actor, method) if dot else (target, CALL)
 
 
+def split_key(target: str) -> tuple[str, str, str | None]:
+    """Return the name, the method and the key of a target such as 'carts["ann"].add'."""
+    actor, method = (target, CALL) if target.endswith("]") else split_target(target)
+    name, bracket, key = actor.partition("[")
+    return (name, method, key[:-1]) if bracket and key.endswith("]") else (actor, method, None)
+
+
 def split_timeout(target: bytes) -> tuple[bytes, float | None]:
     """Return a target without its timeout, and the timeout. Raise OptionError if it is invalid."""
     name, marker, text = target.rpartition(_TIMEOUT)
-    if not marker:
+    if not marker or b"]" in text:  # A key may contain the marker.
         return target, None
     try:
         timeout_s = float(text[:100])

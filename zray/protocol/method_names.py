@@ -12,7 +12,11 @@ from .packing import packb, unpackb
 DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_watch__"
 """The system methods of a key of KeyedActors. A watch returns an ActorEnd when the key ends."""
 IF_EXISTS = "if exists"
-"""The option of a call that must not create its key."""
+"""The option of a call that must not create its key, unless that key has subscribed to a topic."""
+SHARD_CODE = "__zray_code__"
+"""A method that only the shards of KeyedActors have, so it identifies their handles."""
+SHARD_SUFFIX = "Shard"
+"""The name of a shard's class is that of its keys' class with this suffix."""
 
 
 def options_of(method: Any) -> dict[str, Any]:
@@ -39,3 +43,12 @@ def name_of(method: Any) -> str:
     """Return the bare name of the method."""
     name = unpackb(method)[0] if isinstance(method, bytes) else method.partition("@")[0]
     return str(name)
+
+
+def in_form_of_0_2(method: str | bytes) -> tuple[str | bytes, tuple[Any, ...]]:
+    """Return the method field and the leading arguments with which release 0.2 made a call."""
+    options, name = options_of(method), name_of(method)
+    if (key := options.pop("key", None)) is None:
+        return method, ()
+    name, leading = ("delete", (key,)) if name == DELETE_KEY else ("call", (key, name))
+    return packb((name, "", options)) if options else name, leading

@@ -98,6 +98,11 @@ def script_source() -> Source | None:
     return Source(SCRIPT, path, text) if text else None
 
 
+def source_of(module: str) -> Source | None:
+    """Return the current text of a module that this process has imported from a file."""
+    return _read(module, getattr(sys.modules.get(module), "__file__", None) or "")
+
+
 class ModuleSources:
     """The sources of one process. It is also the meta path finder of the pinned modules."""
 

@@ -23,6 +23,7 @@ there to the route of the name's next holder (zray/client/name_lookup.py).
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import filterfalse
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -81,6 +82,10 @@ class ActorSubmitter:
         self.routes: dict[ActorId, ActorRoute] = {}
         self.dirty: dict[ActorId, ActorRoute] = {}
         self.by_number: dict[int, ActorRoute] = {}
+        self.watch_calls: dict[int, ActorRoute] = {}
+        """The part of `by_number` that watches keys (watches.py), with each call's first route."""
+        self.end_of: Callable[[ActorRoute], bytes] = lambda route: route.cause
+        """Returns the outcome of such a call after its shard has ended."""
         self.cancelled: dict[int, bytes] = {}
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
         self.congested: set[ProcessId] = set()
@@ -98,6 +103,16 @@ class ActorSubmitter:
         death says so. Set by the I/O layer, because a session never unpickles."""
         self.on_death: Callable[[], None] = lambda: None
         """Called after a route has become DEAD."""
+
+    @property
+    def work_count(self) -> int:
+        """The number of pending calls, without the watches."""
+        return len(self.by_number) - len(self.watch_calls)
+
+    def _forget_watch(self, number: int) -> None:
+        if (route := self.watch_calls.get(number)) is not None:
+            route.watch_calls.discard(number)
+            del self.watch_calls[number]
 
     def route(self, actor: ActorId, pending_calls_max: int = -1) -> ActorRoute:
         """Return the route of an actor, creating it on first use."""
@@ -366,6 +381,8 @@ class ActorSubmitter:
                     continue
             if call.arguments:
                 route.pending_bytes -= len(call.arguments)
+            if self.watch_calls:
+                self._forget_watch(task)
             del route.pending[task]
             del by_number[task]
             if route.resent:
@@ -659,9 +676,12 @@ class ActorSubmitter:
     def fail(self, route: ActorRoute, number: int, outcome_bytes: bytes) -> None:
         """End a pending call that is neither outgoing nor first in a wait queue."""
         call = route.pending[number]
+        if number in self.watch_calls and outcome_bytes == route.cause:
+            outcome_bytes = self.end_of(route)
         for index in range(call.arrived, max(1, call.returns)):
             self.references.arrived(return_number(number, index), outcome_bytes)
         route.pending_bytes -= len(call.arguments or b"")
+        self._forget_watch(number)
         del route.pending[number]
         self.by_number.pop(number, None)
 
@@ -751,7 +771,9 @@ def _queue_key(route: ActorRoute, call: ActorCall) -> str | bytes | int:
 def _row(route: ActorRoute, call: ActorCall) -> MethodCall:
     """Return a call's row of CALL."""
     assert call.arguments is not None
-    oldest = next(iter(route.pending)) if call.is_late else None
+    oldest = None
+    if call.is_late:  # The actor remembers the calls since the oldest, and a watch may last years.
+        oldest = next(filterfalse(route.watch_calls.__contains__, route.pending), call.number)
     return MethodCall(
         route.actor, call.number, call.method, call.returns, call.arguments, oldest, call.deadline
     )

@@ -11,6 +11,7 @@ from zray.protocol.deadlines import Deadline
 from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
+from zray.protocol.method_names import DELETE_KEY, KILL_KEY, key_of, name_of
 from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
 
@@ -117,6 +118,7 @@ class ActorRoute:
         "is_journaled",
         "is_served",
         "keepalive",
+        "key_calls",
         "last_dead_incarnation",
         "name",
         "outgoing",
@@ -130,6 +132,7 @@ class ActorRoute:
         "successor",
         "transferred",
         "wait_queues",
+        "watch_calls",
         "watched",
     )
 
@@ -166,6 +169,10 @@ class ActorRoute:
         self.has_order = True
         """Calls run in order within each group, because the actor is neither async nor threaded."""
         self.pending: dict[int, ActorCall] = {}
+        self.watch_calls: set[int] = set()
+        """The pending calls that watch keys of this shard. They are not work in progress."""
+        self.key_calls: dict[bytes, set[int]] = {}
+        """For max_pending_calls, the recent calls to each key. Some may have finished."""
         self.pending_bytes = 0
         """The total size of the pending calls' arguments."""
         self.outgoing: list[MethodCall] = []
@@ -202,10 +209,30 @@ class ActorRoute:
             successor.cause = self.cause  # Handles of several dead actors may share it.
         return successor.destination()
 
-    def check_limits(self) -> None:
+    @property
+    def work_count(self) -> int:
+        return len(self.pending) - len(self.watch_calls)
+
+    def _count_ahead(self, method: str | bytes, number: int) -> int:
+        """Note a new call, and count the earlier ones that share its max_pending_calls."""
+        key, pending = key_of(method), self.pending.keys()
+        if key is None:
+            return -1 if self.key_calls else self.work_count  # A shard itself has no limit.
+        if name_of(method) in (KILL_KEY, DELETE_KEY):
+            return -1
+        if len(self.key_calls) > 2 * len(pending):
+            self.key_calls = {k: v for k, v in self.key_calls.items() if not pending.isdisjoint(v)}
+        calls = self.key_calls.setdefault(key, set())
+        if len(calls) >= self.pending_calls_max:
+            calls = self.key_calls[key] = pending & calls
+        if (count := len(calls)) < self.pending_calls_max:
+            calls.add(number)
+        return count
+
+    def check_limits(self, method: str | bytes = "", number: int = 0) -> None:
         """Raise PendingCallsLimitError if another call would exceed a limit."""
-        count, limit = len(self.pending), self.pending_calls_max
-        if 0 <= limit <= count:
+        limit = self.pending_calls_max
+        if limit >= 0 and (count := self._count_ahead(method, number)) >= limit:
             raise PendingCallsLimitError(
                 f"{count} calls wait for this actor and max_pending_calls is"
                 f" {limit}: get() some results first, or raise the limit",
@@ -216,7 +243,7 @@ class ActorRoute:
                 f"{self.pending_bytes} bytes of arguments wait for this actor and"
                 f" the limit is {ACTOR_BACKLOG_BYTES_MAX}: get() some results first, or put()"
                 " a shared argument and pass the ref",
-                limit=count,
+                limit=len(self.pending),
             )
 
     def grow_batch(self) -> None:

@@ -52,7 +52,7 @@ class Session:
         self.references = ReferenceCounter(process, node, self.results, self.outbox)
         self.tasks = TaskSubmitter(node, self.results, self.references, self.outbox)
         self.actors = ActorSubmitter(self.references, self.outbox)
-        self.watches = Watches(self.references)
+        self.watches = Watches(self.references, self.actors)
         self.streams = Streams(self.references, self.outbox)
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[Key, list[Callable[[], None]]] = {}
@@ -97,7 +97,10 @@ class Session:
         tasks = self.tasks
         waiting = tasks.open or tasks.ready or tasks.batches or self.resolver.tasks or self.timers
         return bool(
-            waiting or self.resolver.waiting or self.actors.by_number or self.references.unpublished
+            waiting
+            or self.resolver.waiting
+            or self.actors.work_count
+            or self.references.unpublished
         )
 
     @property

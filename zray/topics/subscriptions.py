@@ -14,10 +14,13 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
+from zray.actor.keys import wait_for_shard
 from zray.groups.fan_out import Table
 from zray.protocol.end_reasons import NODE_LOST
+from zray.protocol.method_names import IF_EXISTS, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
+from zray.serialization.routing_keys import unpack_key
 from zray.session.routes import UNBOUND
 
 if TYPE_CHECKING:
@@ -76,7 +79,8 @@ class Subscription:
         return self.route.end_reason is not None and self.route.durable is None
 
     def __str__(self) -> str:
-        return f"{self.method._name} of actor {self.route.actor.hex()}"
+        key = "" if self.method._key is None else f"key {unpack_key(self.method._key)!r} of "
+        return f"{self.method._name} of {key}actor {self.route.actor.hex()}"
 
 
 def _digest(*fields: Any) -> bytes:
@@ -145,8 +149,19 @@ class Subscriptions:
         self._await_leases()
         return any(deleted)
 
+    def register_key(self, method: ActorMethod) -> ActorMethod:
+        """Have a key's shard note a subscription, which it removes when it deletes the key.
+
+        Returns the method for the row. Its calls in flight do not create a deleted key again.
+        """
+        add = ActorMethod(method._runtime, method._ref, method._route, "add_subscription", 1, 0, "")
+        wait_for_shard(add.remote(method._key, self._stem(method, None)))
+        guarded = method._weak()
+        guarded._call_name = with_options(method._call_name, {IF_EXISTS: True})
+        return guarded
+
     def _stem(self, method: ActorMethod, prefix: bytes | None) -> bytes:
-        stem = self._topic + _digest(method._route.identity, method._name)
+        stem = self._topic + _digest(method._route.identity + (method._key or b""), method._name)
         return stem if prefix is None else stem + _digest(prefix)
 
     def _await_leases(self) -> None:
@@ -178,6 +193,12 @@ class Sweeper:
 
     def sweep(self) -> None:
         self._sample = [each for each in self._sample if not _delete_if_ended(self._runtime, each)]
+
+
+def delete_rows(runtime: CoreWorker, stems: list[bytes]) -> None:
+    table = Table(runtime, _TABLE)
+    for key in [key for stem in stems for key in table.keys(stem)]:
+        table.delete(key)
 
 
 def _load(table: Table, key: bytes) -> Subscription | None:

@@ -91,11 +91,11 @@ class Topic:
         is_journaled = route.is_journaled or bool(
             is_own and execution and execution.info.journal_path
         )
-        row = Row(
-            _checked_key("prefix", prefix), backlog, method._weak()._reduce()[1], is_journaled
-        )
-        runtime = global_state.runtime()
+        encoded, runtime = _checked_key("prefix", prefix), global_state.runtime()
         publisher = Publisher.of(runtime)
+        if method._key is not None:
+            method = publisher.subscriptions((self.name, self.namespace)).register_key(method)
+        row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled)
 
         def add() -> None:
             publisher.sweeper.sample()
@@ -183,7 +183,9 @@ class Topic:
             runtime.receiver.wait_until(bool, 0.0)
             subscriptions.renew()
             living = [each for each in subscriptions.by_key.values() if not each.has_ended]
-            return len({(each.route.identity, each.method._name) for each in living})
+            return len(
+                {(each.route.identity, each.method._key, each.method._name) for each in living}
+            )
 
         return observe(runtime, "subscriber count", count)
 

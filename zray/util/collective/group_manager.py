@@ -95,6 +95,8 @@ def create_collective_group(
             f"ranks={list(ranks)!r} for {len(actors)} actors and world_size={world_size}: each"
             f" actor has one rank from 0 to {world_size - 1}"
         )
+    if any(actor._key is not None for actor in actors):
+        raise ValueError("a rank needs a process of its own, which a key of KeyedActors lacks")
     assignments = {
         actor._actor_id.hex(): Assignment(world_size, rank, gloo_timeout)
         for actor, rank in zip(actors, ranks, strict=True)
