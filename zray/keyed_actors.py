@@ -90,7 +90,8 @@ class KeyedActors:
             )
         others = [shard.options(name=f"{name}/{each}").remote(shards) for each in range(1, shards)]
         self._shards: list[ActorHandle] = [first, *others]
-        wait_for_shard([*map(_ask_count, others)])
+        for ref in [*map(_ask_count, others)]:
+            wait_for_shard(ref)
         self._warn_of_other_code(cls)
 
     def _warn_of_other_code(self, cls: type) -> None:
@@ -102,7 +103,7 @@ class KeyedActors:
         }
         if runtime.connection.role == "driver":
             found = [s for s in self._shards if owner_of(s._actor_id) != runtime.connection.process]
-            replies = wait_for_shard([each._system_method(SHARD_CODE).remote() for each in found])
+            replies = map(wait_for_shard, [s._system_method(SHARD_CODE).remote() for s in found])
             for module, fingerprint in {pair for reply in replies for pair in reply.items()}:
                 is_relevant = module != SCRIPT or cls.__module__ == SCRIPT
                 own = source_of(module) if is_relevant else None

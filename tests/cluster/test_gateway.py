@@ -354,3 +354,40 @@ def test_a_wrong_option_is_refused(place: Place, arguments: list[str], says: str
     done = place.run("gateway", "--dir", str(place.node), *arguments)
     assert done.returncode == code, done.stderr
     assert says in done.stderr
+
+
+CARTS = """
+import sys, zray
+
+class Cart:
+    def __init__(self, key):
+        self.key, self.count = key, 0
+
+    def __call__(self):
+        self.count += VERSION
+        return repr(self.key), self.count
+
+    add = __call__
+
+zray.init(namespace="default")
+sys.stderr = sys.stdout
+zray.KeyedActors(Cart, name="carts", shards=2, lifetime="detached")
+"""
+
+
+def test_a_client_calls_one_key_of_shards_that_keep_their_code(place: Place, connect: Connect):
+    place.start()
+    for version, is_changed in (("1", False), ("1  # A comment.", False), ("2", True)):
+        assert ("zray.upgrade()" in place.drive(CARTS.replace("VERSION", version))) == is_changed
+    _gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "carts")
+    client = connect(address)
+    assert client.call('carts["a.b[?timeout="].add') == ["'a.b[?timeout='", 1]
+    assert client.call('carts["a.b[?timeout="]?timeout=60') == ["'a.b[?timeout='", 2]
+    assert client.call('carts[[17, {"hex": "41"}]].add') == ["(17, b'A')", 1]
+    assert client.call(f'carts[{{"uuid": "{"0" * 32}"}}].add')[0].startswith("UUID(")
+    for target in ("carts[ann].add", "carts[1.5].add", "carts[].add"):
+        with pytest.raises(RuntimeError, match="is no key"):
+            client.call(target)
+    for target in ("carts.add", "carts[1].__zray_delete__", "carts/0.keys", "other[1].add"):
+        with pytest.raises(RuntimeError, match="ActorNotFoundError"):
+            client.call(target)

@@ -27,8 +27,8 @@ LEDGER = [[15, 15, 0], [1, 2, 4, 8], [20_000]]
 JOBS = {"0": "succeeded", "3": "failed", "cancelled": "stopped", "running": "failed"}
 
 
-def extract(place, kind, *names, release="0_2"):
-    with tarfile.open(HERE / f"release_{release}.tar.xz") as archive:
+def extract(place, kind, *names, release="0_2", subject="release"):
+    with tarfile.open(HERE / f"{subject}_{release}.tar.xz") as archive:
         for member in archive:
             top, *parts = Path(member.name).parts
             if top == kind and parts and parts[0] in names:
@@ -102,3 +102,13 @@ def test_an_exported_journal_replays(place):
     assert done.returncode == 0, done.stdout + done.stderr
     assert "result differs" not in done.stdout
     assert "[3., 3., 0., 0.]" in done.stdout
+
+
+def test_unfinished_calls_to_keys_take_effect_once_and_their_timers_go_on(place):
+    extract(place, "killed", "durable", subject="keys")
+    seen = [1, 11, 12, 22, True, True, 122, 222, 223, 233, 234, 244]
+    assert json.loads(place.drive((HERE / "keys_0_2_program.py").read_text(), "read")) == {
+        **{name: [seen, ["ActorHandle", "ActorMethod"]] for name in ("replay", "state", "key")},
+        "have stopped": True,
+        "keys": ["key", "replay", "state", "stopped", "target", "ticking"],
+    }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from zray import api, errors
+from zray import errors
 from zray.actor.handle import ActorHandle
 from zray.client import global_state
 from zray.protocol.method_names import DELETE_KEY, KILL_KEY
@@ -14,9 +14,9 @@ from zray.session.routes import from_timer
 _REPLY_TIMEOUT_S = 86400.0
 
 
-def wait_for_shard(refs: Any) -> Any:
+def wait_for_shard(ref: Any) -> Any:
     """Block as a request to the node does. An embedding loop refuses a wait without a timeout."""
-    return api.get(refs, timeout=_REPLY_TIMEOUT_S)
+    return ref.result(_REPLY_TIMEOUT_S)
 
 
 def kill_key(key: ActorHandle, *, no_restart: bool, delete_state: bool) -> None:
