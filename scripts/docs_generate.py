@@ -367,7 +367,7 @@ def combinations_page() -> str:
         *("## Kinds of actor", ""),
         *table(("kind", "meaning", "recovery modes"), kinds),
         *by_feature(KINDS),
-        '"Its shard" means that the feature applies to all keys of the shard together. A program'
+        '"At a wait" means that a kill interrupts a running method only where it waits. A program'
         " that serves an object notices a cancellation only while no synchronous method runs.",
         "",
         *("## Recovery modes", ""),

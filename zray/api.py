@@ -15,7 +15,6 @@ from zray.protocol.outcome import REMOTE
 from zray.protocol.specs import GROUP_CLASS_PREFIX
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
 from zray.serialization.blob import EncodedSnapshot
-from zray.session.routes import UNBOUND
 
 if TYPE_CHECKING:
     from zray.actor import ActorHandle
@@ -256,6 +255,7 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
             Otherwise they stay, and creating the actor again resumes it.
     """
     from zray.actor import ActorHandle as Handle
+    from zray.actor.kill import kill_actor
 
     _check_bool("no_restart", no_restart)
     _check_bool("delete_state", delete_state)
@@ -271,29 +271,7 @@ def kill(actor: ActorHandle, *, no_restart: bool = True, delete_state: bool = Fa
         raise errors.OptionError(
             "delete_state=True is for a durable actor that does not restart", option="delete_state"
         )
-    if actor._key is not None:
-        from zray.actor.keys import kill_key
-
-        kill_key(actor, no_restart=no_restart, delete_state=delete_state)
-        return
-    actor._runtime.connection.check_usable()
-    current, route = actor._runtime, actor._route
-
-    def end() -> None:
-        current.hooks.on_unreplayable()  # A replay must not kill again.
-        is_running = route.state != UNBOUND or current.actors.durable.resolve(route)
-        # An actor with durable=True may await revival, which the kill prevents.
-        if is_running or (no_restart and route.durable and not route.durable.directory):
-            current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
-        if delete_state and route.durable is not None:
-            from zray.actor import durable
-
-            durable.delete_state(current, route.durable)
-
-    if current.deferred.must_defer():
-        current.deferred.add(end, returns=0)
-    else:
-        end()
+    kill_actor(actor, no_restart=no_restart, delete_state=delete_state)
 
 
 def get_actor(name: str, namespace: str | None = None) -> Any:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import fields
 from typing import Any
 
-from zray import api, errors
+from zray import errors
 from zray.actor import (
     Actor,
     ActorClass,
@@ -18,7 +18,8 @@ from zray.actor import (
     actor_class,
     named_handle,
 )
-from zray.actor.keys import wait_for_shard
+from zray.actor.handle import wait_for_shard
+from zray.actor.kill import kill_actor
 from zray.client import global_state
 from zray.options.table import ActorOptions
 from zray.protocol.ids import owner_of
@@ -137,17 +138,18 @@ class KeyedActors:
 
     def keys(self) -> list[Key]:
         """Return the keys that have an instance, in no particular order."""
-        per_shard = api.get([shard._system_method("keys").remote() for shard in self._shards])
+        refs = [shard._system_method("keys").remote() for shard in self._shards]
+        per_shard = refs[0].client.getter.get_many(refs, None)
         return [unpack_key(packed) for keys in per_shard for packed in keys]
 
     def delete(self, key: Key) -> bool:
         """Delete a key's instance after this process's earlier calls. Return whether it existed."""
-        return bool(api.get(self[key]._system_method(DELETE_KEY).remote()))
+        return bool(self[key]._system_method(DELETE_KEY).remote().result())
 
     def close(self, *, delete_state: bool = False) -> None:
         """Kill the shards. Durable state stays in its directory, unless `delete_state` is true."""
         for shard in reversed(self._shards):  # The first shard guards the number of the others.
-            api.kill(shard, delete_state=delete_state and shard._route.durable is not None)
+            kill_actor(shard._renewed(), no_restart=True, delete_state=delete_state)
 
     def _kill_group(self, kill: Callable[..., None], no_restart: bool, delete_state: bool) -> None:
         if no_restart:
@@ -186,6 +188,10 @@ class KeyedActors:
 def find_keyed(name: str, namespace: str | None) -> KeyedActors | None:
     """Return the KeyedActors with a name, if all its shards are alive."""
     first = named_handle(f"{name}/0", namespace)
+    if first is None and namespace is None and is_anonymous(global_state.runtime().job.namespace):
+        first = named_handle(f"{name}/0", namespace := "default")  # See _with_cluster_defaults().
+        if first is None or first._route.durable is None or first._route.durable.directory:
+            return None
     if first is None or SHARD_CODE not in first._specs:
         return None
     found = KeyedActors.__new__(KeyedActors)

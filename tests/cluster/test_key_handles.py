@@ -1,6 +1,7 @@
 """Whatever takes an actor handle acts on one key, and leaves the rest of its shard alone."""
 
 import asyncio
+import gc
 import pickle
 
 import pytest
@@ -132,6 +133,7 @@ def test_options_apply_to_each_key_or_are_reported(boxes, caplog):
     assert get(refs) == [1, 1, 1]
     assert get(limited[0].add.remote()) == 2
     del limited
+    gc.collect()  # The traceback of the refused call has a handle.
     assert get(watch).reason == "unreferenced"
     for options in ({"max_concurrency": 2}, {"concurrency_groups": {"a": 1}}, {"durable": "other"}):
         with pytest.raises(errors.OptionError) as raised:

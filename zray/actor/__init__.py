@@ -5,7 +5,7 @@ special_methods.py  remote calls of special methods such as __len__
 durable.py          creates durable actors
 remote_durable.py   finds the durable directories of other machines
 delegation.py       tasks that act on behalf of a remote driver
-keys.py             zray.kill() for a key of KeyedActors
+kill.py             zray.kill()
 upgrade.py          zray.upgrade()
 """
 

@@ -46,6 +46,7 @@ _SYSTEM_METHODS: dict[str, MethodSpec] = {
 }
 """The methods that every actor has. They wait for __init__, call a function with the instance, and
 exit gracefully."""
+_SHARD_TIMEOUT_S = 86400.0
 
 
 class ActorMethod(CalledWithOptions):
@@ -583,6 +584,11 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
         handle = restore_handle(actor, *class_fields, *flags, is_current=True)
     handle._route.name = effective_namespace, name
     return handle
+
+
+def wait_for_shard(ref: ObjectRef[Any]) -> Any:
+    """Block as a request to the node does. An embedding loop refuses a wait without a timeout."""
+    return ref.client.getter.get_one(ref, _SHARD_TIMEOUT_S)
 
 
 def _current_spec(runtime: CoreWorker, route: ActorRoute, method: str) -> MethodSpec | None:

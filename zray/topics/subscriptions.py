@@ -13,8 +13,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zray.actor.handle import ActorMethod, _restore_weak_method
-from zray.actor.keys import wait_for_shard
+from zray.actor.handle import ActorMethod, _restore_weak_method, wait_for_shard
 from zray.groups.fan_out import Table
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.method_names import IF_EXISTS, with_options

@@ -1,0 +1,52 @@
+"""The caller's side of zray.kill(). A node kills an actor, and a shard kills one of its keys."""
+
+from __future__ import annotations
+
+import contextlib
+
+from zray import errors
+from zray.actor.handle import ActorHandle, wait_for_shard
+from zray.client import global_state
+from zray.protocol.method_names import DELETE_KEY, KILL_KEY
+from zray.session.routes import UNBOUND, from_timer
+
+
+def kill_actor(actor: ActorHandle, *, no_restart: bool, delete_state: bool) -> None:
+    if actor._key is not None:
+        _kill_key(actor, no_restart=no_restart, delete_state=delete_state)
+        return
+    actor._runtime.connection.check_usable()
+    current, route = actor._runtime, actor._route
+
+    def end() -> None:
+        current.hooks.on_unreplayable()  # A replay must not kill again.
+        is_running = route.state != UNBOUND or current.actors.durable.resolve(route)
+        # An actor with durable=True may await revival, which the kill prevents.
+        if is_running or (no_restart and route.durable and not route.durable.directory):
+            current.actors.kill(route.actor, actor._class_name, no_restart=no_restart)
+        if delete_state and route.durable is not None:
+            from zray.actor import durable
+
+            durable.delete_state(current, route.durable)
+
+    if current.deferred.must_defer():
+        current.deferred.add(end, returns=0)
+    else:
+        end()
+
+
+def _kill_key(key: ActorHandle, *, no_restart: bool, delete_state: bool) -> None:
+    """Send the request to the shard, and wait unless the key may be waiting for the caller."""
+    execution, may_wait = global_state.execution(), not key._runtime.deferred.must_defer()
+    own_shard, own_key = (execution.info.identity, execution.info.key) if execution else (b"", None)
+    is_same_shard = own_shard == key._route.identity
+    if delete_state:
+        deleted = key._system_method(DELETE_KEY).remote()
+        if may_wait and not (is_same_shard and own_key == key._key):
+            wait_for_shard(deleted)
+        return
+    with from_timer():  # The kill overtakes the calls that wait for their arguments.
+        killed = key._system_method(KILL_KEY).remote(no_restart)
+    if may_wait and (no_restart or not is_same_shard):
+        with contextlib.suppress(errors.ActorDiedError):  # Its shard or another kill has ended it.
+            wait_for_shard(killed)
