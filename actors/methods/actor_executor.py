@@ -456,6 +456,8 @@ class ActorExecutor:
             self._retained.setdefault(instance.actor, []).append(instance)
         instance.end()
         self._drop(instance, b"")
+        if instance.loop is not None:
+            instance.loop.kill()
         if instance.executor is not None:
             instance.executor.abandon(instance)
 

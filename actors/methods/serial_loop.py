@@ -70,7 +70,7 @@ class SerialLoop:
         self._selector = _Selector(self._select)
         self._loop = asyncio.SelectorEventLoop(self._selector)
         self._is_done: Callable[[], object] = bool
-        self._is_closed = False
+        self._is_closed = self._is_killed = False
         self._due_at = math.inf
         """The time of the stopped loop's next callback."""
         self._watched_until: float | None = None
@@ -170,6 +170,8 @@ class SerialLoop:
             except (SystemExit, KeyboardInterrupt) as error:
                 exits.append(error)
                 self._due_at = 0.0
+            if self._is_killed and not self._is_closed:
+                raise SystemExit  # The actor has ended, so the call gets no commit and no reply.
             if is_done():
                 break
         self._is_done = bool
@@ -179,7 +181,7 @@ class SerialLoop:
 
     def _select(self, timeout_s: float | None) -> _Events:
         poll, runtime = self._selector.poll, self._context.runtime
-        if self._is_done():
+        if self._is_done() or (self._is_killed and not self._is_closed):
             self._loop.stop()
             events = poll(0)
             delay_s = 0 if events else math.inf if timeout_s is None else timeout_s
@@ -198,6 +200,12 @@ class SerialLoop:
             return poll(timeout_s)
         finally:
             worker.on_blocked(False)
+
+    def kill(self) -> None:
+        """Abandon the running call at its await, because a shared worker lives on (any thread)."""
+        self._is_killed = True
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(bool)
 
     # -- Between calls ---------------------------------------------------------------------------
 

@@ -148,3 +148,40 @@ def test_an_upgrade_adds_async_methods_to_a_group_but_not_to_a_replayed_actor(no
 def test_concurrent_calls_are_refused_by_name(option):
     with pytest.raises(errors.OptionError, match=next(iter(option))):
         zray.remote(recovery="state", **option)(Account)
+
+
+@ISOLATIONS
+def test_a_killed_call_saves_nothing_and_a_generator_repeats_its_items(node, tmp_path, isolation):
+    class Clock:
+        def __init__(self):
+            self.times, self.began = [], 0
+
+        async def tell(self):
+            self.began += 1
+            async with asyncio.timeout(60):
+                for index in range(3):
+                    self.times.append(await asyncio.sleep(0.001, time.time()))
+                    yield self.times[-1]
+                    if index == 1 and not (tmp_path / "crashed").exists():
+                        (tmp_path / "crashed").touch()
+                        os._exit(1)
+
+        async def hang(self):
+            self.began += 1
+            (tmp_path / "hangs").touch()
+            await asyncio.Event().wait()
+
+        async def read(self):
+            return self.began, self.times
+
+    options = {"name": "clock", "durable": tmp_path / "state", "isolation": isolation}
+    create = zray.remote(Clock).options(recovery="state", **options).remote
+    times = get(list((clock := create()).tell.remote()))
+    hanging = clock.hang.remote()
+    wait_until((tmp_path / "hangs").exists)
+    zray.kill(clock)
+    with pytest.raises(errors.ActorDiedError):
+        get(hanging)
+    clock = create()
+    assert get(clock.read.remote()) == (1, times)
+    zray.kill(clock)
