@@ -15,7 +15,7 @@ from scripts.bench.curve import Curve
 from scripts.bench.ray_isolation import RAY_VARIABLE, isolated_command
 
 TITLE = "Applications"
-ABOUT = """Each program of `docs/examples/` runs once on zray and once on Ray, on a new node with
+ABOUT = """Each PyTorch example runs once on zray and once on Ray, on a new node with
 two CPUs. "Start" is the time from the launch of Python until the actors or workers are ready, and
 "work" is the time from then until the result. The speedup is Ray's total time divided by zray's.
 

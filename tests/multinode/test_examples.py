@@ -56,7 +56,8 @@ def run(name, address, directory):
 
 
 def test_every_example_has_a_short_run():
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(SHORT_RUNS)
+    # tests/netns/test_order_service.py runs the order service.
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == {*SHORT_RUNS, "order_service"}
 
 
 @pytest.fixture(scope="module")
