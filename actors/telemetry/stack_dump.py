@@ -16,7 +16,7 @@ from zray.client.debug_state import ROWS_MAX, awaited_ids, fold_rows, stack_of
 from zray.client.task_context import Execution
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import name_of
-from zray.protocol.rows import ActorStart
+from zray.protocol.rows import ActorStart, ShardCounts
 from zray.session.debug_state import counted_rows
 
 from .. import current_task
@@ -57,7 +57,21 @@ class WorkerInspector:
             "queued": queued,
             "queued_count": sum(row["count"] for row in queued),
             "unread": self._context.outbound.stalled()[:ROWS_MAX],
+            "shards": [*self._shards()],
         }
+
+    def _shards(self) -> Iterator[ShardCounts]:
+        for instance in list(self._actors.instances.values()):
+            if (scheduler := instance.keys) is not None:
+                yield ShardCounts(
+                    instance.actor.hex(),
+                    instance.details["name"] or "",
+                    instance.details["namespace"] or "",
+                    scheduler.shard.instance_class.__name__,
+                    keys=scheduler.shard.anchor.key_count,
+                    active_keys=len(scheduler.activations.keys),
+                    timers=scheduler.shard.anchor.timer_count,
+                )
 
     # -- Running work ----------------------------------------------------------------------------
 

@@ -266,6 +266,18 @@ async def _actor_activity(node: Node, arguments: dict[str, Any]) -> Any:
     return {"rows": rows, "missing": _missing(result)}
 
 
+async def _shards(node: Node, _arguments: dict[str, Any]) -> Any:
+    """Return the running shards of all nodes, in the order of their names and numbers."""
+
+    def order(row: dict[str, Any]) -> tuple[Any, ...]:
+        name, _slash, number = row["name"].rpartition("/")
+        return name, row["namespace"], len(number), number
+
+    result = await _query_all(node, "shards", {})
+    rows = [row for node_rows in result.rows.values() for row in node_rows[1:]]
+    return {"rows": sorted(rows, key=order), "missing": _missing(result)}
+
+
 async def _demand(node: Node, arguments: dict[str, Any]) -> Any:
     """Return each node's report for the autoscaler, and the nodes that have sent none."""
     own = {node.node_id: {"with_groups": True}}
@@ -472,6 +484,7 @@ HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[Any]]] = {
     "cluster_status": _cluster_status,
     "demand": _demand,
     "why": _why,
+    "shards": _shards,
     "actor_activity": _actor_activity,
     "log": _log,
     "journal_part": _journal_part,

@@ -22,6 +22,7 @@ from .actor_activity import actor_activity
 from .filters import StateQuery, parse_query
 from .journal_backup import read_local_part
 from .process_queries import States
+from .shard_rows import local_shards
 
 if TYPE_CHECKING:
     from ..node import Node
@@ -183,6 +184,7 @@ LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[list[Any]]]
     "metrics": _metrics,
     "explain": explain.explain,
     "actor_activity": actor_activity,
+    "shards": local_shards,
     "find": _find,
     "log": _log,
     "journal_part": read_local_part,

@@ -23,6 +23,7 @@ from zray.protocol.limits import (
     PROCESS_STATE_S,
     QUERIES_MAX,
 )
+from zray.protocol.rows import ShardCounts
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
@@ -153,4 +154,5 @@ class _State(Struct):
     awaited: list[ObjectId] = []
     threads: list[_Wait] = []
     timers: list[tuple[str, Seconds | None, Seconds | None, Count]] = []
+    shards: list[ShardCounts] = []
     about: _About = field(default_factory=_About)

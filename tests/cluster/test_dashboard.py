@@ -344,6 +344,24 @@ def test_search_and_class_groups_lead_to_the_view_of_one_actor(
     del sessions
 
 
+def test_the_dashboard_shows_the_keys_and_timers_of_a_shard(address: str, tab: Any) -> None:
+    class Cart:
+        def __init__(self, key):
+            if key:
+                zray.get_runtime_context().current_actor.ping.options(after=3600).remote()
+
+        def ping(self):
+            pass
+
+    carts = zray.KeyedActors(Cart, name="carts", shards=1)
+    zray.get([carts[key].ping.remote() for key in range(3)], timeout=20)
+    tab.goto(address)
+    sees(tab, "shards-hint", "1 shard: 3 keys, 3 active, 2 timers")
+    tab.locator("#shards a", has_text="carts/0").press("Enter")
+    sees(tab, "actor-timers", "Its keys have 2 stored timers")
+    carts.close()
+
+
 def test_the_dashboard_reports_a_stalled_node_and_recovers_when_it_resumes(
     address: str, tab: Any
 ) -> None:

@@ -48,6 +48,8 @@ class ActorRow(Struct):
     has_uncounted_keys: bool = False
     """Release 0.2 has not recorded the number of the keys that are only in the journal."""
     timers: list[dict[str, float | None]] = field(default_factory=list)
+    key_timers: int = 0
+    """The number of the timers of a shard's keys, which `timers` does not list."""
     code_version: str | None = None
 
 
@@ -97,7 +99,7 @@ def _describe(actor: StoredActor) -> ActorRow:
     finished = contents.calls[: max(0, cells[DONE] - checkpoint.completed)]
     row.calls, row.calls_after_checkpoint = checkpoint.completed + len(finished), len(finished)
     row.state_bytes, row.keys = len(contents.state), checkpoint.key_count
-    row.code_version = _code_version(contents)
+    row.code_version, row.key_timers = _code_version(contents), checkpoint.timer_count
     timers = pending_timers(checkpoint, finished)
     row.timers = [{"due": each.due, "period_s": each.period_s} for each in timers]
     with noting(actor.problems):
@@ -144,7 +146,7 @@ def _print_table(rows: list[ActorRow]) -> None:
     for row in rows:
         status = "damaged" if row.problems else "running" if row.is_running else "stopped"
         keys = f"about {row.keys}" if row.has_uncounted_keys else row.keys
-        timers = str(len(row.timers))
+        timers = str(len(row.timers) + row.key_timers)
         if times := [due for each in row.timers if (due := each["due"])]:
             timers += time.strftime(", next %Y-%m-%d %H:%M:%S", time.localtime(min(times)))
         size, calls = format_size(sum(row.files.values())), (row.calls, row.calls_after_checkpoint)

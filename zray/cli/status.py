@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 PROBLEMS_CODE = 4
 _ROWS_MAX = 20
 _HIDDEN_LABELS = (NODE_ID_LABEL, EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL)
+_SHARD_COUNTS = {"keys": "keys", "active keys": "active_keys", "timers": "timers"}
 _QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects")
 
 
@@ -45,6 +46,7 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
     with AdminClient(directory) as client:
         replies = {query: client.query(query) for query in _QUERIES}
         cluster_status = client.query("cluster_status")
+        shards = client.query("shards")
         jobs = client.query("state", of="jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
         if _is_remote(replies["status"]):
             actors = client.query("state", of="actors", limit=QUERY_ROWS_MAX, detail=True)["rows"]
@@ -53,6 +55,8 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
         **replies.pop("status"),
         **replies,
         "jobs": [_job(row) for row in jobs],
+        "shards": shards["rows"],
+        "shards_are_complete": not shards["missing"],
         "problems": cluster_status["problems"],
         "under_replicated_actors": under_replicated(cluster_status),
         "missing": cluster_status["missing"],
@@ -120,7 +124,9 @@ def _table(title: str, *columns: str) -> Table:
         table.add_column(
             column,
             overflow="fold",
-            justify="right" if column in ("total", "free", "pid", "count") else "left",
+            justify="right"
+            if column in ("total", "free", "pid", "count", *_SHARD_COUNTS)
+            else "left",
         )
     return table
 
@@ -146,6 +152,7 @@ def _show(report: dict[str, Any]) -> None:
         _show_load(console, report)
     _show_usage(console, list(report["status_of"].values()) or [report])
     _show_actors(console, report["actors"])
+    _show_shards(console, report["shards"], is_complete=report["shards_are_complete"])
     _show_jobs(console, report["jobs"])
 
 
@@ -317,6 +324,22 @@ def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
         )
     _note_truncation(table, len(alive))
     console.print(table)
+
+
+def _show_shards(console: Console, shards: list[dict[str, Any]], *, is_complete: bool) -> None:
+    from rich.markup import escape
+
+    if not shards:
+        return
+    table = _table("Keyed actors", "shard", "class", "node", *_SHARD_COUNTS)
+    for row in shards[:_ROWS_MAX]:
+        counts = (str(row[name]) for name in _SHARD_COUNTS.values())
+        table.add_row(escape(row["name"]), escape(row["class_name"]), row["node_id"], *counts)
+    _note_truncation(table, len(shards))
+    console.print(table)
+    totals = (f"{sum(row[name] for row in shards)} {text}" for text, name in _SHARD_COUNTS.items())
+    note = "" if is_complete else "; some workers have not replied"
+    console.print(f"  {len(shards)} shards: {', '.join(totals)}{note}")
 
 
 def _show_jobs(console: Console, jobs: list[dict[str, Any]]) -> None:

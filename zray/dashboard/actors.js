@@ -100,6 +100,24 @@ addEventListener("keydown", (event) => {
   }
 });
 
+// -- keyed actors -------------------------------------------------------------------------------
+
+const keyCounts = ({ keys, active_keys: active, timers }) =>
+  `${plural(keys, "key")}, ${amount(active)} active, ${plural(timers, "timer")}`;
+
+function showShards() {
+  const { rows, count, is_complete: isComplete } = shown.shards;
+  $("shards-card").hidden = !count;
+  $("shards-hint").textContent = `${plural(count, "shard")}: ${keyCounts(shown.shards)}${
+    isComplete ? "" : "; some workers have not replied"}`;
+  const cells = rows.filter((row) => matches(row.name, row.class_name, row.actor_id)).map((row) => [
+    make("a", { href: `?actor=${row.actor_id}`, title: row.namespace, "data-key": row.actor_id }, row.name),
+    row.class_name, nodeName(row.node_id), amount(row.keys), amount(row.active_keys), amount(row.timers),
+  ]);
+  const columns = ["shard", "-class", "-node", ">keys", ">active keys", ">timers"];
+  fill("shards", cells.length ? [table(columns, cells)] : [], orNoMatch(""));
+}
+
 // -- one actor ----------------------------------------------------------------------------------
 
 const viewed = () => new URLSearchParams(location.search).get("actor");
@@ -110,6 +128,8 @@ function nodeName(id) {
   const name = shown.nodes?.rows.find((node) => node.id === id)?.name;
   return name ? `${name} (${id.slice(0, 8)})` : id;
 }
+
+const shardOf = (actor) => shown.shards?.rows.find((row) => row.actor_id === actor.actor_id);
 
 function showFacts({ actor }) {
   const { journal } = actor, worker = shown.workers?.rows.find((each) => each.id === actor.worker_id);
@@ -128,6 +148,7 @@ function showFacts({ actor }) {
     ["CPU", isRunning && worker && worker.cpu !== null && percent(worker.cpu)],
     ["memory", isRunning && worker?.memory && bytes(worker.memory)],
     ["journal", actor.state !== "DEAD" && (journal ? `recovery="${journal.recovery}"${durable}` : "none")],
+    ["shard", shardOf(actor) && keyCounts(shardOf(actor))],
     ["copies", journal && make("span", { class: isShort ? "state odd" : null }, copies)],
   ];
   fill("actor-facts", [make("dl", {}, ...facts.filter(([, value]) => value).map(([name, value]) =>
@@ -162,12 +183,13 @@ function showRestarts({ actor: { restarts, num_restarts: count } }) {
     count ? "Their details were lost in a failover." : "It has not restarted.");
 }
 
-function showTimers({ timers, timer_count: count }) {
+function showTimers({ actor, timers, timer_count: count }) {
+  const stored = shardOf(actor)?.timers;
   hint("timers", count ? `${amount(count)} will call it` : "");
   fill("actor-timers", timers.length ? [table(["method", "due", "repeats", ">timers"], timers.map((timer) => [
     timer.method, timer.due_in_s === null ? "when a watched actor ends" : `in ${duration(timer.due_in_s)}`,
     timer.period_s ? `every ${duration(timer.period_s)}` : "no", amount(timer.count),
-  ]))] : [], "No timer will call it.");
+  ]))] : [], stored ? `Its keys have ${plural(stored, "stored timer")}.` : "No timer will call it.");
 }
 
 function showLog({ actor, log }) {
@@ -218,7 +240,7 @@ function navigate(url) {
 }
 
 // The token is kept in this tab, so a link opens here.
-$("actors").addEventListener("click", (event) => {
+for (const id of ["actors", "shards"]) $(id).addEventListener("click", (event) => {
   const link = event.target.closest("a");
   if (!link) return;
   event.preventDefault();

@@ -457,6 +457,7 @@ function showAll() {
   showWaiting();
   showErrors();
   showActors();
+  showShards();
   showNodes();
   showObjects();
   showJobs();

@@ -48,6 +48,7 @@ class Poller:
                 "actors": self._rows("actors", filters=[["state", "!=", "DEAD"]], detail=True),
                 "actor_counts": self.query("summary", of="actors")["counts"],
                 "objects": self._rows("objects", limit=OBJECTS_MAX, largest=True),
+                "shards": self.query("shards"),
                 "jobs": self._jobs(),
             }
         return {

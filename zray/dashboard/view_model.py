@@ -17,6 +17,7 @@ from .spans import Spans
 FUNCTIONS_MAX = 200
 CLASSES_MAX = 200
 ACTOR_COLUMNS = ("actor_id", "class_name", "name", "state", "pid", "worker_id", "num_restarts")
+SHARDS_MAX = 200
 USES_MAX = 5
 WAITING_MAX = 12
 HISTORY_LEN = 60
@@ -138,6 +139,7 @@ class ViewModel:
                 "is_cut": results["errors"]["is_truncated"],
             },
             "actors": _actors(results),
+            "shards": _shards(results["shards"]),
             "objects": {
                 "rows": results["objects"]["rows"],
                 "is_cut": results["objects"]["is_truncated"],
@@ -267,6 +269,18 @@ def _overuse(status: Results) -> list[Section]:
         use for node_status in status["status_of"].values() for use in node_status.get("uses", ())
     ]
     return list({use["name"]: use for use in reported}.values())[:USES_MAX]
+
+
+def _shards(reply: Results) -> Section:
+    """Return the first shards of KeyedActors, and the totals of all."""
+    rows = reply["rows"]
+    totals = {name: sum(row[name] for row in rows) for name in ("keys", "active_keys", "timers")}
+    return {
+        "rows": rows[:SHARDS_MAX],
+        "count": len(rows),
+        "is_complete": not reply["missing"],
+        **totals,
+    }
 
 
 def _actors(results: Results) -> Section:

@@ -16,12 +16,13 @@ import os
 import time
 import zlib
 
+from zray.host.durable_files import check_database
 from zray.host.fsync import sync_directory, write_atomically
 from zray.host.paths import journal_directory, printable
 from zray.protocol.ids import ActorId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.packing import packb, unpackb
-from zray.store.durable_journal import DurableJournal, boot_id
+from zray.store.durable_journal import DurableJournal, boot_id, verify_journal
 from zray.store.journal import (
     DATABASE_SUFFIX,
     MANIFEST_SUFFIX,
@@ -38,7 +39,8 @@ _EXIT_WAIT_S = 3.0
 _POLL_S = 0.01
 ID_FILE = "journals.id"
 _CODE_SUFFIX = ".code"
-_LINKED_SUFFIXES = ("", _CODE_SUFFIX, DATABASE_SUFFIX)
+_LINKED_SUFFIXES = (_CODE_SUFFIX, DATABASE_SUFFIX, "")
+"""The journal is last, so that a crash cannot leave it without its other files."""
 _STAGED_SUFFIX = staged_database_path("")
 
 
@@ -111,11 +113,11 @@ class JournalStore:
         self.unreadable.pop(path, None)
 
     def repair(self, actor: ActorId, *, is_durable: bool) -> None:
-        """Verify a durable journal, and cut off its torn tail (any thread).
+        """Verify a durable journal and its key database, and cut off its torn tail (any thread).
 
         Raises:
             FileNotFoundError: there is no journal.
-            DamagedJournalError: acknowledged records are damaged. The file is unchanged.
+            DamagedFileError: acknowledged data is damaged. The files are unchanged.
         """
         path = self.path(actor)
         deadline = time.monotonic() + _EXIT_WAIT_S
@@ -124,7 +126,8 @@ class JournalStore:
                 raise OSError(f"a process of the previous actor still has {path} open")
             time.sleep(_POLL_S)
         if is_durable:
-            DurableJournal(path, lambda: sync_directory(self.directory)).close()
+            check_database(path, intact := verify_journal(path))
+            DurableJournal(path, lambda: sync_directory(self.directory), intact=intact).close()
 
     def link(self, manifest: Manifest) -> None:
         """Give the journal of a record's previous actor to its new actor, and keep the old name."""

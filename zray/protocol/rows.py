@@ -1,7 +1,7 @@
 """The records inside the messages of messages.py."""
 
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
 
@@ -162,3 +162,15 @@ class ActorStatus(Row):
     started: CountOrMinusOne | dict[ProcessId, Count] | None = None
     crash: CrashedCalls | None = None
     reason: EndReason | None = None
+
+
+class ShardCounts(NamedTuple):
+    """One shard of KeyedActors in its worker's STATE."""
+
+    actor_id: str
+    name: str
+    namespace: str
+    class_name: str
+    keys: int
+    active_keys: int
+    timers: int

@@ -95,7 +95,7 @@ def remove_journal(directory: str, actor: ActorId) -> None:
     """Delete the journal of an actor that has ended, with its temporary files."""
     path = journal_path(directory, actor)
     keys = (path + DATABASE_SUFFIX, f"{path}{DATABASE_SUFFIX}.new", staged_database_path(path))
-    for each in (path, _compacted_path(path), partial_path(path), *keys):
+    for each in (*keys, path, _compacted_path(path), partial_path(path)):
         with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
             os.unlink(each)
 

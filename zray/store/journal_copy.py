@@ -46,6 +46,8 @@ class CopyCursor:
 
     def __init__(self, path: str, part_bytes: int) -> None:
         self._path, self._part_bytes = path, part_bytes
+        self._is_shard = False
+        """This stays true, so that a database which disappears counts as damage."""
         self.rewind()
 
     def rewind(self) -> None:
@@ -97,7 +99,8 @@ class CopyCursor:
         self._planned = None
         with open(self._path, "rb", buffering=0) as journal:
             part = read_open_part(journal.fileno(), self._file, self._end, self._part_bytes)
-            if not part.page or not (self._version or has_database(self._path)):
+            self._is_shard = self._is_shard or has_database(self._path)
+            if not (part.page and self._is_shard):
                 return part
             file, end = self._committed
             version = _named_version(
@@ -145,18 +148,29 @@ def _named_version(path: str, descriptor: int, page: bytes, after: int) -> Datab
     return None
 
 
+def _verify_database(path: str, database_path: str) -> bool:
+    """Verify a database against a journal that is not open, or return False if that names none.
+
+    Raises:
+        DamagedFileError: a file is damaged, or the database is missing or of another version.
+    """
+    if is_durable(path):
+        version = verify_journal(path).database
+    else:
+        with open(path, "rb") as file:
+            page = file.read(PAGE_BYTES).ljust(PAGE_BYTES, b"\0")
+            version = _named_version(path, file.fileno(), page, 0)
+    if version is not None:
+        with closing(PageFile(database_path)) as database:
+            database.verify(version)
+    return version is not None
+
+
 def recover_staged_database(path: str) -> None:
     """After a crash, install a received database if the journal names it, or else delete it."""
     staged = staged_database_path(path)
     with contextlib.suppress(FileNotFoundError, DamagedFileError):
-        if is_durable(path):
-            version = verify_journal(path).database
-        else:
-            with open(path, "rb") as file:
-                version = _named_version(path, file.fileno(), file.read(PAGE_BYTES), 0)
-        if version is not None:
-            with closing(PageFile(staged)) as database:
-                database.verify(version)
+        if _verify_database(path, staged):
             os.replace(staged, path + DATABASE_SUFFIX)
             return
     os.unlink(staged)

@@ -37,6 +37,7 @@ class Source:
             "workers": {**empty, "count": 0},
             **dict.fromkeys(("actors", "objects"), empty),
             "jobs": [],
+            "shards": {"rows": [], "missing": {}},
         }
 
     def explain(self, _identity):

@@ -50,6 +50,7 @@ def found():
         "actor_counts": [],
         "objects": rows(),
         "jobs": [],
+        "shards": {"rows": [], "missing": {}},
     }
 
 

@@ -1,0 +1,89 @@
+"""Tests that the shards of KeyedActors keep their databases while nodes come and go."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import zray
+from tests.multinode.test_revival import join, kill
+from tests.multinode.test_voters import start
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+KEYS, SHARDS = 450, 3
+REPLICATED = {"durable": True, "survives": "node"}
+
+
+def open_accounts(**options):
+    class Account:
+        def __init__(self, key):
+            self.total, self.history = 0, bytes(30_000)  # A transfer takes several bursts.
+
+        def add(self):
+            self.total += 1
+            return self.total, zray.get_runtime_context().get_node_id()
+
+    return zray.KeyedActors(Account, name="accounts", shards=SHARDS, **options)
+
+
+def add_to_all(accounts, expected):
+    """Return the nodes that have run the calls."""
+    replies = zray.get([accounts[key].add.remote() for key in range(KEYS)], timeout=60)
+    assert {total for total, _node in replies} == {expected}
+    return {node for _total, node in replies}
+
+
+def command(place, node, *words):
+    done = place.run(*words, "--json", "--dir", node["directory"])
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def test_shards_survive_a_lost_disk_a_full_stop_and_a_restore(place):
+    head = start(place, "head", "--head")
+    one, two = join(place, "one", head), join(place, "two", head)
+    backup = str(place.folder / "backup")
+    with zray.init(one["directory"]):  # This node owns the shards, and has their replicas.
+        assert len(add_to_all(open_accounts(**REPLICATED), 1)) == 3
+    kill(place, one)
+    shutil.rmtree(one["directory"])
+    with zray.init(head["directory"]):
+        add_to_all(open_accounts(**REPLICATED), 2)
+    assert command(place, head, "gcs", "backup", backup)["omitted"] == []
+
+    kill(place, head, two)
+    head = start(place, "head", "--head")
+    two = join(place, "two", head)
+    with zray.init(head["directory"]):
+        accounts = open_accounts(**REPLICATED)
+        add_to_all(accounts, 3)
+
+    kill(place, head, two)
+    head = start(place, "new", "--head", "--restore", backup)
+    four = join(place, "four", head)
+    with zray.init(head["directory"]):
+        accounts = open_accounts(**REPLICATED)
+        add_to_all(accounts, 3)
+        accounts.close(delete_state=True)
+    folders = [Path(each["directory"]) for each in (head, four)]
+    wait_until(lambda: not [path for each in folders for path in each.glob("*.journal*")], 30)
+
+
+@pytest.mark.parametrize("options", [REPLICATED, {"survives": "node"}], ids=str)
+def test_the_shards_of_a_remote_driver_move_during_calls(cluster, options):
+    head, *_others = (cluster.add_node() for _ in range(4))
+    with zray.init(f"zray://{head.address}", keys=cluster.keys):
+        accounts = open_accounts(**options)
+        used = add_to_all(accounts, 1)
+        assert len(used) == SHARDS
+        for total, remove in ((3, cluster.remove_node), (5, cluster.kill_node)):
+            node = next(each for each in cluster.nodes[1:] if each.node_id in used)
+            pending = [accounts[key].add.remote() for key in range(KEYS)]
+            remove(node)
+            used = add_to_all(accounts, total)
+            assert {each for each, _node in zray.get(pending)} == {total - 1}
