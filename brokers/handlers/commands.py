@@ -419,6 +419,7 @@ def _request_worker(node: Node, command: scheduling.WorkerRequest) -> None:
     if actor is not None:
         node.scheduler.auto_resources.size_actor(command, actor.details)
         command.is_restart = actor.incarnation > 0
+        command.name = actor.details["name"] or ""
     node.scheduler.request_worker(command)
     node.scheduler.schedule()
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
+from zlib import crc32
 
 from zray.errors import RemoteProtocolError
 from zray.protocol.labels import LabelCondition, parse_selector
@@ -299,6 +300,23 @@ def _spread(request: PlacementRequest, table: LoadTable, counter: int) -> bytes 
     start = counter + int(hash_fraction(table.own) * len(nodes))
     rotation = [nodes[(start + step) % len(nodes)] for step in range(len(nodes))]
     return next((node for node in rotation if table.fits_now(node, request.amounts)), rotation[0])
+
+
+def spread_by_name(
+    request: PlacementRequest, table: LoadTable, name: str, held: Mapping[str, int]
+) -> bytes | None:
+    """Return the node for a shard with a name like "carts/3", if that node has room for `held`.
+
+    Different nodes may create or revive the shards, so no counter could give the round-robin order.
+    """
+    prefix, _slash, number = name.rpartition("/")
+    if not (prefix and number.isdecimal()):
+        return None
+    nodes = [node for node in table.candidates if request.may_run_on(table, node)]
+    if not nodes:
+        return None
+    node = nodes[(crc32(prefix.encode()) + int(number[-9:])) % len(nodes)]
+    return node if table.fits_now(node, held) else None
 
 
 def _sample(

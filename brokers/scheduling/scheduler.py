@@ -428,7 +428,7 @@ class Scheduler:
     def request_worker(self, request: WorkerRequest) -> None:
         """Queue an actor's request for a worker and resources, or refuse it if it is infeasible."""
         if request.where is not ANYWHERE:
-            request.where = self.spillback.spread_actor(request.where, request.placement)
+            self.spillback.spread_actor(request)
             reason = self.spillback.why_unschedulable(request.where, request.placement)
             if reason:
                 self.spillback.fail_request(request, reason)

@@ -31,6 +31,7 @@ from ..resources.node_selection import (
     Locality,
     NodeConstraints,
     choose,
+    spread_by_name,
 )
 from .feasibility import Feasibility
 from .group_states import GroupStates
@@ -304,17 +305,24 @@ class Spillback:
             return "the node does not have the labels it asks for"
         return ""
 
-    def spread_actor(self, where: NodeConstraints, amounts: Mapping[str, int]) -> NodeConstraints:
+    def spread_actor(self, request: WorkerRequest) -> None:
         """Resolve an actor's SPREAD strategy to a soft affinity for the next node in round-robin
         order.
         """
+        where = request.where
         if where.strategy != SPREAD or not self.table.has_others():
-            return where
+            return
         if where.node:  # The actor's journal is there, so a hard affinity must stay hard.
-            return replace(where, strategy=DEFAULT)
-        self._spread_counter += 1
-        node = choose(where.request(amounts), self.table, seed=self._spread_counter, now=0.0)
-        return where if node is None else replace(where, node=node, soft=True, strategy=DEFAULT)
+            request.where = replace(where, strategy=DEFAULT)
+            return
+        wanted = where.request(request.placement)
+        if node := spread_by_name(wanted, self.table, request.name, request.resources):
+            request.placement = request.resources  # A shard does not wait for a busy node's CPU.
+        else:
+            self._spread_counter += 1
+            node = choose(wanted, self.table, seed=self._spread_counter, now=0.0)
+        if node is not None:
+            request.where = replace(where, node=node, soft=True, strategy=DEFAULT)
 
     def spread_range(self, work: Range) -> list[Range]:
         """Divide a range with the SPREAD strategy among the nodes, round robin."""

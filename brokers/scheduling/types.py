@@ -475,6 +475,8 @@ class WorkerRequest(Struct):
     """The actor is restarting, so it does not yield to queued tasks."""
     yields_until: int = 0
     """The request yields to queued tasks until `TaskQueues.start_count` reaches this value."""
+    name: str = ""
+    """The actor's name, from which SPREAD derives the node of a shard."""
 
     @property
     def needs(self) -> dict[str, int]:

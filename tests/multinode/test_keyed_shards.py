@@ -11,11 +11,12 @@ import pytest
 import zray
 from tests.multinode.test_revival import join, kill
 from tests.multinode.test_voters import start
+from tests.slow import sweep
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-KEYS, SHARDS = 450, 3
+KEYS, SHARDS, TIMERS = 450, 3, 40
 REPLICATED = {"durable": True, "survives": "node"}
 
 
@@ -23,6 +24,8 @@ def open_accounts(**options):
     class Account:
         def __init__(self, key):
             self.total, self.history = 0, bytes(30_000)  # A transfer takes several bursts.
+            if key < TIMERS:
+                zray.get_runtime_context().current_actor.add.options(after=3600).remote()
 
         def add(self):
             self.total += 1
@@ -54,9 +57,16 @@ def test_shards_survive_a_lost_disk_a_full_stop_and_a_restore(place):
     shutil.rmtree(one["directory"])
     with zray.init(head["directory"]):
         add_to_all(open_accounts(**REPLICATED), 2)
+    shards = command(place, head, "status")["shards"]
+    assert [row["name"] for row in shards] == ["accounts/0", "accounts/1", "accounts/2"]
+    totals = [sum(row[name] for row in shards) for name in ("keys", "active_keys", "timers")]
+    assert totals == [KEYS, KEYS, TIMERS]
     assert command(place, head, "gcs", "backup", backup)["omitted"] == []
 
     kill(place, head, two)
+    stored = json.loads(place.run("state", two["directory"], "--verify", "--json").stdout)
+    assert stored["is_verified"]
+    assert sum(row["key_timers"] for row in stored["actors"]) == TIMERS
     head = start(place, "head", "--head")
     two = join(place, "two", head)
     with zray.init(head["directory"]):
@@ -74,7 +84,7 @@ def test_shards_survive_a_lost_disk_a_full_stop_and_a_restore(place):
     wait_until(lambda: not [path for each in folders for path in each.glob("*.journal*")], 30)
 
 
-@pytest.mark.parametrize("options", [REPLICATED, {"survives": "node"}], ids=str)
+@pytest.mark.parametrize("options", sweep([REPLICATED, {"survives": "node"}], in_ci=1), ids=str)
 def test_the_shards_of_a_remote_driver_move_during_calls(cluster, options):
     head, *_others = (cluster.add_node() for _ in range(4))
     with zray.init(f"zray://{head.address}", keys=cluster.keys):
