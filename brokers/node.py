@@ -258,7 +258,7 @@ class Node:
         self.shared_tables: SharedTables = StandaloneTables(self)
         """join() replaces these tables with those of the GCS."""
         self.replica_syncs = DiskJobs(self.loop)
-        self.shard_snapshots = ShardSnapshots(self.loop)
+        self.shard_snapshots = ShardSnapshots(self.loop, DiskJobs(self.loop))
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self)
         self.lost_jobs = LostJobs(self, io.restart_jobs)

@@ -22,10 +22,10 @@ from zray.store.journal_copy import CopyCursor, has_database
 from zray.store.journal_files import JournalPart, read_part
 from zray.store.lmdb_pages import PageFile
 
-from ..failover.disk_jobs import DiskJobs
 from ..processes.loop import SWEEP_S, Loop
 
 if TYPE_CHECKING:
+    from ..failover.disk_jobs import DiskJobs
     from ..node import Node
 
 _PART_BYTES = 256 << 10
@@ -55,8 +55,8 @@ class _Snapshot:
 class ShardSnapshots:
     """The snapshots that backups are reading from one node, by their random tokens."""
 
-    def __init__(self, loop: Loop) -> None:
-        self._loop, self._disk = loop, DiskJobs(loop)
+    def __init__(self, loop: Loop, disk: DiskJobs) -> None:
+        self._loop, self._disk = loop, disk
         self._snapshots: dict[bytes, _Snapshot] = {}
 
     async def read(self, path: str, token: bytes, index: int) -> JournalPart:

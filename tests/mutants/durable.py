@@ -24,6 +24,20 @@ DURABLE = (
         _FILES + "damage_gives",
     ),
     Fault(
+        "durable: a damaged key database replaces an intact copy",
+        "zray/store/journal_copy.py",
+        "pages.checksum.verify()",
+        "pass",
+        "tests/zray/store/test_journal_copy.py -k does_not_replace",
+    ),
+    Fault(
+        "durable: a copy gets the pages of a generation that does not follow its own",
+        "zray/store/lmdb_pages.py",
+        "if self.version_after(old) == new:",
+        "if True:",
+        "tests/zray/store/test_journal_copy.py -k after_each_part",
+    ),
+    Fault(
         "durable: the manifest counts an unsynced entry",
         "zray/host/durable_manifest.py",
         "os.fdatasync(self._descriptor)  # The header",

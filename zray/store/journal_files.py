@@ -161,18 +161,18 @@ def sync_database(path: str, part: JournalPart, sync_directory: Callable[[], Non
 
 
 def _write_pages(path: str, part: JournalPart) -> str:
-    written, is_new = _database_of(path, part), part.change == DatabaseChange.REPLACE
+    database, is_new = _database_of(path, part), part.change == DatabaseChange.REPLACE
     flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if is_new and not part.begin else 0)
-    descriptor = os.open(written, flags, 0o600)
+    descriptor = os.open(database, flags, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)  # See PageFile.locked().
         for number, page in lmdb_pages.split_pages(part.numbers, part.data):
             write_at(descriptor, page, number * lmdb_pages.PAGE_BYTES)
     except BlockingIOError:
-        raise OSError(f"a backup is reading {written}") from None
+        raise OSError(f"a backup is reading {database}") from None
     finally:
         os.close(descriptor)
-    return written
+    return database
 
 
 def stage_part(path: str, part: JournalPart) -> str:
