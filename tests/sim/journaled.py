@@ -222,6 +222,8 @@ class _Runtime(AllParts):
         self.garbage = worker.session.references.garbage
         self.directory, self.welcome = worker.own_node.directory, {}
         self.objects = SimpleNamespace(before_result=None)
+        self.call_timers = SimpleNamespace(timers={})
+        self.functions = SimpleNamespace(put=lambda _digest, _code: None)  # See load_code().
         self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
         self.control_handlers: dict[int, Any] = {}
         self.hooks = Hooks(before_wait=worker.send_step)
