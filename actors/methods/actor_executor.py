@@ -13,7 +13,7 @@ import os
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
@@ -356,7 +356,7 @@ class ActorExecutor:
             instance.run_start_hook()
 
     @contextmanager
-    def _switched_to(self, instance: Instance) -> Iterator[None]:
+    def _switched_to(self, instance: Instance) -> Generator[None]:
         """Switch to the context of a journaled actor, if it shares this worker."""
         switcher = self.dispatcher.switcher
         if (
@@ -593,7 +593,7 @@ class ActorExecutor:
 
 
 @contextmanager
-def _occupied(instance: Instance) -> Iterator[None]:
+def _occupied(instance: Instance) -> Generator[None]:
     """Keep other threads from closing an actor's journal while its last hook waits."""
     with instance.lock:
         was_busy, instance.busy = instance.busy, True

@@ -33,7 +33,7 @@ REGRESSIONS = (
 
 
 def product():
-    every = map(Combination._make, itertools.product(CALLERS, FEATURES, KINDS, MODES))
+    every = itertools.starmap(Combination, itertools.product(CALLERS, FEATURES, KINDS, MODES))
     # Without a journal, an async class is of the kind "async" or "shared async".
     return [each for each in every if each.mode in JOURNALED or "serial async" not in each.kind]
 
