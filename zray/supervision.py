@@ -66,6 +66,8 @@ def watch(
             f"zray.watch() takes an actor handle, not {actor!r}: use zray.wait() for tasks",
             option="actor",
         )
+    if actor._key is not None:
+        actor = actor._renewed()  # A key follows the name of its shard, also after a reconnect.
     if notify is None:
         if args:
             raise errors.OptionError("args are those of the notify method: name one", option="args")

@@ -158,6 +158,13 @@ DURABLE = (
         "test_waiting_keys_block_no_others_and_keep_their_own_order_through_a_crash",
     ),
     Fault(
+        "keys: a call that release 0.2 has begun is repeated in the new form",
+        "actors/replay/idempotent_calls.py",
+        "journaled.is_from_0_2",
+        "False",
+        "tests/multinode/test_release_0_2.py -k calls_to_keys",
+    ),
+    Fault(
         "keys: a call leaves before its sender commits",
         "actors/keyed/turn_hooks.py",
         "None if turn is None else turn.own_effects().held",

@@ -74,7 +74,7 @@ class Topic:
         Raises:
             TypeError: `method` is not an actor's method that takes a key and a value.
         """
-        _check_method(method)
+        method = _checked_method(method)
         check_arguments(method._name, method._parameters, 2)
         if method._returns < 0:
             raise errors.OptionTypeError(
@@ -126,7 +126,7 @@ class Topic:
 
         Messages that were published earlier may still arrive.
         """
-        _check_method(method)
+        method = _checked_method(method)
         encoded = None if prefix is None else _checked_key("prefix", prefix)
         runtime = global_state.runtime()
         subscriptions = Publisher.of(runtime).subscriptions((self.name, self.namespace))
@@ -220,14 +220,16 @@ def _renewals_of(method: ActorMethod) -> dict[Any, Callable[[Any], None]]:
     return {} if renewals is None else renewals
 
 
-def _check_method(method: Any) -> None:
+def _checked_method(method: Any) -> ActorMethod:
     if not isinstance(method, ActorMethod):
         raise errors.OptionTypeError(
             f"a subscriber is the method of an actor handle, such as handle.on_message, and not"
             f" {method!r}. Inside an actor, the handle is zray.get_runtime_context().current_actor",
             option="method",
         )
-    method._runtime.connection.check_usable()
+    current = method if method._key is None else method._renewed()
+    current._runtime.connection.check_usable()
+    return current
 
 
 def _checked_key(name: str, key: Any) -> bytes:

@@ -25,3 +25,18 @@ def test_a_dropped_watch_is_forgotten_unless_another_process_may_have_it() -> No
     session.check()
     assert not any(session.needs_reader)
     assert not session.watches.pending
+
+
+def test_the_watch_of_a_key_is_no_work_and_is_cancelled_when_it_is_dropped() -> None:
+    session = Session(PROCESS, NODE, lambda _kind, _reason: b"\x02")
+    shard, number = session.actors.route(ACTOR), session.tasks.take_numbers()
+    session.actors.state_changed(ACTOR, "ALIVE", b"nodework", "endpoint", 0, b"")
+    session.watches.add_key(number, shard, b"\x01")
+    session.flush()
+    assert shard.pending
+    assert not (session.is_needed or shard.work_count or session.outbox.calls)
+    session.references.garbage.append(number)
+    session.flush()
+    session.check()
+    assert len(session.outbox.calls) == 1
+    assert not (shard.pending or shard.watch_calls or session.results or any(session.needs_reader))
