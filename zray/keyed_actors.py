@@ -238,7 +238,8 @@ class _ReleasedName(type):
 class KeyedHandle(ActorHandle, metaclass=_ReleasedName):
     """Loads a key's handle from a pickle of release 0.2, as an ActorHandle."""
 
-    def __new__(cls, actors: KeyedActors, packed_key: bytes) -> Any:
+    def __new__(cls, *fields: Any, **_unused: Any) -> Any:
+        actors, packed_key = fields
         return actors._handle_of(packed_key)
 
 

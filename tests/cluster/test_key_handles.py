@@ -9,7 +9,6 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray import errors
-from zray.keyed_actors import KeyedHandle
 from zray.util import ActorPool
 
 
@@ -59,7 +58,7 @@ def test_a_handle_names_its_key_everywhere(boxes):
     ):
         assert copy == box != boxes["a", 2]
         assert repr(copy).startswith("Actor(Box(('a', 1)), ")
-        assert isinstance(copy, KeyedHandle)
+        assert isinstance(copy, zray.actor.ActorHandle)
     assert get(box.add.options(name="x").options(timeout=60).bind(0).execute()) == 1
     pool = ActorPool([box, boxes["a", 2]])
     assert sorted(pool.map(lambda each, row: each.add.remote(row), "xy")) == [1, 2]

@@ -53,7 +53,8 @@ class Teller:
 
     def pay_slowly(self):
         self.pay()
-        self.seen += [self.name in self.accounts.keys(), self.accounts.delete((self.name, "old"))]  # noqa: SIM118
+        keys = self.accounts.keys()
+        self.seen += [self.name in keys, self.accounts.delete((self.name, "old"))]
         self.seen += zray.get(self.account.add_twice.remote(100))
         os.makedirs(f"begun {self.name}", exist_ok=True)
         wait_until(lambda: os.path.exists("open"))

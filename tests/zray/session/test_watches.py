@@ -34,9 +34,9 @@ def test_the_watch_of_a_key_is_no_work_and_is_cancelled_when_it_is_dropped() -> 
     session.watches.add_key(number, shard, b"\x01")
     session.flush()
     assert shard.pending
-    assert not (session.is_needed or shard.work_count or session.outbox.calls)
+    assert not any((session.is_needed, shard.work_count, session.outbox.calls))
     session.references.garbage.append(number)
     session.flush()
     session.check()
     assert len(session.outbox.calls) == 1
-    assert not (shard.pending or shard.watch_calls or session.results or any(session.needs_reader))
+    assert not any((shard.pending, shard.watch_calls, session.results, *session.needs_reader))
