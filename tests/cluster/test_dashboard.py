@@ -358,7 +358,7 @@ def test_the_dashboard_shows_the_keys_and_timers_of_a_shard(address: str, tab: A
     tab.goto(address)
     sees(tab, "shards-hint", "1 shard: 3 keys, 3 active, 2 timers")
     tab.locator("#shards a", has_text="carts/0").press("Enter")
-    sees(tab, "actor-timers", "Its keys have 2 stored timers")
+    sees(tab, "actor-timers-hint", "2 stored")
     carts.close()
 
 

@@ -11,7 +11,6 @@ import pytest
 import zray
 from tests.multinode.test_revival import join, kill
 from tests.multinode.test_voters import start
-from tests.slow import sweep
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -84,7 +83,9 @@ def test_shards_survive_a_lost_disk_a_full_stop_and_a_restore(place):
     wait_until(lambda: not [path for each in folders for path in each.glob("*.journal*")], 30)
 
 
-@pytest.mark.parametrize("options", sweep([REPLICATED, {"survives": "node"}], in_ci=1), ids=str)
+@pytest.mark.parametrize(
+    "options", [REPLICATED, pytest.param({"survives": "node"}, marks=pytest.mark.long)], ids=str
+)
 def test_the_shards_of_a_remote_driver_move_during_calls(cluster, options):
     head, *_others = (cluster.add_node() for _ in range(4))
     with zray.init(f"zray://{head.address}", keys=cluster.keys):
@@ -97,3 +98,11 @@ def test_the_shards_of_a_remote_driver_move_during_calls(cluster, options):
             remove(node)
             used = add_to_all(accounts, total)
             assert {each for each, _node in zray.get(pending)} == {total - 1}
+
+
+def test_the_shards_of_a_standalone_node_come_back_after_a_kill(place):
+    for total in (1, 2):
+        node = start(place, "alone")
+        with zray.init(node["directory"]):
+            add_to_all(open_accounts(durable=True), total)
+        kill(place, node)

@@ -183,10 +183,10 @@ function showRestarts({ actor: { restarts, num_restarts: count } }) {
     count ? "Their details were lost in a failover." : "It has not restarted.");
 }
 
-function showTimers({ actor, timers: all, timer_count: count }) {
-  // The stored timers of active keys are listed too, but only the shard's database has their times.
-  const stored = shardOf(actor)?.timers, timers = all.filter((timer) => !stored || timer.due_in_s !== null);
-  hint("timers", stored ? `${amount(stored)} stored` : count ? `${amount(count)} will call it` : "");
+function showTimers({ actor, timers, timer_count: count }) {
+  const stored = shardOf(actor)?.timers;
+  if (stored) hint("timers", `${amount(stored)} stored; those of idle keys are not listed`);
+  else hint("timers", count ? `${amount(count)} will call it` : "");
   fill("actor-timers", timers.length ? [table(["method", "due", "repeats", ">timers"], timers.map((timer) => [
     timer.method, timer.due_in_s === null ? "when a watched actor ends" : `in ${duration(timer.due_in_s)}`,
     timer.period_s ? `every ${duration(timer.period_s)}` : "no", amount(timer.count),
