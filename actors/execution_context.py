@@ -51,7 +51,7 @@ class Journaled(Protocol):
         """Whether on_idle() may have to record more answers."""
 
     def before_outgoing_call(
-        self, route: ActorRoute, method: str | bytes, arguments: object
+        self, route: ActorRoute, method: str | bytes, arguments: object, /
     ) -> None:
         """Prepare for a call to another actor, which cannot be undone."""
 

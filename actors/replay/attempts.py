@@ -30,7 +30,7 @@ _ITEMS = b""
 
 def call_id_of(client: bytes, number: int, wire_name: str | bytes) -> int:
     """Return a 64-bit hash that all attempts of a call share, even if its caller is retried."""
-    if key := key_bytes_of(wire_name):
+    if type(wire_name) is bytes and (key := key_bytes_of(wire_name)):
         return int.from_bytes(key, "big") % _ID_MODULUS
     return (int.from_bytes(client, "big") << 64 | number) % _ID_MODULUS
 

@@ -67,6 +67,8 @@ class CheckpointPolicy:
         """The sequence number of the last call in the latest checkpoint."""
         self.log_bytes_max = LOG_BYTES_MAX
         self._last_time, self._last_duration_s = _now(), 0.0
+        self._last_method: str | bytes = ""
+        self._last_label = ""
         self._peak_s: dict[str, float] = {}
 
     def is_log_full(self) -> bool:
@@ -80,14 +82,17 @@ class CheckpointPolicy:
         """Time the finished call, and return whether it may share the next call's checkpoint."""
         now, log, method = _now(), self._log, self._instance.running.name
         took_s, log.started_at = now - log.started_at, now
-        self._peak_s[method] = max(took_s, self._peak_s.get(method, 0.0) * _PEAK_DECAY)
+        peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
+        self._peak_s[method] = took_s if took_s > peak_s else peak_s
         if not log.queue:
             return False
         following, policy_of = log.queue[0], self._instance.mailbox.policy_of
         if policy_of and (policy := policy_of(following)) and policy.batch_size:
             return False  # That call may wait for its batch to fill.
-        label = f"{self._instance.class_name}.{name_of(following.method)}"
-        return self._peak_s.get(label, 1.0) < _QUICK_CALL_S and withheld < BATCH_MAX
+        if following.method != self._last_method:
+            self._last_method = following.method
+            self._last_label = f"{self._instance.class_name}.{name_of(following.method)}"
+        return self._peak_s.get(self._last_label, 1.0) < _QUICK_CALL_S and withheld < BATCH_MAX
 
     def record_cost(self, started_at: float) -> None:
         """Account for the time of a checkpoint, whether or not it was written."""

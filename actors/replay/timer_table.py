@@ -259,6 +259,8 @@ class TimerTable:
 
     def records(self) -> tuple[list[TimerRecord], list[Ref]]:
         """Return the timers for a checkpoint, and the objects that they need."""
+        if not self._timers:
+            return [], []
         self._prune(always=True)
         records, refs = list[TimerRecord](), list[Ref]()
         for each in self._timers.values():
