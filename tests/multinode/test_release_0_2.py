@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import zray
+from tests.multinode.release_0_3_writer import KEYS
 from tests.waiting import wait_until
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
@@ -94,6 +95,14 @@ def test_a_backup_restores_its_tables_and_journals(place):
     place.start(*HEAD, "--restore", "tables.backup")
     check_journals(place)
     check_tables(place)
+
+
+def test_a_backup_of_format_3_restores_the_keys_and_timers_of_a_shard(place):
+    extract(place, "killed", "keys.backup", release="0_3")
+    place.start(*HEAD, "--restore", "keys.backup")
+    place.drive(KEYS, "read")
+    (shard,) = json.loads(place.run("state", str(place.node), "--json").stdout)["actors"]
+    assert (shard["keys"], shard["key_timers"]) == (200, 200)
 
 
 def test_an_exported_journal_replays(place):
