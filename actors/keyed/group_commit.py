@@ -30,6 +30,8 @@ class GroupCommit:
         self.count = 0
         """The number of changes. Each takes one sequence number of the journal."""
         self._calls: list[HeldCall] = []
+        self.awaited: set[int] = set()
+        """The numbers of those calls that unfinished turns wait for."""
         self._commit_s = self._delayed_s = 0.0
         self._peak_s: dict[str | bytes, float] = {}
 
@@ -61,10 +63,9 @@ class GroupCommit:
         if not self.count:
             return
         parts, log, calls, self._calls, self.count = self._parts, self._log, self._calls, [], 0
-        if not all(each.route.is_journaled for each in calls):
-            # No checkpoint has these, so they leave first: a crash repeats them and loses none.
-            self.release(each for each in calls if not each.route.is_journaled)
-            self._runtime.sender.flush()
+        if unjournaled := [each for each in calls if not each.route.is_journaled]:
+            self._send_ahead(unjournaled)
+        self.awaited.clear()
         log.replies.trim_sent()
         started_at = time.monotonic()
         parts.checkpointer.write()
@@ -78,6 +79,17 @@ class GroupCommit:
             self.release(calls)
             if self._scheduler.hub.loop is not None:  # The worker's other loop does this itself.
                 self._scheduler.hub.at(time.monotonic() + _IDLE_S, self._report_finished)
+
+    def _send_ahead(self, calls: list[HeldCall]) -> None:
+        """Send calls to actors without a journal. A crash may repeat them, but loses none."""
+        self.release(calls)
+        with self._runtime.lock:
+            delayed = [each for each in calls if self._runtime.session.actors.is_delayed(*each)]
+        self._runtime.sender.flush()
+        for route, call in delayed:
+            if call.number not in self.awaited:  # A repeated turn makes such a call itself.
+                self._parts.outgoing.on_sent(route.identity, call.number)
+                self._scheduler.hooks.idempotent_calls.has_unreported = True
 
     def release(self, calls: Iterable[HeldCall]) -> None:
         with self._runtime.lock:

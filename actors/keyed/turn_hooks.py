@@ -27,7 +27,7 @@ from zray.session.routes import ActorRoute, HeldCall
 from .. import current_task
 from ..replay.attempt_log import AttemptLog
 from ..replay.attempts import Attempts
-from ..replay.checksums import checksum_of
+from ..replay.checksums import checksum_of_output
 from ..replay.idempotency_keys import parent_id_of, split_key
 from ..replay.idempotent_calls import IdempotentCalls
 from .timers import KeyTimer
@@ -177,7 +177,7 @@ class TurnHooks:
         self, _route: ActorRoute, _method: str | bytes, arguments: object, /
     ) -> None:
         if get_ident() == self._thread:
-            self._checksum = checksum_of(arguments)
+            self._checksum = checksum_of_output(arguments)
 
     def on_sent(self, actor: bytes, number: int) -> None:
         if (turn := self._caller()) is not None:
@@ -224,6 +224,7 @@ class TurnHooks:
             if scheduler.commits.count and not all(each.route.is_journaled for each in needed):
                 self._commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
             scheduler.commits.add([], needed)
+            scheduler.commits.awaited.update(each.call.number for each in needed)
 
     def on_suspended(self, effects: Effects) -> None:
         effects.positions = self.idempotent_calls.keys.suspend()
@@ -306,11 +307,12 @@ class TurnHooks:
         turn = self._fibers.turn
         if turn is None or get_ident() != self._thread:
             return
-        calls = dict(self._calls_to_keys(turn, keys))
+        spare = 0 if needed is None else len(keys) - needed
+        calls = dict(self._calls_to_keys(turn, keys if spare else self._with_dependencies(keys)))
         if not calls:
             return
         effects, fiber = turn.own_effects(), self._fibers.running
-        effects.waits[fiber] = Wait(calls, 0 if needed is None else len(keys) - needed)
+        effects.waits[fiber] = Wait(calls, spare)
         if not (cycle := deadlocked_keys(turn.key.packed, self._waits_of)):
             return
         del effects.waits[fiber]
@@ -323,6 +325,20 @@ class TurnHooks:
             raise errors.GetTimeoutError(text, timeout_s=timeout_s)
         self.cancel_held(effects, [n for n, key in calls.items() if key in cycle], "of a deadlock")
         raise errors.DeadlockError(text)
+
+    def _with_dependencies(self, keys: Collection[Key]) -> Collection[Key]:
+        """Add the unresolved arguments that keep these tasks and calls from being sent."""
+        resolver, found, stack = self._session.resolver, set[Key](), [*keys]
+        if not resolver.waiting:
+            return keys
+        with self._runtime.lock:
+            arguments = {each.origin.first: each.ref_args for each in resolver.calls()}
+            while stack:
+                if type(key := stack.pop()) is int and key not in found:
+                    found.add(key)
+                    needs = arguments.get(task_number_of(key), {})
+                    stack += [each for each, positions in needs.items() if positions]
+        return found
 
     def _calls_to_keys(self, turn: Turn, keys: Collection[Key]) -> Iterator[tuple[int, bytes]]:
         pending = self._scheduler.timers.own_route.pending

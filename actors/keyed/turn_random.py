@@ -47,8 +47,9 @@ class TurnRandom:
     def claim(self, turn: Turn) -> None:
         """Have the running turn log the generators before its next output, if it has used them."""
         if turn.random_state is None and rng_state.dump_rng_state() != self._found:
-            self.is_used, turn.random_state = True, self._found
-            self._attempts_of(turn).read(_SEQUENCE, lambda: self._found)
+            found = rng_state.with_first_numpy_state(self._found)
+            self.is_used, turn.random_state = True, found
+            self._attempts_of(turn).read(_SEQUENCE, lambda: found)
 
     def suspend(self, turn: Turn) -> None:
         self.claim(turn)

@@ -20,6 +20,7 @@ from zray.protocol.method_names import name_of
 from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.serialization.instance_state import EncodedState
+from zray.session.routes import sending_key
 from zray.store.journal import FATAL, RUNNING
 
 from .. import current_task
@@ -164,6 +165,7 @@ class TurnRunner:
 
     def run(self, turn: Turn) -> None:
         scheduler, call, key = self._scheduler, turn.call, turn.key
+        sending_key.set(key.packed)  # Each turn has its own context.
         turn.first_number, turn.running.thread = (
             self._session.tasks.next_number,
             self._context.main_thread,

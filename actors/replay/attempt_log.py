@@ -23,7 +23,7 @@ from ..generators import iterator_of
 from ..methods.instance import Instance
 from .attempts import POISON_CRASHES, Attempts, AttemptTable, call_id_of
 from .call_log import CallLog
-from .checksums import checksum_of
+from .checksums import checksum_of_output
 from .output_commit import OutputCommit
 
 
@@ -109,7 +109,7 @@ class AttemptLog:
             stack.callback(getattr(iterator, "close", lambda: None))
             self.is_repeat = False  # A generator may stop early, because its consumer has gone.
             for count, item in enumerate(iterator, 1):
-                self._refuse(self.running.add_item(count - 1, checksum_of(item)))
+                self._refuse(self.running.add_item(count - 1, checksum_of_output(item)))
                 self.before_output()
                 if has_consumer:
                     try:

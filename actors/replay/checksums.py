@@ -36,6 +36,7 @@ _PLAIN = ATOMS | {str, bytes, bytearray, complex}
 _VALUE_MODULES = frozenset(("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid"))
 """The modules whose objects are equal if their str() is."""
 _RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
+_SORTABLE = ({str}, {int})
 _DEPTH_MAX = 32
 _dumps = pickle.dumps
 
@@ -92,6 +93,15 @@ def checksum_of(value: Any, initial: int = 0, *, has_objects: bool = True) -> in
     if type(value) is blob.EncodedSnapshot:
         value = value.value
     checksum = _Checksum(initial or 1, has_objects=has_objects)
+    checksum.add(value, 0, has_data=True)
+    return checksum.value
+
+
+def checksum_of_output(value: Any) -> int:
+    """Return the checksum of a call's arguments or of a generator's item."""
+    if type(value) is blob.EncodedSnapshot:
+        value = value.value
+    checksum = _OutputChecksum(1, has_objects=True)
     checksum.add(value, 0, has_data=True)
     return checksum.value
 
@@ -190,6 +200,23 @@ class _Checksum:
         flat.copy_(tensor.reshape(-1))
         if flat.numel():
             self.value = crc32(flat.view(torch.uint8).numpy(), self.value)
+
+
+class _OutputChecksum(_Checksum):
+    """Compares dicts and sets as == does, because a restored set iterates in another order."""
+
+    def _add_container(self, value: Any, depth: int, *, has_data: bool) -> None:
+        if isinstance(value, dict) and {*map(type, value)} in _SORTABLE:
+            keys = sorted(value)
+            value = [*keys, *map(value.__getitem__, keys)]
+        elif isinstance(value, dict | set | frozenset):
+            outer, checksums = self.value, list[int]()
+            for member in value.items() if isinstance(value, dict) else value:
+                self.value = 1
+                self.add(member, depth, has_data=has_data)
+                checksums.append(self.value)
+            self.value, value = outer, sorted(checksums)
+        super()._add_container(value, depth, has_data=has_data)
 
 
 @lru_cache(maxsize=256)

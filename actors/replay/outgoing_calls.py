@@ -13,7 +13,7 @@ from zray.store import journal_reader
 from ..execution_context import ExecutionContext
 from .attempt_log import AttemptLog
 from .call_log import CallLog
-from .checksums import checksum_of
+from .checksums import checksum_of_output
 from .deduplication import Deduplicator
 from .idempotency_keys import ParentId
 from .output_commit import OutputCommit
@@ -63,7 +63,7 @@ class OutgoingCalls:
             is_first, self._last_sender = self._last_sender != log.running, log.running
             if is_first:
                 log.mark_sending()
-            self.attempts.add_call(route, method, checksum_of(arguments))
+            self.attempts.add_call(route, method, checksum_of_output(arguments))
             self.attempts.before_output(has_record=is_first)
         elif self._output_commit is not None:
             self._output_commit.await_started(log.running)

@@ -28,7 +28,7 @@ from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
 from zray.session.reference_counter import Key
-from zray.session.routes import from_timer
+from zray.session.routes import from_timer, sending_key
 from zray.supervision import watch_route
 
 from ..values import ValueIO
@@ -53,6 +53,8 @@ class Row(NamedTuple):
     """The objects that the submission keeps alive."""
     is_timed: bool = False
     """As ActorCall.is_timed."""
+    sender: bytes = b""
+    """As ActorCall.sender."""
 
 
 def refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
@@ -108,9 +110,12 @@ class PendingSubmissions:
             session.references.share(each)
         unresolved = [[id_of(each), positions] for each, positions in ref_args.items()]
         ids = [*map(id_of, inputs)]
-        route = session.actors.by_number.get(number)
-        is_timed = route is not None and route.pending[number].is_timed
-        rows[number] = Row(id_of(number), returns, spec, call, arguments, unresolved, ids, is_timed)
+        is_timed, sender = False, b""
+        if (route := session.actors.by_number.get(number)) is not None:
+            is_timed, sender = route.pending[number].is_timed, route.pending[number].sender
+        rows[number] = Row(
+            id_of(number), returns, spec, call, arguments, unresolved, ids, is_timed, sender
+        )
 
     def _describe_task(self, number: int) -> tuple[Any, ...] | None:
         waiting = self._session.resolver.tasks.get(number)
@@ -136,7 +141,9 @@ class PendingSubmissions:
     def _describe_call(self, number: int) -> tuple[Any, ...] | None:
         route = self._session.actors.by_number[number]
         call = route.pending[number]
-        if call.returns < 0 or (call.retries_left == 0 and not route.is_journaled):
+        # A key has committed this call with its state, and the call could not leave yet.
+        is_committed = call.sender and self._session.actors.is_delayed(route, call)
+        if call.returns < 0 or not (call.retries_left or route.is_journaled or is_committed):
             return None
         details = [route.actor, route.flags(), call.method, call.retries_left]
         if call.deadline is not None:
@@ -182,8 +189,12 @@ class PendingSubmissions:
             if row.call is None:
                 number = self._resubmit_task(row, inputs)
             else:
-                with from_timer(row.is_timed):
-                    number = self._resubmit_call(row, inputs, values, sent)
+                token = sending_key.set(row.sender)
+                try:
+                    with from_timer(row.is_timed):
+                        number = self._resubmit_call(row, inputs, values, sent)
+                finally:
+                    sending_key.reset(token)
             with runtime.lock:
                 for index in range(max(1, row.returns)):
                     key = return_number(number, index)
@@ -241,7 +252,7 @@ class PendingSubmissions:
             inputs,
             *map(self._restarted, deadline),
         )
-        if route.is_journaled:
+        if route.is_journaled or row.sender:
             sent.add(route.identity, number)
         return number
 

@@ -65,11 +65,18 @@ def install(
             mark_unreplayable()
         return real_getpid()
 
-    patch("os.getpid", getpid)
+    _replace("os.getpid", getpid)
     for name in CLOCKS:
-        patch(name, watched(getattr(time, name.removeprefix("time."))))
-    patch("os.urandom", watched(os.urandom))
+        _replace(name, watched(getattr(time, name.removeprefix("time."))))
+    _replace("os.urandom", watched(os.urandom))
     patch("random._urandom", os.urandom)  # `random` bound the original at import.
+
+
+def _replace(name: str, function: Callable[..., Any]) -> None:
+    """Patch a function under its own name, so that pickle stores it by reference."""
+    function.__module__, function.__name__ = name.split(".")
+    function.__qualname__ = function.__name__
+    patch(name, function)
 
 
 def _exempt_zray() -> None:

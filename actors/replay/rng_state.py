@@ -46,6 +46,18 @@ def _library_states() -> tuple[Any, list[bytes]]:
     return numpy_state, torch_states
 
 
+def with_first_numpy_state(packed: bytes) -> bytes:
+    """Complete a state from before the import of numpy.random with the one that it began with."""
+    python_state, numpy_state, *added = pickle.loads(packed)
+    if numpy_state is not None or NUMPY_RNG_MODULE not in modules:
+        return packed
+    module = modules["numpy"].random
+    if (seeds := module.get_bit_generator().seed_seq) is None:  # The user has seeded it.
+        return packed
+    numpy_state = module.RandomState(module.MT19937(seeds)).get_state(legacy=False)
+    return pickle.dumps((python_state, numpy_state, *added), 5)
+
+
 def load_rng_state(packed: bytes) -> None:
     python_state, numpy_state, *added = pickle.loads(packed)  # Release 0.1 had no torch.
     random.setstate(python_state)

@@ -147,7 +147,37 @@ def test_only_a_real_cycle_is_a_deadlock_and_its_call_never_runs(keys):
         return zray.get(zray.wait([a.read.remote(), c.add.remote(2)])[0])
 
     assert get(a.ask.remote(b.run, either)) == [2]
+    # The call from a to b lacks its argument, and must not block the one from c to b.
+    assert get(a.run.remote(lambda self: zray.get(b.add.remote(c.ask.remote(b.add, 3))))) == 3
+    with pytest.raises(errors.DeadlockError):
+        get(a.run.remote(lambda self: zray.get(b.add.remote(a.add.remote("cycle")))))
     assert get(a.read.remote()) == []
+
+
+def test_a_committed_call_to_a_plain_actor_survives_crashes_before_it_can_leave(make):
+    keys, gate, plain = make(), Gate.remote(), zray.remote(Account).remote("plain")
+
+    def send(self):
+        plain.add.remote(keys["b"].ask.remote(gate.wait))
+        plain.add.remote("second")
+
+    get(keys["a"].run.remote(send))
+    for _ in range(2):
+        crash()
+        get(keys["a"].add.remote(1))
+    gate.open.remote()
+    wait_until(lambda: get(plain.read.remote()) == [None, "second"])
+
+
+def test_a_key_may_keep_a_clock_and_be_the_first_user_of_numpys_generator(make, tmp_path):
+    keys = make()
+
+    def draw(self):
+        self.sources = [time.time, os.urandom, os.getpid]
+        zray.get(keys["copy"].add.remote(self.add(np.random.rand())))
+        return die() if attempt(tmp_path / "once") == 1 else self.rows
+
+    assert get(keys["a"].run.remote(draw)) == get(keys["copy"].read.remote())
 
 
 def test_state_timers_and_unawaited_calls_commit_together_or_not_at_all(keys, tmp_path):

@@ -63,8 +63,10 @@ from .routes import (
     ActorCall,
     ActorName,
     ActorRoute,
+    QueueKey,
     is_from_timer,
     retries_of,
+    sending_key,
 )
 
 _ALL = slice(None)
@@ -134,6 +136,7 @@ class ActorSubmitter:
         if arguments is None or route.wait_queues or call.is_held:
             self._enqueue(route, call)
         elif route.process is None or call.deadline is not None:
+            call.sender = sending_key.get()
             self._ready(route, call)
         else:  # _ready() inlined, which saves 5 % of a pipelined call.
             route.outgoing.append(
@@ -144,6 +147,7 @@ class ActorSubmitter:
     def _enqueue(self, route: ActorRoute, call: ActorCall) -> None:
         """Queue a call if it is unresolved or follows a blocked call; otherwise send it."""
         call.is_timed = is_from_timer.get()
+        call.sender = sending_key.get()
         name = _queue_key(route, call)
         queue = route.wait_queues.get(name)
         if queue is not None:
@@ -185,7 +189,7 @@ class ActorSubmitter:
         for name in list(route.wait_queues):
             self._drain_queue(route, name)
 
-    def _drain_queue(self, route: ActorRoute, name: str | bytes | int) -> None:
+    def _drain_queue(self, route: ActorRoute, name: QueueKey) -> None:
         """Send the calls of a queue that are no longer blocked, and skip those that have failed."""
         queue = route.wait_queues.get(name)
         if queue is None:
@@ -225,6 +229,12 @@ class ActorSubmitter:
         """Return the unresolved call that blocks this one (possibly itself), or None."""
         queue = route.wait_queues.get(_queue_key(route, call)) if route.wait_queues else None
         return queue[0] if queue is not None and call in queue else None
+
+    def is_delayed(self, route: ActorRoute, call: ActorCall) -> bool:
+        """Return whether a call waits in this process, so that a flush does not send it."""
+        if route.process is None or route.process in self.congested:
+            return call.number in route.pending
+        return self.blocking_call(route, call) is not None
 
     def cancel_sent(self, number: int, error: bytes) -> None:
         """Record that a sent call is being cancelled, so that no later incarnation runs it."""
@@ -760,12 +770,13 @@ class ActorSubmitter:
         assert len(self.by_number) == sum(len(route.pending) for route in routes.values())
 
 
-def _queue_key(route: ActorRoute, call: ActorCall) -> str | bytes | int:
+def _queue_key(route: ActorRoute, call: ActorCall) -> QueueKey:
     """Return the key of a call's wait queue. Calls with the same key must run in order."""
     method = call.method
     if not route.has_order or call.is_timed or call.is_held:
         return call.number
-    return "" if type(method) is str and "@" not in method else key_of(method) or group_of(method)
+    is_plain = type(method) is str and "@" not in method
+    return call.sender, "" if is_plain else key_of(method) or group_of(method)
 
 
 def _row(route: ActorRoute, call: ActorCall) -> MethodCall:

@@ -25,12 +25,16 @@ UNBOUND = "UNBOUND"
 bound to the new id. Any other stands for the name, and passes its calls to the holder's route."""
 ActorName = tuple[str, str]
 """A namespace and a name."""
+QueueKey = int | tuple[bytes, str | bytes]
+"""A call's number, or its sending key and the key or concurrency group that it calls."""
 PERSISTENT = -2
 """A call with this number of retries, or a lower one, waits for a durable actor as long as that has
 state. The distance below counts the retries after a listed exception. Checkpoints store both."""
 _ENDLESS = 1 << 40
 is_from_timer: ContextVar[bool] = ContextVar("zray_is_from_timer", default=False)
 """Set while a timer submits its call, which neither waits for blocked calls nor blocks others."""
+sending_key: ContextVar[bytes] = ContextVar("zray_sending_key", default=b"")
+"""The key of KeyedActors whose code is running. Each key is a caller with an order of its own."""
 
 
 def persistent(retries: int) -> int:
@@ -68,6 +72,7 @@ class ActorCall:
             "number",
             "retries_left",
             "returns",
+            "sender",
         ),
     )
 
@@ -96,6 +101,8 @@ class ActorCall:
         """It waits in a queue of its own for the commit of its sender, a key of KeyedActors."""
         self.is_timed = False
         """A timer has made the call while it, or another one, lacked an argument."""
+        self.sender = b""
+        """The `sending_key` of a call that may have had to wait."""
 
 
 class ActorRoute:
@@ -176,7 +183,7 @@ class ActorRoute:
         self.pending_bytes = 0
         """The total size of the pending calls' arguments."""
         self.outgoing: list[MethodCall] = []
-        self.wait_queues: dict[str | bytes | int, deque[ActorCall]] = {}
+        self.wait_queues: dict[QueueKey, deque[ActorCall]] = {}
         """The wait queues, each headed by a call with unresolved arguments."""
         self.highest_overtaking = 0
         """The highest call number that was sent while lower ones were waiting."""

@@ -13,7 +13,7 @@ import uuid
 
 import pytest
 
-from zray.actors.replay.checksums import checksum_of
+from zray.actors.replay.checksums import checksum_of, checksum_of_output
 
 
 @dataclasses.dataclass
@@ -49,6 +49,13 @@ def test_the_content_of_an_object_counts_and_its_identity_does_not(make):
     )
     assert checksum_of([value, value]) == checksum_of([value, copy.deepcopy(value)])
     assert checksum_of(value, has_objects=False) == checksum_of(make(201), has_objects=False)
+
+
+@pytest.mark.parametrize("make", [int, str, lambda number: uuid.UUID(int=number)])
+@pytest.mark.parametrize("kind", [set, dict.fromkeys])
+def test_the_members_of_an_output_count_and_their_order_does_not(kind, make):
+    first, same, other = (kind(map(make, each)) for each in ((0, 8), (8, 0), (0, 9)))
+    assert checksum_of_output(first) == checksum_of_output(same) != checksum_of_output(other)
 
 
 def test_the_objects_of_libraries_do_not_count():
