@@ -334,7 +334,8 @@ class TurnHooks:
         with self._runtime.lock:
             arguments = {each.origin.first: each.ref_args for each in resolver.calls()}
             while stack:
-                if type(key := stack.pop()) is int and key not in found:
+                key = stack.pop()
+                if type(key) is int and key not in found:
                     found.add(key)
                     needs = arguments.get(task_number_of(key), {})
                     stack += [each for each, positions in needs.items() if positions]
