@@ -21,7 +21,7 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..generators import iterator_of
 from ..methods.instance import Instance
-from .attempts import POISON_CRASHES, Attempts, AttemptTable, call_id_of
+from .attempts import POISON_CRASHES, REFUSED, Attempts, AttemptTable, call_id_of
 from .call_log import CallLog
 from .checksums import checksum_of_output
 from .output_commit import OutputCommit
@@ -61,6 +61,7 @@ class AttemptLog:
             log.journal.cells[FATAL] = call_id_of(*identity)
         if self.earlier and (attempts := self.earlier.get(call_id_of(*identity))) is not None:
             if attempts.crashes >= POISON_CRASHES:
+                attempts.crashes = REFUSED
                 return self._poison_error()
             self._running, self.is_repeat = self.earlier.pop(attempts.call_id), True
         return None

@@ -20,6 +20,8 @@ from .idempotency_keys import key_bytes_of
 
 POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
+REFUSED = POISON_CRASHES + 1
+"""The count of a poison call that has got its error."""
 _RETAINED_S = 3600.0
 """How long checkpoints keep the attempts of a call that its caller does not send again."""
 _VALUES_MAX = 100_000
@@ -132,6 +134,11 @@ class AttemptTable(dict[int, Attempts]):
     def load(self, records: Iterable[AttemptRecord]) -> None:
         for record in records:
             self[record.call_id].add_record(record)
+
+    def forget_refused(self) -> None:
+        """Let the poison calls run again if they are repeated, because the code has changed."""
+        for each in [each for each in self.values() if each.crashes >= REFUSED]:
+            del self[each.call_id]
 
     def snapshot(self, now: float) -> list[AttemptRecord]:
         """Forget the calls that nobody has sent again, and return the records of the others."""

@@ -182,6 +182,8 @@ class Restorer:
         imported.add_packages_of(version.cls)
         imported.store()
         self._replayer.count_crash(instance)
+        if selection.is_changed:
+            self._parts.attempts.earlier.forget_refused()
         if selection.is_resumed:
             is_saved = self._resume(version, construct)
         else:

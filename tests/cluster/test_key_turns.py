@@ -365,3 +365,24 @@ def test_the_tasks_and_threads_of_an_async_key_are_a_part_of_its_call(make, tmp_
     with pytest.raises(errors.CallRecoveryError):
         get(keys["a"].run.remote(lambda self: asyncio.to_thread(lambda: time.sleep(0.05) or die())))
     assert get(keys["b"].read.remote()) == [1, 2, 3]
+
+
+def test_a_timer_whose_key_kills_the_shard_at_its_start_fires_after_an_upgrade(make, tmp_path):
+    path = tmp_path / "starts"
+
+    class Faulty(Account):
+        def __zray_start__(self):
+            if self.key == "bad" and attempt(path) > 1:
+                die()
+
+    def remind(self, log):
+        log.add.options(after=0).remote("fired")
+        zray.actor.exit_actor()
+
+    keys = make(Faulty)
+    with pytest.raises(errors.ActorDiedError):
+        get(keys["bad"].run.remote(remind, keys["log"]))
+    wait_until(lambda: path.read_text() == "xxxx")
+    assert [get(keys["log"].read.remote()) for _ in range(3)] == [[]] * 3
+    zray.upgrade(keys, Account)
+    wait_until(lambda: get(keys["log"].read.remote()) == ["fired"])
