@@ -46,7 +46,7 @@ def _watcher() -> asyncio.AbstractEventLoop:
     return loop
 
 
-class _Selector(selectors.EpollSelector):
+class _Selector(selectors.DefaultSelector):  # gevent removes EpollSelector.
     """Leaves the decision to sleep to a function."""
 
     def __init__(self, select: Callable[[float | None], _Events]) -> None:

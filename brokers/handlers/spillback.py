@@ -20,6 +20,7 @@ from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
 from zray.store.started_calls import StartedCalls
 
+from ..objects.types import RESTART_HOLDER
 from ..peers.members import Members
 from ..peers.validation import BreachError
 from ..processes.jobs import ends_with, is_actor_id, job_of
@@ -44,6 +45,7 @@ _REQUEST_INTERVAL_S = 0.001
 """The minimum interval between two searches for remote workers. A loaded node runs thousands of
 event loop iterations a second."""
 
+_RELOAD_PINS_S = 30.0
 WORK_MESSAGES = frozenset[type[Message]](
     (messages.Finished, messages.Reconstructed, messages.ActorStarted)
 )
@@ -423,8 +425,25 @@ class SpillbackHandlers:
             lease = self._scheduler.remote_grants.leases.get(process.process_id)
             if lease is not None:
                 lease.exit_messages += (message,)
+        elif (
+            isinstance(message, messages.ReloadActor)
+            and process.process_id in self._scheduler.remote_grants.leases
+        ):
+            self._pin_for_reload(message.pins)
         kind = type(message)
         return kind in WORK_RPCS and self._forward(process, packed) and kind not in _SHARED_RPCS
+
+    def _pin_for_reload(self, pins: list[bytes]) -> None:
+        """Hold a reloading actor's state, whose worker may die before the owner node pins it."""
+        node = self._cluster.node
+
+        async def release() -> None:
+            await node.loop.sleep(_RELOAD_PINS_S)
+            node.objects.release(RESTART_HOLDER, [(each, 1) for each in pins], [])
+
+        if pins:
+            node.objects.add_refs(RESTART_HOLDER, pins)
+            node.loop.spawn(release())
 
     def _forward(self, process: Process, packed: bytes) -> bool:
         lease = self._scheduler.remote_grants.leases.get(process.process_id)

@@ -43,7 +43,7 @@ def test_the_shell_completes_commands_and_options(place: Place) -> None:
         check=False,
         timeout=20,
     )
-    assert set(done.stdout.split()) == {"start", "status", "stop"}, done.stderr
+    assert set(done.stdout.split()) == {"start", "state", "status", "stop"}, done.stderr
 
 
 def test_without_a_node_status_says_how_to_start_one(place: Place) -> None:

@@ -35,4 +35,5 @@ def test_the_table_lists_exactly_what_a_worker_replaces():
     listed = {name for each in PATCHES if "worker" in each.where for name in each.names}
     # A module that is imported later binds a replacement under a name of its own.
     assert not [names for names in found if names.isdisjoint(listed)]
-    assert listed.difference(*found) == {"__main__.__getattr__"}
+    unscanned = {"__main__.__getattr__", "cloudpickle.cloudpickle._lookup_class_or_track"}
+    assert listed.difference(*found) == unscanned
