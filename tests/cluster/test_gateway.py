@@ -292,7 +292,9 @@ def test_a_generator_waits_for_its_reader(
 def test_the_gateway_finds_a_new_actor_with_the_same_name(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
-    _gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
+    _gateway, address = start_gateway(
+        place, "--bind", "tcp://127.0.0.1:0", "--export", "shop", "--export", "cellar"
+    )
     client = connect(address)
     assert client.call("shop.quote", "tea") == 3.5
     assert shop.stdin is not None
@@ -304,6 +306,8 @@ def test_the_gateway_finds_a_new_actor_with_the_same_name(
     shop.stdin.write("kill\n")
     shop.stdin.flush()
     assert shop.stdout.readline() == "dead\n"
+    with pytest.raises(RuntimeError, match="ActorNotFoundError"):
+        client.call("cellar.quote")  # The node answers this lookup after its notice of the death.
     early = client.send("shop.quote", "tea")
     with pytest.raises(RuntimeError, match="ActorNotFoundError"):
         client.call("cellar.quote")  # The gateway has handled the earlier call by now.
