@@ -13,7 +13,6 @@ A call without a key is one of zray's own, and runs as in any journaled actor.
 
 from __future__ import annotations
 
-import inspect
 import pickle
 from collections import OrderedDict
 from functools import partial
@@ -56,12 +55,6 @@ _CONGESTED_S = 0.01
 _HOLES_S = 3600.0
 _UPGRADE_WAIT_S = 10.0
 """An upgrade waits this long for the running turns. The new code then runs those again."""
-_HOOKS = ("__init__", "__zray_start__", "__ray_shutdown__")
-
-
-def _is_async(cls: type) -> bool:
-    hooks = (getattr(cls, name, None) for name in _HOOKS)
-    return ClassInfo(cls).asynchronous or any(map(inspect.iscoroutinefunction, hooks))
 
 
 class Scheduler:
@@ -71,7 +64,7 @@ class Scheduler:
         self.context, self.dispatcher = actors.context, actors.dispatcher
         self.instance, self.shard = instance, shard
         self.parts: Components = instance.recovery.parts
-        loop = actors.make_loop().loop if _is_async(shard.instance_class) else None
+        loop = actors.make_loop().loop if ClassInfo(shard.instance_class).asynchronous else None
         self.hub = Hub(self.context, loop)
         self.methods, self.runner = KeyMethods(self), TurnRunner(self)
         followers = self.context.runtime.connection.followers

@@ -57,7 +57,7 @@ class ActiveKey:
         self.state: bytes | None = None
         """The loaded instance as its row has it, or None for a new one."""
         self.stored: dict[bytes, Ref | KeyTimer] = {}
-        """What each reference in that state stands for."""
+        """The object or timer of each reference in that state, by its pickled id."""
         self.timers: dict[bytes, KeyTimer] = {}
         """Its stored timers that have a reference in this process."""
         self.hook_timers: list[int] = []
@@ -69,7 +69,7 @@ class ActiveKey:
 
 
 class Effects:
-    """What a turn has done besides changing its instance. Most turns have none."""
+    """The outgoing calls, timer changes and waits of a turn. Most turns have none."""
 
     def __init__(self) -> None:
         self.held: dict[int, HeldCall] = {}

@@ -12,7 +12,6 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.actor import ActorExit
 from zray.client.actor_client import STREAMING
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
@@ -24,6 +23,7 @@ from zray.session.routes import sending_key
 from zray.store.journal import FATAL, RUNNING
 
 from .. import current_task
+from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..replay.idempotency_keys import key_bytes_of
@@ -142,11 +142,10 @@ class TurnRunner:
 
     def _on_exit(self, _instance: object, label: str, error: SystemExit) -> None:
         turn = self._turn
-        is_orderly = isinstance(error, ActorExit) or error.code in (None, 0)
-        cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
+        reason, is_crash = exit_requests.describe(error, label)
         if turn.end is None:
-            turn.end = EXITED if is_orderly else CRASHED, f"it ended itself: {cause} in {label}"
-        turn.is_killed |= not is_orderly
+            turn.end = CRASHED if is_crash else EXITED, reason
+        turn.is_killed |= is_crash
         self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
 
     def death_of(self, key: bytes, reason: str) -> bytes:

@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any
 
 from zray import errors
-from zray.actor import ActorExit
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import JOURNALED
@@ -36,6 +35,7 @@ from ..execution_context import ExecutionContext
 from ..replay.recovery import Recovery
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
+from . import exit_requests
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
@@ -485,13 +485,10 @@ class ActorExecutor:
 
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
         """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
-        is_crash = not (isinstance(error, ActorExit) or error.code in (None, 0))
+        reason, is_crash = exit_requests.describe(error, label)
         if is_crash and not self.context.shared:
             self.context.crash(error.code if isinstance(error.code, int) else 1)
-        cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
-        self.terminate(
-            instance, f"it ended itself: {cause} in {label}", where=label, is_crash=is_crash
-        )
+        self.terminate(instance, reason, where=label, is_crash=is_crash)
 
     def terminate(
         self, instance: Instance, reason: str, *, where: str, is_crash: bool = False, **fields: Any

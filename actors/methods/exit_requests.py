@@ -10,6 +10,7 @@ import functools
 import sys
 from typing import Any, NoReturn
 
+from zray.actor import ActorExit
 from zray.host.stdlib_patches import patch
 
 from .. import current_task
@@ -26,6 +27,13 @@ def _recording_exit(status: Any = None, /) -> NoReturn:
         if type(first_argument).__name__ == running.info.class_name:
             raise running.request_exit(SystemExit(status))
     _exit(status)
+
+
+def describe(error: SystemExit, label: str) -> tuple[str, bool]:
+    """Return the reason for an exit in the method `label`, and whether it counts as a crash."""
+    is_crash = not (isinstance(error, ActorExit) or error.code in (None, 0))
+    cause = str(error) if isinstance(error, ActorExit) else f"sys.exit({error.code!r})"
+    return f"it ended itself: {cause} in {label}", is_crash
 
 
 def install() -> None:

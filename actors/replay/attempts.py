@@ -1,4 +1,4 @@
-"""What the attempts of an unfinished call have read and sent, and how often they have failed.
+"""The recorded inputs, output checksums and failure counts of the attempts of unfinished calls.
 
 A call runs again if its worker dies, or if it raises an exception that the RestartPolicy lists.
 Other processes may have seen outputs of the earlier attempt. So the new attempt gets the values

@@ -303,9 +303,8 @@ class TimerTable:
             timers.schedule_on(timer, watch_route(self._runtime, *timer.watched))
         else:
             # The difference of two readings jitters, which would reorder timers with close times.
-            if (
-                abs((offset := -time.time() + time.monotonic()) - self._clock_offset)
-                > _CLOCK_STEP_S
-            ):
+            wall_time = time.time()  # First, so that a pause here makes no timer early.
+            offset = time.monotonic() - wall_time
+            if abs(offset - self._clock_offset) > _CLOCK_STEP_S:
                 self._clock_offset = offset
             timers.schedule(timer, timer.due + self._clock_offset)

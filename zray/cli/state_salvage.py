@@ -54,7 +54,7 @@ _SHOWN_KEYS_MAX = 20
 
 
 class SalvagedActor(Struct):
-    """What one actor has kept and lost."""
+    """The result of the salvage of one actor."""
 
     name: str
     namespace: str | None
@@ -239,11 +239,11 @@ def _good_rows(path: str, version: DatabaseVersion | None, result: SalvagedActor
             if key != database.FORMAT_KEY:
                 yield key, value
     if expected is None:
-        result.lost.append("an unknown number of keys, which start anew")
+        result.lost.append("an unknown number of keys, which start without state")
     elif count < expected or result.lost_keys:
         missing = max(expected - count, len(result.lost_keys))
         result.lost.append(
-            f"{missing} of the {expected} rows of its database; their keys start anew"
+            f"{missing} of the {expected} rows of its database; their keys start without state"
         )
     if result.older_keys:
         result.lost.append(f"perhaps the latest changes of {len(result.older_keys)} keys")

@@ -58,7 +58,7 @@ def drop_partial(path: str) -> None:
 
 
 class DatabaseChange(IntEnum):
-    """What a copy's next commit does to its key database."""
+    """The change that a copy's next commit makes to its key database."""
 
     NONE = 0
     UPDATE = 1

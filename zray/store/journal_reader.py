@@ -95,7 +95,7 @@ class DatabaseVersion(NamedTuple):
 
 
 class DatabaseAnchor:
-    """What an actor's next checkpoint will record about its keys. Only a shard has any."""
+    """The database version and the counts of keys and timers for a shard's next checkpoint."""
 
     def __init__(self, version: DatabaseVersion | None = None) -> None:
         self.version = version
