@@ -105,6 +105,10 @@ def _security(node: TestNode) -> dict[str, Any]:
     return found
 
 
+def _evicted(node: TestNode, counter: str) -> int:
+    return _security(node)[counter].get("too many handshakes from one address", 0)
+
+
 def _node_id(node: TestNode) -> bytes:
     return bytes.fromhex(node.node_id)
 
@@ -130,7 +134,8 @@ def test_a_thousand_connections_with_random_bytes_do_no_harm(
     besieged: Cluster, target: TestNode
 ) -> None:
     vitals = Vitals(target.pid)
-    for port in _ports(target):
+    counters = ("refused_connections", "refused_bulk_connections")
+    for port, counter in zip(_ports(target), counters, strict=True):
         with contextlib.ExitStack() as made:
             for number in range(1000):
                 with contextlib.suppress(OSError):  # Some are closed immediately.
@@ -138,11 +143,10 @@ def test_a_thousand_connections_with_random_bytes_do_no_harm(
                     made.enter_context(one)
                     # Half of them send nothing, which is the slowest possible handshake.
                     one.sendall(os.urandom(number % 2 * number))
+            # The kernel queues the connections, so the node may not have seen any of them yet.
+            wait_until(lambda counter=counter: _evicted(target, counter) > 300, what="evictions")
             wait_until(lambda: vitals.more_descriptors < 400, 4)  # Before handshakes time out.
             _assert_all_is_well(besieged)
-    found = _security(target)
-    for each in ("refused_connections", "refused_bulk_connections"):
-        assert found[each]["too many handshakes from one address"] > 100
     assert vitals.grown_bytes < 100 * MIB
     wait_until(lambda: vitals.more_descriptors < 20, 30, what="the descriptors to come back")
 
