@@ -144,6 +144,8 @@ def _reduce_by_peer_reads(
         if rank == local_rank:
             return array[first : first + into.size]
         was_read = was_read and peer_reader.read(rank, addresses[rank] + first * nbytes, into)
+        if not was_read:
+            into.fill(0)  # Arithmetic on uninitialized memory can raise before the barrier.
         return into
 
     for first in range(cuts[local_rank], cuts[local_rank + 1], total.size):
@@ -153,7 +155,10 @@ def _reduce_by_peer_reads(
         for rank in range(2, size):
             ufunc(sum_, part_of(rank, first, next_), out=sum_)
         array[first : first + count] = sum_
+    lanes.write_lane(_INT64)[0] = was_read
     yield
+    # A rank that could not read has a wrong share, which the others must not take for the result.
+    was_read = all(lane[0] for lane in lanes.read_lanes(_INT64))
     for rank, (first, last) in enumerate(pairwise(cuts)):
         if rank != local_rank:
             part_of(rank, first, array[first:last])

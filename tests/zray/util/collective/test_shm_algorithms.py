@@ -122,14 +122,18 @@ def test_all_ranks_fall_back_to_buffers_if_one_cannot_read_from_another(monkeypa
     assert [lanes.peer_reader.is_allowed for lanes in ranks.lanes] == [False] * 3
 
 
-def test_a_failed_direct_read_raises_instead_of_giving_a_wrong_sum(monkeypatch: Any):
+def test_a_failed_direct_read_raises_on_every_rank_instead_of_giving_a_wrong_sum(monkeypatch: Any):
     monkeypatch.setattr(shm_algorithms, "PEER_READ_BYTES_MIN", 1)
     ranks = Ranks(2, seed=1, reaches=reaching(2))
     own = arrays("f4", 900, 2)
     ranks.run(lambda at, lanes: shm_algorithms.allreduce(lanes, own[at], np.add))
     monkeypatch.setattr(ranks.lanes[0].peer_reader, "read", lambda *_: False)
-    with pytest.raises(OSError, match="can't be read now"):
-        ranks.run(lambda at, lanes: shm_algorithms.allreduce(lanes, own[at], np.add))
+
+    def fail(at, lanes):
+        with pytest.raises(OSError, match="can't be read now"):
+            yield from shm_algorithms.allreduce(lanes, own[at], np.add)
+
+    ranks.run(fail)
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
