@@ -157,7 +157,6 @@ class ConnectionTracker:
         self._address_unauthenticated_max = (
             address_unauthenticated_max if probes else address_connections_max
         )
-        self._probes = probes
         self._has_keys = has_keys
         self._unauthenticated: dict[int, str] = {}
         """The address of each unauthenticated connection, by descriptor, oldest first."""
@@ -279,7 +278,8 @@ class ConnectionTracker:
             acknowledged, received = _traffic(descriptor)
             if received <= UNAUTHENTICATED_BYTES_MAX:
                 continue
-            if self._probes or (self._has_keys and acknowledged <= _WELCOMED_BYTES + _ERROR_BYTES):
+            # A member may have finished its handshake and sent a backlog that is still unread.
+            if self._has_keys and acknowledged <= _WELCOMED_BYTES + _ERROR_BYTES:
                 self.disconnect(descriptor, "too many bytes without a key")
             elif drained and received > UNFINISHED_BYTES_MAX:
                 self.disconnect(descriptor, "message without end")

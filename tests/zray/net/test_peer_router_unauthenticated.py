@@ -181,6 +181,27 @@ def test_an_unauthenticated_peer_that_keeps_sending_is_disconnected(ends):
     ends.assert_alive()
 
 
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_a_member_whose_first_messages_are_unread_stays_connected(make_ends, keys, has_keys):
+    ends = make_ends(keys if has_keys else None)
+    port = ends.inbox._port
+    ends.reading = False
+    link = ends.links()
+    link.connect(THERE, ends.inbox.address)
+    assert link.send(THERE, bytes(100_000))
+
+    def has_arrived():
+        port.serve()
+        unread = port._connections._unauthenticated
+        return any(tcp_connections._traffic(each)[1] > 100_000 for each in unread)
+
+    ends.until(has_arrived)
+    ends.inbox.tick()
+    assert not ends.inbox.refused
+    ends.reading = True
+    ends.until(lambda: ends.headers() == [bytes(100_000)])
+
+
 # -- members that misbehave ------------------------------------------------------------------------
 
 
