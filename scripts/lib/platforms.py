@@ -89,7 +89,9 @@ def run(command: Sequence[str | Path], **options: Any) -> str:
 def build_wheel(folder: Path) -> Path:
     """Build in a copy, because setuptools writes beside the sources."""
     source = folder / "source"
-    shutil.copytree(ROOT / "zray", source / "zray", ignore=shutil.ignore_patterns("__pycache__"))
+    caches = shutil.ignore_patterns("__pycache__")
+    for package in ("zray", "actors", "brokers"):
+        shutil.copytree(ROOT / package, source / package, symlinks=True, ignore=caches)
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     options = ["--no-deps", "--no-build-isolation", "--wheel-dir", str(folder)]

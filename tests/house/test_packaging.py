@@ -27,16 +27,16 @@ HOOK = (
 
 @dataclass(frozen=True)
 class Built:
-    """The three archives."""
+    """The archives."""
 
     sdist: Path
     wheel: Path
     wheel_of_sdist: Path
+    wheel_without_links: Path
 
     @property
-    def wheels(self) -> tuple[Path, Path]:
-        """Return both wheels, because a build tool may produce either."""
-        return self.wheel, self.wheel_of_sdist
+    def wheels(self) -> tuple[Path, ...]:
+        return self.wheel, self.wheel_of_sdist, self.wheel_without_links
 
 
 def build(kind: str, project: Path, target: Path) -> Path:
@@ -70,12 +70,18 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
         )
     sdist = build("sdist", project, place / "sdist")
     wheel = build("wheel", project, place / "wheel")
+    for name in ("build", "zray.egg-info"):
+        shutil.rmtree(project / name)
+    for name in ("actors", "brokers"):  # git writes these files if core.symlinks is false.
+        (project / "zray" / name).unlink()
+        (project / "zray" / name).write_text(f"../{name}")
+    without_links = build("wheel", project, place / "without-links")
     with tarfile.open(sdist) as archive:
         # Extraction filters need Python 3.11.4 or later.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(place / "unpacked")
     (unpacked,) = (place / "unpacked").iterdir()
-    return Built(sdist, wheel, build("wheel", unpacked, place / "again"))
+    return Built(sdist, wheel, build("wheel", unpacked, place / "again"), without_links)
 
 
 @pytest.fixture(scope="module")
@@ -132,14 +138,14 @@ def is_package(path: Path) -> bool:
     return path.name == "__init__.py"
 
 
-def test_the_wheel_built_from_the_sdist_is_identical(built: Built):
+def test_the_wheels_of_the_sdist_and_of_a_clone_without_links_are_identical(built: Built):
     contents = []
     for wheel in built.wheels:
         with zipfile.ZipFile(wheel) as archive:
             contents.append(
                 {i.filename: i.CRC for i in archive.infolist() if "dist-info" not in i.filename}
             )
-    assert contents[0] == contents[1]
+    assert contents[0] == contents[1] == contents[2]
 
 
 def test_a_wheel_contains_the_license_the_type_marker_and_the_entry_point(built: Built):
