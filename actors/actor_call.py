@@ -49,6 +49,12 @@ Delivery = list[ActorCall]
 """One or more consecutive calls from one caller to one incarnation."""
 
 
+def attach_arguments(rows: Sequence[MethodCall], frames: Sequence[bytes]) -> None:
+    """Put the arguments that a remote caller has sent as frames back into their rows."""
+    for row, frame in zip([row for row in rows if not row.arguments], frames, strict=True):
+        row.arguments = frame
+
+
 def deliveries_of(
     client: bytes, rows: Sequence[MethodCall], incarnation: int, now: float
 ) -> list[Delivery]:

@@ -31,9 +31,11 @@ class GeneratorRunner:
 
     def run_call(self, generator: Any, call: ActorCall, backlog: int) -> int | None:
         """Run a method's generator. A non-blocking subclass returns None, and replies later."""
-        return self.run(generator, call.client, call.number, backlog)
+        return self.run(generator, call.client, call.number, backlog, call.method)
 
-    def run(self, generator: Any, client: bytes, number: int, backlog: int) -> int:
+    def run(
+        self, generator: Any, client: bytes, number: int, backlog: int, method: str | bytes = ""
+    ) -> int:
         """Send the items of an iterable, blocking for backpressure, and return their count."""
         outbound = self.outbound
         iterator = iterator_of(generator)
@@ -41,7 +43,8 @@ class GeneratorRunner:
         index = 0
         try:
             while (value := advance(iterator)) is not END:
-                result = self.values.make_outcome(value, client, return_number(number, index + 1))
+                item = return_number(number, index + 1)
+                result = self.values.make_outcome(value, client, item, method)
                 index += 1
                 if not outbound.yield_item(client, number, index - 1, result, backlog):
                     break
@@ -66,14 +69,17 @@ class GeneratorRunner:
                 close()
         return index
 
-    async def run_async(self, generator: Any, client: bytes, number: int, backlog: int) -> int:
+    async def run_async(
+        self, generator: Any, client: bytes, number: int, backlog: int, method: str | bytes = ""
+    ) -> int:
         """Send the items of a sync or async iterable without blocking the event loop."""
         outbound = self.outbound
         outbound.begin_stream(client, number)
         index = 0
         try:
             async for value in iterate_async(generator):
-                result = self.values.make_outcome(value, client, return_number(number, index + 1))
+                item = return_number(number, index + 1)
+                result = self.values.make_outcome(value, client, item, method)
                 index += 1
                 outbound.send_item(client, number, index - 1, result)
                 if not outbound.has_credit(client, number, index, backlog):

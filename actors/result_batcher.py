@@ -16,10 +16,16 @@ from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import node_of, number_of, object_id, owner_of
-from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_MAX_US, RESULT_DELAY_US
+from zray.protocol.limits import (
+    CALLS_MAX,
+    INLINE_BYTES_MAX,
+    RESULT_DELAY_MAX_US,
+    RESULT_DELAY_US,
+    SLACK_SHARE,
+)
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Report
-from zray.session.outbox import QueuedMessage
+from zray.session.outbox import RPC_STREAM, QueuedMessage
 
 from .methods.reply_cache import ReplyCache
 from .work_queue import TaskRange
@@ -58,6 +64,8 @@ class ResultBatcher:
         """The time for which results wait to be batched. Each message wakes the caller and the
         node, or six threads if the caller is remote, so the delay grows while a stream of quick
         results lasts. An idle worker flushes at once."""
+        self.slack_us = 0
+        """The time for which the node may hold the next results back."""
         self._node = runtime.connection.node
         self.reply_cache = ReplyCache(self._node)
         self._remote_calls = self.reply_cache.running
@@ -102,6 +110,10 @@ class ResultBatcher:
     def actor_started(self) -> None:
         """Have the ACTOR_STARTED in the outbox flushed like a result."""
         self._add(())
+
+    def make_due(self, backlog_s: float) -> None:
+        """End the wait of the unsent results. The tasks after them will take about `backlog_s`."""
+        self.since, self.slack_us = 0.0, int(backlog_s * SLACK_SHARE * 1e6)
 
     def _add(self, row: _Results | _Started) -> None:
         if not self.unsent:
@@ -187,18 +199,16 @@ class ResultBatcher:
                     remote += count
                 if work.reconstruct:
                     assert not isinstance(values, bytes)
-                    yield (
-                        node,
-                        encode_unbounded(messages.Reconstructed(work.client, *fields, values)),
-                        (),
-                    )
+                    rerun = messages.Reconstructed(work.client, *fields, values)
+                    yield RPC_STREAM, encode_unbounded(rerun), ()
                 elif isinstance(values, bytes):
                     if values:
                         yield work.client, encode_unbounded(messages.MapResults(*fields)), (values,)
                 else:
-                    is_separate = len(values) > 1 and _use_separate_frames(
-                        values, work.client, node
-                    )
+                    # The tag of a single frame tells the caller that it is not a packed list.
+                    is_separate = (
+                        len(values) > 1 or values[0][0] == outcome.BLOB
+                    ) and _use_separate_frames(values, work.client, node)
                     payloads = tuple(values) if is_separate else (pack_bytes(values),)
                     results = messages.Results(*fields, special, busy_us)
                     yield work.client, encode_unbounded(results), payloads
@@ -222,9 +232,15 @@ class ResultBatcher:
                 part = slice(at, at + CALLS_MAX)
                 yield _replies_message(client, numbers[part], outcomes[part], is_special, node=node)
         if reports:
-            yield self._node, encode_unbounded(messages.Finished(reports)), ()
+            yield self._finished(reports)
         is_stream = remote >= _REMOTE_STREAM_MIN or local >= _LOCAL_STREAM_MIN
         self.delay_s = min(2 * self.delay_s, _DELAY_MAX_S) if is_stream else _DELAY_S
+
+    def _finished(self, reports: list[Report]) -> QueuedMessage:
+        """Return FINISHED. If it overtook the results, their submitter might retry the tasks."""
+        finished = messages.Finished(reports, self.runtime.session.resolver.clock(), self.slack_us)
+        self.slack_us = 0
+        return RPC_STREAM, encode_unbounded(finished), ()
 
     def cancelled(self, work: TaskRange, item: int, outcome: bytes) -> None:
         """Send the outcome of a cancelled item ahead of its turn, without notifying the node."""
@@ -249,8 +265,10 @@ class ResultBatcher:
 
     def send_item(self, client: bytes, number: int, index: int, outcome: bytes) -> None:
         """Send one item at once, because its consumer may be waiting for it."""
+        payloads = (outcome,) if len(outcome) >= _SEPARATE_BYTES_MIN else ()
+        item = messages.Yielded(number, index, b"" if payloads else outcome)
         with self.runtime.lock:
-            self.runtime.session.outbox.message(client, messages.Yielded(number, index, outcome))
+            self.runtime.session.outbox.message(client, item, payloads=payloads)
         self.runtime.sender.flush()
 
     def yield_item(
@@ -353,12 +371,14 @@ def _merge_consecutive(
 
 
 def _use_separate_frames(outcomes: list[bytes], client: bytes, node: bytes) -> bool:
-    """Return whether outcomes are sent as separate frames, as long ones are to local processes.
+    """Return whether outcomes are sent as separate frames, as long ones are.
 
     Packing them in a list would copy each once or twice more on either side.
     """
-    is_long = len(outcomes[0]) >= _SEPARATE_BYTES_MIN and len(outcomes) <= _SEPARATE_MAX
-    return is_long and node_of(client) == node
+    return len(outcomes) <= _SEPARATE_MAX and (
+        len(outcomes[0]) >= _SEPARATE_BYTES_MIN
+        or (node_of(client) != node and max(map(len, outcomes)) > INLINE_BYTES_MAX)
+    )
 
 
 def _replies_message(

@@ -20,7 +20,8 @@ from zray.client.core_worker import CoreWorker
 from zray.protocol import legacy_arguments, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
-from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
+from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef
@@ -38,6 +39,7 @@ _PICKLE, _STORED = outcome.PICKLE, outcome.STORED
 _IN_MEMORY = (outcome.STORED, outcome.REMOTE)
 _AHEAD_BYTES_MAX = 4 << 20
 _SEEN_MAX = 4096
+_CREDITS_MAX = 4096
 _PINNED_REFS_MAX = 16
 """The most nested refs that are pinned. A call with more is an aggregation, and won't repeat."""
 _READ_ONLY_HINT = (
@@ -79,6 +81,8 @@ class ValueIO:
         """The running range, in a worker that runs tasks."""
         self.waited_s = 0.0
         """The time spent waiting for remote arguments since the executor last reset it."""
+        self.is_fetching = False
+        """Whether the running task waits for such an argument."""
         self.pin_thread = 0
         """The thread that calls evict_pins() regularly. Other threads pin nothing by default."""
         self.wake_pin_thread: Callable[[], None] | None = None
@@ -89,6 +93,8 @@ class ValueIO:
         """The pinned objects, each with whether it was used since the last evict_pins()."""
         self.has_new_pins = False
         """An object was pinned since then. It may replace another, as new weights do."""
+        self._credit: dict[tuple[bytes, int | str], int] = {}
+        """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
 
     def load_arguments(
         self, data: bytes, writable: bool = False
@@ -218,7 +224,11 @@ class ValueIO:
                 started = time.monotonic()
                 runtime.waiter.locate([key], Purpose.ARGUMENT)
                 self.before_fetch()
-                runtime.waiter.await_keys([key], None, Purpose.ARGUMENT)
+                try:
+                    self.is_fetching = True
+                    runtime.waiter.await_keys([key], None, Purpose.ARGUMENT)
+                finally:
+                    self.is_fetching = False
                 known = runtime.results[key]
                 self.waited_s += time.monotonic() - started
             if part is None and known[0] == _STORED and stored_id in self.pinned:
@@ -283,17 +293,20 @@ class ValueIO:
         """Take a reference to another process's object and return its outcome, possibly REMOTE."""
         runtime = self.runtime
         references = runtime.session.references
-        if self.work is None:
+        for_task = self.work is not None
+        if not for_task:
             self.release_ahead()  # Left by cancelled calls. An actor may never be idle.
         replies = runtime.rpc.request(
-            messages.AddRef([stored_id, *self._upcoming_objects(stored_id)], True)
+            messages.AddRef([stored_id, *self._upcoming_objects(stored_id)], True, for_task)
         )
         ((_stored_id, location), *others) = replies
         if others:
             with runtime.lock:
                 for other, other_location in others:
                     if other_location is not None:
-                        references.ref_granted(references.key_of(other), other_location)
+                        references.ref_granted(
+                            references.key_of(other), other_location, for_task=for_task
+                        )
                         self.ahead[other] = references.key_of(other)
             if self.work is None:  # Tasks may still move to other nodes; see tasks/prefetch.py.
                 runtime.waiter.locate(list(self.ahead.values()), Purpose.PREFETCH)
@@ -302,7 +315,7 @@ class ValueIO:
                 f"object {stored_id.hex()} is gone: its owner ended while the call was under way"
             )
         with runtime.lock:
-            return references.ref_granted(key, location)
+            return references.ref_granted(key, location, for_task=for_task)
 
     def _upcoming_objects(self, stored_id: bytes) -> list[bytes]:
         """Return the small objects that the next calls take, to request them in the same RPC."""
@@ -358,12 +371,13 @@ class ValueIO:
                 else:
                     unknown.append(stored_id)
         if unknown:
-            replies = runtime.rpc.request(messages.AddRef(unknown, True))
+            for_task = self.work is not None
+            replies = runtime.rpc.request(messages.AddRef(unknown, True, for_task))
             with runtime.lock:
                 for stored_id, location in replies:
                     if location is not None:
                         key = references.key_of(stored_id)
-                        references.ref_granted(key, location)
+                        references.ref_granted(key, location, for_task=for_task)
                         keys[stored_id] = key
         runtime.waiter.locate(list(keys.values()), Purpose.ARGUMENT)
         return keys
@@ -383,8 +397,21 @@ class ValueIO:
 
     # -- results ---------------------------------------------------------------------------------
 
-    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
-        """Encode a result for `client` as its object `number`."""
+    def make_outcome(
+        self,
+        value: Any,
+        client: bytes,
+        number: int,
+        method: str | bytes = "",
+        *,
+        is_recorded: bool = False,
+    ) -> bytes:
+        """Encode a result for `client` as its object `number`.
+
+        Args:
+            method: the method field of an actor call whose result may be sent eagerly.
+            is_recorded: a checkpoint may include the outcome, so a medium value must be an object.
+        """
         if type(value) in PLAIN:
             data = _dumps(value, 5)
             if len(data) <= INLINE_BYTES_MAX:
@@ -401,7 +428,10 @@ class ValueIO:
         # The submitter of a reconstructed task would never release the new result.
         holder = node_of(client) if work is not None and work.reconstruct else client
         if encoded.nbytes > INLINE_BYTES_MAX:
-            result = runtime.objects.write_result(encoded, result_id, holder, nested_ids)
+            is_wanted = self._take_credit(holder, method, encoded.nbytes, may_read=not is_recorded)
+            if is_wanted and not (nested_ids or is_recorded):
+                return blob.to_bytes_with_header(encoded)
+            result = runtime.objects.write_result(encoded, result_id, holder, nested_ids, is_wanted)
             if work is not None and work.direct and runtime.connection.welcome["in_cluster"]:
                 # The lineage record holds only this call, not its whole batch.
                 call = unpackb(work.payload)[task_number_of(number) - work.first]
@@ -415,6 +445,30 @@ class ValueIO:
                 runtime.session.outbox.call(messages.AddNestedRefs(result_id, nested_ids, holder))
             return outcome.with_refs(nested_ids, data)
         return data
+
+    def set_credit(self, client: bytes, message: messages.ResultCredit) -> None:
+        """Handle RESULT_CREDIT."""
+        with self.runtime.lock:
+            if len(self._credit) >= _CREDITS_MAX:
+                self._credit.clear()  # The callers that are still alive renew their credit.
+            self._credit[client, message.function] = message.nbytes
+
+    def _take_credit(
+        self, holder: bytes, method: str | bytes, nbytes: int, *, may_read: bool
+    ) -> bool:
+        """Spend credit for a result of a method or the running task; False if there is none."""
+        runtime, work = self.runtime, self.work
+        if nbytes > EAGER_BYTES_MAX or node_of(holder) == runtime.connection.node:
+            return False
+        function = name_of(method) if work is None else work.task_class.number
+        flow = holder, function
+        if may_read and function != "" and self._credit.get(flow, 0) < nbytes:
+            runtime.receiver.read_in_background()  # A busy worker has not read the latest grant.
+        with runtime.lock:
+            if self._credit.get(flow, 0) < nbytes:
+                return False
+            self._credit[flow] -= nbytes
+            return True
 
     def make_error(self, error: BaseException, where: str) -> bytes:
         """Encode an exception from user code as an outcome."""

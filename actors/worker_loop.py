@@ -33,11 +33,12 @@ from zray.serialization import child_processes, sources
 from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task
-from .actor_call import ActorCall, deliveries_of
+from .actor_call import ActorCall, attach_arguments, deliveries_of
 from .methods import exit_requests
 from .methods.actor_executor import ActorExecutor
 from .methods.instance import Instance
 from .process import forked_children
+from .process.reaper import end_own_subprocesses
 from .process.worker_process import DRAIN_S, WorkerProcess
 from .replay.context_switch import ContextSwitcher
 from .replay.idempotent_calls import IdempotentCalls
@@ -55,6 +56,12 @@ _EARLY_MAX = 10_000
 _NEXT_MAX = 64
 _GRACEFUL_REASONS = ("", "max_calls")
 """The reasons for an EXIT that may wait until the worker's own tasks have finished."""
+_FETCH_BLOCKED_AFTER_S = 0.25
+"""A task keeps its CPU for this long while it fetches an argument. The node would otherwise start
+another worker for each transfer."""
+_REMOTE_CALL_BLOCKED_AFTER_S = 0.025
+"""An actor keeps its CPU for this long while it waits for an actor on another node. Most such calls
+outlast BLOCKED_AFTER_S, and the two reports would cost the nodes more than the call."""
 _ITEMS_IDLE_S = 0.05
 """The idle time after which a worker drops its cached map items and pinned arguments."""
 
@@ -78,7 +85,7 @@ class WorkerLoop(Worker):
             runtime_env,
         )
         self.queue = context.queue
-        self._slow_imports = SlowImports(runtime.timers.report_in)
+        self._slow_imports = SlowImports(runtime.timers.report_in, runtime_env.variables)
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
         self.interrupts = TaskInterrupter(runtime, context.wake_main)
         self.tasks = TaskExecutor(context, self.interrupts, self.blocked_notifier)
@@ -247,10 +254,16 @@ class WorkerLoop(Worker):
     def _finish(self) -> int:
         runtime, events = self.runtime, self.context.events
         runtime.sender.flush()
+        is_blocked = self.context.exiting == "max_calls" and runtime.session.is_needed
+        if is_blocked:
+            end_own_subprocesses()
+            runtime.sender.notify(messages.Blocked())  # Its tasks may need this worker's devices.
         # Tasks submitted from here would die with this process, though others may hold their refs.
         runtime.receiver.wait_until(
             lambda: not (self._is_graceful_exit and runtime.session.is_needed)
         )
+        if is_blocked:
+            runtime.sender.notify(messages.Unblocked())
         events.span.close(time.monotonic())
         events.send()  # Before ACTOR_EXIT, after which the node kills this process.
         self.actors.close()
@@ -355,7 +368,7 @@ class WorkerLoop(Worker):
                 span.close(time.monotonic())
             self.perform(item)
 
-    def blocked_after_s(self, queued: bool) -> float | None:
+    def blocked_after_s(self, queued: bool, is_remote_call: bool = False) -> float | None:
         """Return how long a thread may block before that is reported, or None for never.
 
         If all of a node's CPUs are held by blocked tasks, a queued task starts only after one is
@@ -364,6 +377,10 @@ class WorkerLoop(Worker):
         """
         if not self.context.shared and self.queue.running is None and not self.actors.holds_cpu:
             return None
+        if self.context.values.is_fetching and self.queue.running is not None:
+            return _FETCH_BLOCKED_AFTER_S
+        if is_remote_call and self.queue.running is None and not self.context.shared:
+            return _REMOTE_CALL_BLOCKED_AFTER_S
         return 0.0 if queued and not self.context.shared else BLOCKED_AFTER_S
 
     def on_blocked(self, blocked: bool) -> None:
@@ -446,6 +463,8 @@ class WorkerLoop(Worker):
         if isinstance(message, messages.Call):
             if payloads and node_of(sender) == self.runtime.connection.node:
                 self._accept_transfer(unpackb(payloads[0]))
+            elif payloads:
+                attach_arguments(message.calls, payloads)
             self._enqueue(
                 deliveries_of(sender, message.calls, message.incarnation, time.monotonic())
             )
@@ -460,6 +479,8 @@ class WorkerLoop(Worker):
             self._enqueue(message.actors)
         elif isinstance(message, messages.Consumed):
             self.context.outbound.consumed(sender, message.number, message.index)
+        elif isinstance(message, messages.ResultCredit):
+            self.context.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):
             self.context.outbound.consumed(message.consumer, message.number, -1)
 

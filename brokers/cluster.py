@@ -129,6 +129,8 @@ class Cluster:
         """The number of rejected messages from other nodes."""
         self.has_more = True
         """Whether the inbox may have a message, or other work waits for serve()."""
+        self._has_handshakes = True
+        """Whether the peer port may have a handshake or a closed connection."""
 
         # Peers.
         self.members = Members(self)
@@ -166,8 +168,8 @@ class Cluster:
         self.members.on(peer_messages.JobEnded, self._on_job_ended)
         arrivals, control = self.inbox.descriptors
         node.loop.watch(arrivals, self._readable, may_only_relay=True)
-        for descriptor in (control, self.links.descriptor):
-            node.loop.watch(descriptor, self._readable)
+        node.loop.watch(control, self._on_handshake)
+        node.loop.watch(self.links.descriptor, self._read_links, may_only_relay=True)
         node.loop.watch(self.deliveries.descriptor, self.deliveries.serve, may_only_relay=True)
         node.loop.call_every(SWEEP_S, self.tick)
 
@@ -175,6 +177,15 @@ class Cluster:
 
     def _readable(self) -> None:
         self.has_more = True
+
+    def _on_handshake(self) -> None:
+        self.has_more = self._has_handshakes = True
+
+    def _read_links(self) -> None:
+        """Read the dialled connections, which mostly bring acknowledgements."""
+        self.has_more = True
+        if self.links.read():
+            self.node.loop.is_dirty = True
 
     @property
     def due_s(self) -> float:
@@ -214,6 +225,7 @@ class Cluster:
             self._take_messages()
         if self.deferred_messages.ready:
             self.deferred_messages.replay(partial(handle, self))
+        self.relays.flush_deliveries()
         while self.members.overflowed:
             peer = self.members.overflowed.pop()
             if peer in self.members:
@@ -221,13 +233,18 @@ class Cluster:
 
     def _take_messages(self) -> None:
         nbytes, self.has_more = 0, True
+        serves_handshakes = self._has_handshakes or self.inbox.has_departures
         while nbytes < _BATCH_BYTES:
-            received = self.inbox.receive()
+            received = self.inbox.receive(serves_handshakes=serves_handshakes)
             if received is None:
-                self.has_more = False
+                self._has_handshakes = False
+                self.has_more = self.inbox.has_departures and not serves_handshakes
                 break
             sender, header, payloads = received
             handle(self, sender, header, payloads)
+            if not serves_handshakes and self.inbox.is_drained():
+                self.has_more = False
+                break
             nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
@@ -238,18 +255,21 @@ class Cluster:
         Any other work marks the loop as dirty, which makes the node run a full iteration.
         """
         node, inbox, nbytes = self.node, self.inbox, 0
-        while self.has_more and nbytes < _BATCH_BYTES:
+        while nbytes < _BATCH_BYTES:
             received = inbox.receive(serves_handshakes=False)
             if received is None:
-                self.has_more = False
+                self.has_more = inbox.has_pending
                 break
             sender, header, payloads = received
             handle(self, sender, header, payloads)
-            if node.loop.is_dirty:
-                return
+            self.has_more = not inbox.is_drained()
+            if node.loop.is_dirty or not self.has_more:
+                break
             nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
-        if self.has_more or inbox.has_pending:
-            self.has_more = node.loop.is_dirty = True
+        if self.has_more:
+            node.loop.is_dirty = True  # The full iteration delivers these envelopes with its own.
+        else:
+            self.relays.flush_deliveries()
 
     def after_iteration(self) -> None:
         """Run spillback, report the load, and flush the messages that this iteration has queued."""
@@ -293,7 +313,11 @@ class Cluster:
                 is_ephemeral = EPHEMERAL_LABEL in self.node.settings.get("labels", ())
                 will_restart = self.node.will_restart = not (is_ending or is_ephemeral)
                 end_incarnation(self.node.loop, command.reason, will_restart=will_restart)
-        if membership.own in membership.living and membership.is_fully_linked:
+        if (
+            self.lineage.replication.is_settling(self.node.loop.now)
+            and membership.own in membership.living
+            and membership.is_fully_linked
+        ):
             self.lineage.on_all_linked()
         if dead_nodes:
             self._take_over(dead_nodes)
@@ -552,14 +576,16 @@ class Cluster:
         kill_worker(self.node, process)
         self.node.process_died(process, "it does not read what others send it")
 
-    def to_process(self, peer: bytes, header: bytes, payloads: tuple[bytes, ...]) -> bool:
+    def to_process(
+        self, peer: bytes, header: bytes, payloads: tuple[bytes, ...], send_by: float = 0.0
+    ) -> bool:
         """Send a message to another node, or to one of its processes."""
         destination_node = node_of(peer)
         if peer == destination_node:
             return self.members.send_header(destination_node, header, payloads)
         if peer in self.remote_workers:
             return self.members.send(
-                destination_node, peer_messages.ToWorker(peer), payloads=(header, *payloads)
+                destination_node, peer_messages.ToWorker(peer), (header, *payloads), send_by
             )
         return self.relays.send(peer, (header, *payloads))
 
@@ -584,6 +610,7 @@ class Cluster:
         """
         self.lease_enforcement.close(all_ended=all_ended and self.role is Role.NODE)
         self.gcs.close()
+        self.links.flush()
         if self.gcs_proxy is not None:
             self.gcs_proxy.close()
         self.links.close(_GOODBYE_MS)  # The transfer thread waits for the chunks that links hold.

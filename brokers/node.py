@@ -16,6 +16,7 @@ means that the process has died. One iteration of the loop has this order:
 6. Tick the state machines, and fire the loop's timers, which resume the coroutines that sleep.
 7. Run spillback and flush the GCS session (Cluster.after_iteration()).
 8. Carry out the commands of the state machines until none are left, and commit the local tables.
+9. Send the messages for each other node in one packet.
 
 Steps 1, 2 and 5 give the central guarantee: whatever a process wrote to its RPC stream before it
 sent a message is known when that message is handled. So reference counting needs no
@@ -26,7 +27,8 @@ deferred, because another process may have announced it on a stream that was rea
 early. Every REMOVE_REF is deferred too, because the sender may have passed the reference on first.
 
 An iteration that only relays messages between processes of two nodes changes no local state, so it
-skips the steps above. They would cost four times as much as the relaying.
+skips to the last step. The others would cost four times as much as the relaying. An iteration
+skips them too if workers report progress that calls for no decision.
 
 A malformed message is counted and logged, and never ends the node. If the zygote or the process
 that started the node dies, the node stops.
@@ -38,7 +40,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +51,7 @@ from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.poller import READABLE
 from zray.protocol import messages
+from zray.protocol.buffers import Buffer
 from zray.protocol.codec import Decoder, encode
 from zray.protocol.ids import PROCESS_ID_BYTES
 from zray.protocol.labels import NODE_ID_LABEL
@@ -194,6 +197,7 @@ class Node:
 
         # Tasks and actors.
         self.resources = ResourcePools(io.resources.total, io.resources.gpu_ids)
+        self.device_variables = io.resources.device_variables
         cpus = max(1, io.resources.total.get("CPU", 0) // 10000)
         self.scheduler: Scheduler = Scheduler(
             self.resources,
@@ -203,8 +207,13 @@ class Node:
             runs_work=self.role is Role.NODE,
             awaits_object=self.objects.is_waiting,
             awaits_memory=self.store.is_waiting_for_space,
+            has_processes=self._has_processes,
+            has_subprocesses=self._has_subprocesses,
             is_partitioned=lambda node: (
                 self.cluster is not None and self.cluster.membership.is_partitioned(node)
+            ),
+            round_trip_s=lambda node: (
+                self.cluster.members.round_trip_s(node) if self.cluster else 0
             ),
         )
         self.actor_manager: ActorManager = ActorManager(
@@ -291,12 +300,15 @@ class Node:
         inbox_fd = self.inbox.descriptor
         more, due_at = True, 0.0
         while self.loop.stopping is None or self._is_handing_over():
-            ready = self.loop.poll(max(0.0, due_at - time.monotonic()))
+            wake_at = due_at
+            if self.cluster is not None:
+                wake_at = min(due_at, self.cluster.links.flush(self.loop.now))
+            ready = self.loop.poll(max(0.0, wake_at - time.monotonic()))
             self.loop.now = time.monotonic()
             if self.loop.now < due_at and self._try_relay_only(ready):
                 continue
             received: list[node_sockets.Message] = []
-            if more or any(descriptor == inbox_fd for descriptor, _events in ready):
+            if more or inbox_fd in dict(ready):
                 # The descriptor is edge-triggered: it fires again only after the inbox has been
                 # found empty. Nothing is ever sent on this socket, which could consume the edge.
                 received, more = self._drain_inbox()
@@ -323,10 +335,12 @@ class Node:
         self.loop.run_callbacks(ready)
         if self.deferred_calls.waiting or self.releases:
             self._handle_deferred()
+        self.scheduler.begin_batch()
         if self.cluster is not None:
             self.cluster.serve()
         for sender, header, payloads in received:
             self._handle_message(sender, header, payloads)
+        self.scheduler.end_batch()
         self._run_timers()
         if self.cluster is not None:
             self.cluster.after_iteration()
@@ -335,15 +349,16 @@ class Node:
     def _try_relay_only(self, ready: list[tuple[int, int]]) -> bool:
         """Try the fast path for an iteration that only relays messages.
 
-        Returns False if a full iteration is needed.
+        Returns False if a full iteration is needed, and leaves the unhandled events in `ready`.
         """
-        if self.cluster is None or not ready:
+        if self.cluster is None:
             return False
         for descriptor, _events in ready:
             if descriptor not in self.loop.relay_descriptors:
                 return False
         self.loop.is_dirty = False
         self.loop.run_callbacks(ready)
+        ready.clear()
         if self.cluster.has_more and not self.loop.is_dirty:
             self.cluster.relay_only()
         return not self.loop.is_dirty
@@ -416,12 +431,16 @@ class Node:
             if worker.process in self.processes.starting:
                 # The worker died before its HELLO, so no control channel reports the death.
                 self.process_died(worker.process, describe_exit(worker.status))
+        if self.scheduler.exiting_workers.held:
+            self.scheduler.release_devices()
         self.placement_groups.serve()
         self.store.apply_completed()
         if self.store.waiting:
             self.store.serve_waiting(now)
         if now >= self._next_tick and self.scheduler.needs_tick():
-            self._next_tick = now + _TICK_MIN_S
+            # A tick visits every busy worker, so it is rarer if there are many.
+            pause_s = _TICK_MIN_S * max(1, len(self.scheduler.state.pipelined) / 4)
+            self._next_tick = now + min(pause_s, _TICK_S)
             self.scheduler.tick(now)
         if self.log_forwarder.unsent:
             self.log_forwarder.flush()
@@ -430,6 +449,12 @@ class Node:
         if now >= self.memory_monitor.due:
             self.memory_monitor.sample(now)
         self.loop.run_timers()
+
+    def _has_processes(self, worker: bytes) -> bool:
+        return self.workers.has_processes(worker)
+
+    def _has_subprocesses(self, worker: bytes) -> bool:
+        return self.workers.has_subprocesses(worker)
 
     def _sweep(self) -> None:
         now = self.loop.now
@@ -537,6 +562,7 @@ class Node:
             "capacity": self.store.segment.capacity_bytes,
             "disk_extents": self.store.segment.disk.path,
             "resources": self.resources.total,
+            "device_variables": self.device_variables,
             "directory": self.directory,
             "journal_directory": self.journal_directory,
             "role": self.role,
@@ -571,12 +597,11 @@ class Node:
         if calls.outbound_bytes and calls.flush():
             self.loop.modify(calls.fileno(), READABLE)
         try:
-            received, alive = calls.drain()
+            received, alive = calls.drain_buffers()
         except errors.RemoteProtocolError as error:
             self.refuse(process, error)
             received, alive = [], False
         for packed in self.filter_forwards(process, received):
-            self.loop.is_dirty = True
             self.handle_rpc(process, packed)
             if calls.outbound_bytes > REPLY_BACKLOG_BYTES_MAX:
                 fault = errors.RemoteProtocolError("it asks and does not read the answers")
@@ -586,10 +611,10 @@ class Node:
         if not alive:
             self.process_died(process.process_id, "")
 
-    def filter_forwards(self, process: Process, received: list[bytes]) -> Iterable[bytes]:
+    def filter_forwards(self, process: Process, received: Sequence[Buffer]) -> Iterable[bytes]:
         """Relay a process's messages for other nodes, and return its remaining RPCs in order."""
         return (
-            received
+            map(bytes, received)
             if self.cluster is None
             else self.cluster.relays.filter_forwards(process, received)
         )
@@ -598,6 +623,7 @@ class Node:
         """Handle one RPC of a process. A malformed RPC is counted and is never fatal."""
         try:
             rpc = _RPCS.decode(packed)
+            self.loop.is_dirty |= type(rpc) is not messages.Finished  # Its handler decides.
             cluster = self.cluster
             if cluster is not None and cluster.spillback_handlers.forward_rpc(process, rpc, packed):
                 return
@@ -636,6 +662,8 @@ class Node:
         self.lost_jobs.close()
         if self.cluster is not None and self.role is Role.NODE and self.loop.is_stop_requested:
             self.cluster.draining.announce_stop()
+        if self.cluster is not None:
+            self.cluster.links.flush()
         for process_id in list(self.processes.by_id):
             self.sender.notify(process_id, messages.Exit(f"the node stops: {self.loop.stopping}"))
         self._await_workers()

@@ -21,11 +21,13 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.host import node_directory, node_port, resources
 from zray.host.journal_store import JournalStore
+from zray.host.slurm_allocation import Allocation
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.fds import ACCEPT_RESERVE, has_room_for_peer
 from zray.net.poller import new_poller
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import messages
+from zray.protocol.autoscaling import LAUNCH_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
 from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION, SIGTERM_DRAIN_S
@@ -115,6 +117,9 @@ def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZ
     """
     process, secret = node_id(os.urandom(NODE_PREFIX_BYTES)), os.urandom(tokens.SECRET_BYTES)
     is_embedded = bool(settings.get("embedded"))
+    if LAUNCH_LABEL in (settings.get("labels") or ()):
+        # The user's options for sbatch may have allocated less than the node type describes.
+        settings = Allocation.of(os.environ).fit(settings)
     mappable = min(resources.detect_memory_bytes(), resources.mappable_bytes())
     capacity = int(settings.get("object_store_memory") or default_capacity_bytes(mappable))
     custom = settings.get("resources") or {}
@@ -266,7 +271,7 @@ def _open_cluster_io(
     """
     from zray.net import addresses
     from zray.net.link_routes import Routes
-    from zray.net.peer_dealers import PeerDealers
+    from zray.net.peer_dealers import LINK_ZERO_COPY_BYTES_MIN, PeerDealers
     from zray.net.peer_inbox import PeerInbox
     from zray.net.peer_links import PeerLinks
     from zray.net.peer_router import PeerRouter
@@ -300,7 +305,14 @@ def _open_cluster_io(
     bulk_address = addresses.advertised(own_host, bulk.port, settings.get("bulk_advertise"))
     if settings.get("outbound_only"):
         address = bulk_address = outbound_only_address(node.node_id)
-    dealers = PeerDealers(context, node.node_id, keys, key_role, ipv6_names=":" in host)
+    dealers = PeerDealers(
+        context,
+        node.node_id,
+        keys,
+        key_role,
+        ipv6_names=":" in host,
+        zero_copy_bytes_min=LINK_ZERO_COPY_BYTES_MIN,
+    )
     routes = Routes(router, dealers, address)
     links = PeerLinks(node.node_id, routes, has_transfer_connection=bulk.has_connection_from)
     return ClusterIO(

@@ -72,9 +72,11 @@ Tools:
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 from zray.alias import import_hooks
+from zray.host.operating_system import ImportGuard
 from zray.protocol.version import VERSION as __version__
 
 _MODULE_OF = {
@@ -117,7 +119,7 @@ _NOT_HERE = {
     "cpp_function": _PYTHON_ONLY,
     "java_actor_class": _PYTHON_ONLY,
     "java_function": _PYTHON_ONLY,
-    "job_submission": "use `zray-node run --detach`",
+    "job_submission": "use `zray-node run --detach`, or ray.job_submission under the alias",
     "show_in_dashboard": "use zray.util.state or `zray-node status` to see what is running",
     "data": "zray is the core only",
     "rllib": "zray is the core only",
@@ -216,6 +218,8 @@ def __getattr__(name: str) -> Any:
 
 
 import_hooks.install()
+if sys.platform == "win32":
+    sys.meta_path.insert(0, ImportGuard())
 
 
 def __dir__() -> list[str]:

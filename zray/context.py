@@ -18,15 +18,16 @@ from zray.actor import ActorHandle, exit_actor, restore_handle
 from zray.client import global_state
 from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.protocol import messages
+from zray.protocol.accelerators import device_kind, devices_of
 from zray.protocol.method_names import SHARD_SUFFIX
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
     LOGGING,
     PRELOAD_PATH,
+    PY_EXECUTABLE_CWD,
     parts_of,
 )
-from zray.protocol.units import device_kind, devices_of
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -256,6 +257,7 @@ class RuntimeContext:
         env_vars.pop(GPU_VARIABLE, None)
         parts.pop(LOGGING, None)
         parts.pop(PRELOAD_PATH, None)
+        parts.pop(PY_EXECUTABLE_CWD, None)
         return {"env_vars": env_vars, **parts} if env_vars else parts
 
     def get_runtime_env_string(self) -> str:

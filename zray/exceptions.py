@@ -75,6 +75,7 @@ ActorHandleNotFoundError = ActorNotFoundError
 ActorPlacementGroupRemoved = ActorPlacementGroupRemovedError
 AsyncioActorExit = ActorExit
 LocalRayletDiedError = NodeDiedError
+RpcError = GcsUnavailableError
 TaskPlacementGroupRemoved = TaskPlacementGroupRemovedError
 PendingCallsLimitExceeded = PendingCallsLimitError
 UnserializableException = SerializationError
@@ -90,7 +91,6 @@ AuthenticationError = SecurityError
 ReferenceCountingAssertionError = InternalError
 
 _NOT_HERE = {
-    "RpcError": "a node that does not answer raises NodeDiedError or GcsUnavailableError",
     "CrossLanguageError": "zray runs Python only",
     "ObjectRefStreamEndOfStreamError": "a generator of refs ends with StopIteration",
     "PlasmaObjectNotAvailable": "a lost object raises ObjectLostError",
@@ -158,6 +158,7 @@ __all__ = [
     "ReferenceCountingAssertionError",
     "RemoteProtocolError",
     "ReplayError",
+    "RpcError",
     "RuntimeEnvSetupError",
     "RuntimeEnvTypeError",
     "SecurityError",

@@ -22,7 +22,7 @@ from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import positional_bounds
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
-from zray.options.table import TaskOptions
+from zray.options.table import TaskOptions, holds_devices
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_OPTIONAL_VARIABLE, preload_of
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -436,7 +436,7 @@ class RemoteFunction(CalledWithOptions):
         resources = options.resource_request()
         where = placement_of(options, runtime)
         check_request(runtime, where, resources, self._name)
-        env_vars = env_vars_for(runtime, options.runtime_env, gpus=options.num_gpus)
+        env_vars = env_vars_for(runtime, options.runtime_env, has_devices=holds_devices(options))
         has_own_preload = PRELOAD in (options.runtime_env or {})
         if code.function_id in runtime.functions.independent and not has_own_preload:
             env_vars[PRELOAD_OPTIONAL_VARIABLE] = "1"

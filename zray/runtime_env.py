@@ -15,8 +15,9 @@ class RuntimeEnv(dict[str, Any]):
 
     Args:
         env_vars: the environment variables of the workers.
-        others: working_dir, py_modules, excludes, pip, uv, worker_process_setup_hook and config.
-            Ray's other fields are rejected when the environment is used.
+        others: working_dir, py_modules, excludes, pip, uv, py_executable, preload,
+            worker_process_setup_hook and config. Ray's other fields are rejected when the
+            environment is used.
     """
 
     def __init__(self, *, env_vars: dict[str, str] | None = None, **others: Any) -> None:

@@ -103,7 +103,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
                 value = advance(stream.iterator)
                 if value is not END:
                     item = return_number(number, stream.index + 1)
-                    result = self.values.make_outcome(value, client, item)
+                    result = self.values.make_outcome(value, client, item, stream.call.method)
                     outbound.send_item(client, number, stream.index, result)
                     stream.index += 1
                     return outbound.has_credit(client, number, stream.index, stream.backlog)

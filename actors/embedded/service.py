@@ -30,7 +30,7 @@ from zray.protocol.rows import ActorStart
 from zray.store.started_calls import StartedCallsWriter
 
 from .. import current_task
-from ..actor_call import ActorCall, Delivery, deliveries_of
+from ..actor_call import ActorCall, Delivery, attach_arguments, deliveries_of
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
 from ..methods.call_executor import use_retry
@@ -204,10 +204,12 @@ class Service(ExecutionContext, Worker):
 
     # -- Incoming messages -----------------------------------------------------------------------
 
-    def on_work(self, sender: bytes, message: messages.ToWorker, _payloads: list[bytes]) -> None:
+    def on_work(self, sender: bytes, message: messages.ToWorker, payloads: list[bytes]) -> None:
         items = self.queue.items
         if isinstance(message, messages.Call):
             rows = message.calls
+            if payloads:
+                attach_arguments(rows, payloads)
             if self._retiring:  # The callers learn from the death notice that these have not run.
                 rows = [row for row in rows if row.actor not in self._retiring]
             items.extend(deliveries_of(sender, rows, message.incarnation, time.monotonic()))
@@ -215,6 +217,8 @@ class Service(ExecutionContext, Worker):
             items.extend(message.actors)
         elif isinstance(message, messages.Consumed):
             self.outbound.consumed(sender, message.number, message.index)
+        elif isinstance(message, messages.ResultCredit):
+            self.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):
             self.outbound.consumed(message.consumer, message.number, -1)
         self._wake()  # A thread that waits for something else may have read it.
@@ -346,7 +350,7 @@ class Service(ExecutionContext, Worker):
     def cancel_own_call(self, actor: bytes, number: int) -> bool:
         return self._dispatcher.cancel_own(actor, number)
 
-    def blocked_after_s(self, _is_queued: bool) -> None:
+    def blocked_after_s(self, _is_queued: bool, _is_remote_call: bool = False) -> None:
         """Return None, because the program holds no CPU that it could release."""
 
     # -- The ExecutionContext interface ----------------------------------------------------------

@@ -118,14 +118,16 @@ class TurnRunner:
                 turn.inputs += (*self.inputs,)
             self.inputs, turn.may_park = None, True
 
-    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+    def make_outcome(
+        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+    ) -> bytes:
         turn = self._turn
         if turn.attempts is not None and turn.attempts.is_repeat:
             self._compare_held()
             turn.attempts.check_result()
         turn.may_park = False
         try:
-            return self._values.make_outcome(value, client, number)
+            return self._values.make_outcome(value, client, number, method, is_recorded=True)
         finally:
             turn.may_park = True
 

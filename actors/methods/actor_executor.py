@@ -133,7 +133,7 @@ class ActorExecutor:
         context.runtime.hooks.check_await = self._self_waits.check_await
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
         context.runtime.job.captured_group = captured_group_of(instance.place.group)
-        started = _now()
+        started = instance.created_at = _now()
         if self.span is not None:
             self.span.close(started)  # Otherwise it would include this __init__.
         raised = change = None

@@ -47,7 +47,9 @@ class CallValues(Protocol):
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return (args, kwargs)."""
 
-    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+    def make_outcome(
+        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+    ) -> bytes:
         """Encode a result for `client` as its object `number`."""
 
     def make_error(self, error: BaseException, where: str) -> bytes:
@@ -135,7 +137,7 @@ class CallExecutor:
                     if not use_retry(method, call, running, error):
                         raise
             if call.returns == 1:  # Inlines _reply_value().
-                result = self.values.make_outcome(value, client, number)
+                result = self.values.make_outcome(value, client, number, call.method)
                 self.reply(client, number, result, result[0] != _PICKLE and result[0] != _BLOB)
             else:
                 self._reply_value(call, running, value)
@@ -173,7 +175,9 @@ class CallExecutor:
                         self._refuse_value(running, label)
                     if call.returns == STREAMING:
                         streams = self.context.streams
-                        value = await streams.run_async(value, client, number, method.backlog)
+                        value = await streams.run_async(
+                            value, client, number, method.backlog, call.method
+                        )
                     elif call.returns > 1:
                         yielded = []
                         value = await split_returns_async(
@@ -234,7 +238,7 @@ class CallExecutor:
             self._reply_values(call, value, running.name)
         elif value is not None or call.returns != STREAMING:  # A served generator replies later.
             value = value if call.returns else None
-            result = self.values.make_outcome(value, call.client, call.number)
+            result = self.values.make_outcome(value, call.client, call.number, call.method)
             self.reply(call.client, call.number, result, result[0] not in outcome.VALUES)
 
     def _reply_batch(self, members: list[ActorCall], running: Execution, value: Any) -> None:
@@ -263,7 +267,7 @@ class CallExecutor:
         for index, part in enumerate(values):
             number = return_number(call.number, index)
             try:
-                result = self.values.make_outcome(part, client, number)
+                result = self.values.make_outcome(part, client, number, call.method)
             except BaseException as error:
                 result = self.values.make_error(error, label)
             self.reply(client, number, result, True)

@@ -277,6 +277,7 @@ class Dispatcher:
     def _answer_duplicate(self, instance: Instance, call: ActorCall) -> None:
         """Send a reply again if a broken link may have lost it."""
         client, number, outbound = call.client, call.number, self.context.outbound
+        recovery = instance.recovery
 
         def lost() -> bytes:
             reason = "the link to its node ended before the result had arrived"
@@ -291,7 +292,10 @@ class Dispatcher:
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost
         ):
-            outbound.reply(client, each, result, True)
+            if recovery is None:
+                outbound.reply(client, each, result, True)
+            else:  # The answer must not overtake the call's own reply, which may be withheld.
+                recovery.log.replies.release([(client, each, result, True)], recovery.log.completed)
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
 

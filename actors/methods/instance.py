@@ -103,6 +103,7 @@ class Instance:
         "busy",
         "code_changes",
         "crashes",
+        "created_at",
         "details",
         "error",
         "executor",
@@ -188,6 +189,8 @@ class Instance:
         if durable := details.get("durable"):
             self.place.durable = DurableSpec(*durable)
         self.running = Execution(b"", 0, "", self.place)
+        self.created_at = 0.0
+        """The time at which its worker began to load its class and to run __init__."""
 
     @property
     def ended(self) -> bool:

@@ -13,6 +13,7 @@ from itertools import repeat
 
 from zray.protocol import outcome
 from zray.protocol.ids import NodeId, ProcessId, node_of, return_number
+from zray.protocol.limits import INLINE_BYTES_MAX
 
 RUNNING_MAX = 50_000
 """The most running calls that are tracked for one caller."""
@@ -54,6 +55,11 @@ class ReplyCache:
             nbytes = len(outcomes[0]) + _ENTRY_BYTES
         else:
             deque(map(running.pop, numbers, repeat(None)), maxlen=0)
+            nbytes = sum(map(len, outcomes)) + _ENTRY_BYTES * len(outcomes)
+        if nbytes > INLINE_BYTES_MAX:  # A few eager results would evict all other replies.
+            outcomes = [
+                outcome.REMOTE_OUTCOME if outcome.is_medium(each) else each for each in outcomes
+            ]
             nbytes = sum(map(len, outcomes)) + _ENTRY_BYTES * len(outcomes)
         while len(running) > RUNNING_MAX:  # Their actors may have been killed.
             del running[next(iter(running))]

@@ -41,11 +41,14 @@ class WorkerStart(NamedTuple):
     """Whether the worker must import the modules of `preload` itself."""
     template_fd: int = -1
     """A template's stream to the zygote."""
+    device_variables: Mapping[str, Sequence[str]] = {}
+    """The variables that list the node's devices, by vendor."""
 
 
 def import_everything() -> None:
     """Import everything that workers need, so that forks share it."""
     import hmac
+    import sysconfig
 
     import cloudpickle
     import msgpack
@@ -57,6 +60,7 @@ def import_everything() -> None:
 
     from .. import worker_loop
 
+    sysconfig.get_paths()  # Its first call imports the build configuration.
     del decorators, actor, cloudpickle, hmac, msgpack, numpy, segment, worker_loop
 
 

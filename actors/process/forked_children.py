@@ -39,7 +39,7 @@ def _patch_child(context: Any, tasks: TaskExecutor) -> None:
     context.crash = _exit_child
 
 
-def _exit_child(status: object = 0, *_others: object) -> NoReturn:
+def _exit_child(status: object = 0, *_others: object, **_options: object) -> NoReturn:
     """Exit like a program that has finished or called sys.exit()."""
     for stream in (sys.stdout, sys.stderr):
         if stream is not None and not stream.closed:

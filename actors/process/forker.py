@@ -80,6 +80,9 @@ class Forker:
         """Return the descriptors to poll before the next call of run()."""
         return [each.channel.fileno() for each in self._processes.values()]
 
+    def set_device_variables(self, variables: Mapping[str, tuple[str, ...]]) -> None:
+        self._base = self._base._replace(device_variables=variables)
+
     def request(self, request: ForkRequest) -> None:
         self._unforked[request.process] = request
         self.table.request(request, time.monotonic())
@@ -110,6 +113,8 @@ class Forker:
                 process.importing = ""
             elif tag == templates.IMPORTING:
                 process.importing = value
+            elif tag == templates.USES_VARIABLE:
+                self.table.uses_variable(template, value)
             elif tag == templates.READY:
                 self.table.ready(template)
                 self._on_preloaded(template.job, "")

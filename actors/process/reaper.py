@@ -2,9 +2,9 @@
 
 Each worker leads a process group, so that a task that signals its own group hits no other worker.
 The zygote is a subreaper, so it adopts orphans even if they have left the group. It matches an
-orphan to a worker by its group, its environment or its output pipes. An orphan gets SIGTERM when
-its worker dies, and SIGKILL after a grace period. Only unreaped children and their groups are
-signalled, so a reused pid is never hit.
+orphan to a worker by its group, its tag, its environment or its output pipes. An orphan gets
+SIGTERM when its worker dies, and SIGKILL after a grace period. Only unreaped children and their
+groups are signalled, so a reused pid is never hit.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
+from zray.host.descendants import subprocesses_of, tagged_worker
 from zray.host.stdlib_patches import patch
 from zray.host.syscalls import set_child_subreaper
 from zray.protocol.ids import WORKER_VARIABLE
@@ -32,20 +33,25 @@ class _Family(Struct):
     """The traits that identify the descendants of one worker.
 
     Args:
-        env_entry: the worker's entry in their environment.
+        process: the worker's id, which is in their environment.
         outputs: the worker's output pipes, as /proc names them.
         kill_at: the time from which they get SIGKILL; None while the worker is alive.
     """
 
-    env_entry: bytes
+    process: bytes
     outputs: tuple[str, ...]
     kill_at: float | None = None
 
 
 class Reaper:
-    """Tracks the descendants of the workers that this process forks."""
+    """Tracks the descendants of the workers that this process forks.
 
-    def __init__(self) -> None:
+    Args:
+        on_ended: called with the id of a dead worker when its last descendant has been reaped.
+    """
+
+    def __init__(self, on_ended: Callable[[bytes], None]) -> None:
+        self._on_ended = on_ended
         self._families: dict[int, _Family] = {}
         """By the worker's pid, which is also its group id. The kernel does not reuse it while the
         group has members."""
@@ -55,7 +61,9 @@ class Reaper:
         """Register a newly forked worker by its pid, its process id and its output pipes."""
         lead_group(worker)
         pipes = tuple(f"pipe:[{os.fstat(output).st_ino}]" for output in outputs)
-        self._families[worker] = _Family(_env_entry(process), pipes)
+        if worker in self._families:  # The pid is reused, so it identifies the old orphans no more.
+            self._on_ended(self._families[worker].process)
+        self._families[worker] = _Family(process, pipes)
 
     def worker_died(self, worker: int) -> None:
         """Send SIGTERM to the group of a worker that has died and is not yet reaped."""
@@ -88,7 +96,7 @@ class Reaper:
                 self._terminated.add(orphan)
                 _signal(orphan, signal.SIGTERM)
         for worker in dead - with_orphans:
-            del self._families[worker]
+            self._on_ended(self._families.pop(worker).process)
         return _POLL_S if with_orphans else None
 
     def reaped(self, pid: int) -> None:
@@ -100,6 +108,8 @@ class Reaper:
             group = os.getpgid(orphan)
             if group in self._families:
                 return group
+            if (tagged := tagged_worker(orphan)) in self._families:
+                return tagged
             with open(f"/proc/{orphan}/environ", "rb") as file:
                 environment = file.read().split(b"\0")
             open_files = {
@@ -108,7 +118,8 @@ class Reaper:
                 if entry.name in ("1", "2")
             }
             for worker, family in self._families.items():
-                if family.env_entry in environment or not open_files.isdisjoint(family.outputs):
+                has_entry = _env_entry(family.process) in environment
+                if has_entry or not open_files.isdisjoint(family.outputs):
                     return worker
         return None
 
@@ -191,6 +202,17 @@ def kill_all(workers: Iterable[int]) -> None:
                     terminated.add(pid)
                     _signal(pid, signal.SIGKILL if grace_expired else signal.SIGTERM)
         time.sleep(_POLL_S / 10)
+
+
+def end_own_subprocesses() -> None:
+    """End the subprocesses that this worker has started since it first held a device."""
+    kill_at = time.monotonic() + GRACE_S
+    for pid in subprocesses_of(os.getpid(), os.getppid()):
+        _signal(pid, signal.SIGTERM)
+    while living := subprocesses_of(os.getpid(), os.getppid()):
+        for pid in living if time.monotonic() >= kill_at else ():
+            _signal(pid, signal.SIGKILL)
+        time.sleep(_POLL_S)
 
 
 def reap_all() -> bool:

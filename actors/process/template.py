@@ -14,7 +14,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from zray.errors import RuntimeEnvSetupError
@@ -23,13 +23,16 @@ from zray.protocol.ids import WORKER_VARIABLE
 from zray.protocol.packing import packb, unpackb
 
 from ..runtime_env import fork_safety, thread_limits
+from ..runtime_env.accelerators import managed_variables
 from ..runtime_env.activation import ActiveRuntimeEnv, set_variables
+from ..runtime_env.getenv_watch import GetenvWatch
 from ..runtime_env.preload import PreloadedModules, import_module
 from ..tasks.process_state import standard_stream
 from .bootstrap import WorkerStart, exit_after, redirect_output, run_worker
 from .reaper import lead_group
+from .template_table import RANK_VARIABLES
 
-NEEDS_FILES, IMPORTING, READY, UNSAFE, FAILED, FORKED = range(6)
+NEEDS_FILES, IMPORTING, READY, UNSAFE, FAILED, FORKED, USES_VARIABLE = range(7)
 _FILES_POLL_S = 0.02
 _FILES_TIMEOUT_S = 60.0
 
@@ -39,11 +42,13 @@ def serve(start: WorkerStart, package_path: Sequence[str] = ()) -> int:
     channel = Channel(socket.socket(fileno=start.template_fd))
     runtime_env = ActiveRuntimeEnv(start.directory, start.variables, package_path=package_path)
     modules, generators = PreloadedModules(), fork_safety.Generators()
+    masks = managed_variables(start.device_variables, os.environ)
     try:
         if start.setup_error:
             raise RuntimeEnvSetupError(start.setup_error, option="runtime_env")
         with generators.recording(), thread_limits.one_thread():
-            hazard = _wait_for_files(channel, runtime_env) or _import_all(channel, runtime_env)
+            hazard = _wait_for_files(channel, runtime_env)
+            hazard = hazard or _import_all(channel, runtime_env, masks)
     except RuntimeEnvSetupError as error:
         channel.send(packb([FAILED, str(error)]))
         return 0
@@ -67,7 +72,7 @@ def serve(start: WorkerStart, package_path: Sequence[str] = ()) -> int:
             sys.stdout, sys.stderr = standard_stream(1), standard_stream(2)
             generators.reseed()
             # The template has set the other variables, and its modules may have changed them.
-            set_variables(_added(worker.variables, start.variables))
+            set_variables(_changed(worker.variables, start.variables))
             os.environ[WORKER_VARIABLE] = worker.process
             return run_worker(worker, package_path=package_path, preloaded=modules)
 
@@ -78,8 +83,8 @@ def serve(start: WorkerStart, package_path: Sequence[str] = ()) -> int:
     return 0
 
 
-def _added(variables: Mapping[str, str], before: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in variables.items() if name not in before}
+def _changed(variables: Mapping[str, str], before: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if before.get(name) != value}
 
 
 def _wait_for_files(channel: Channel, runtime_env: ActiveRuntimeEnv) -> str:
@@ -97,15 +102,43 @@ def _wait_for_files(channel: Channel, runtime_env: ActiveRuntimeEnv) -> str:
     return ""
 
 
-def _import_all(channel: Channel, runtime_env: ActiveRuntimeEnv) -> str:
-    """Import the modules; return the reason why this process can no longer fork, or ""."""
+def _import_all(channel: Channel, runtime_env: ActiveRuntimeEnv, masks: Collection[str]) -> str:
+    """Import the modules; return the reason why workers cannot share the imports, or "".
+
+    Args:
+        masks: the variables that each worker sets to its own devices after the fork.
+    """
+    used_masks: list[str] = []
+
+    def on_use(variable: str) -> None:
+        if variable in masks:
+            used_masks.append(variable)
+        else:  # The zygote must know at once, because the import may wait for the other ranks.
+            channel.send(packb([USES_VARIABLE, variable]))
+
+    def import_watched(name: str) -> None:
+        try:
+            with fork_safety.watching_variables({*masks, *RANK_VARIABLES}, on_use):
+                import_module(name)
+        finally:
+            for variable in native.take_read():
+                on_use(variable)
+
     runtime_env.enter_preload_path()
+    native = GetenvWatch([*masks, *RANK_VARIABLES.intersection(os.environ)])
     descriptors = fork_safety.open_descriptors()
     for name in runtime_env.preload:
         channel.send(packb([IMPORTING, name]))
-        import_module(name)
+        try:
+            import_watched(name)
+        except RuntimeEnvSetupError:
+            if not used_masks:  # Otherwise the import may succeed with a worker's devices.
+                raise
+        if used_masks:
+            return f"the import of {name} reads {used_masks[0]}, which differs between workers"
         if hazard := fork_safety.find_hazard(descriptors):
             return f"the import of {name} {hazard}"
+    native.close()
     for stream in (sys.stdout, sys.stderr):
         stream.flush()  # Otherwise every worker would print the rest.
     return ""

@@ -3,6 +3,9 @@
 A template is a second-level zygote (template.py). A job has one for each set of modules and
 environment variables, and a node may have one for all jobs. A request waits while its template
 imports. A request that can do without the modules waits only briefly.
+
+Workers that differ only in RANK_VARIABLES share a template, unless its imports use those variables.
+Any other variable selects another template, because native code could read it unnoticed.
 """
 
 from __future__ import annotations
@@ -31,6 +34,11 @@ TEMPLATES_MAX = 4
 """The limit on the idle templates of one job, because each holds the memory of its modules."""
 _PER_WORKER = (CODE_VARIABLE, OWNER_VARIABLE, GPU_VARIABLE, PRELOAD_OPTIONAL_VARIABLE)
 """The variables that do not affect an import."""
+RANK_VARIABLES = frozenset(
+    {"RANK", "LOCAL_RANK", "NODE_RANK", "GROUP_RANK"}
+    | {"WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"}
+)
+"""The variables that give a process its place in a torch.distributed group."""
 
 
 class ForkRequest(NamedTuple):
@@ -54,6 +62,13 @@ class Template:
     """The requests that it has not received yet, each with the time at which it stops waiting."""
     forking: ForkRequest | None = None
     """The request that it is serving. It gets one at a time, so that a send never blocks."""
+    used: set[str] = field(default_factory=set)
+    """The rank variables that its imports have read or written."""
+
+    def serves(self, variables: Mapping[str, str]) -> bool:
+        """Return whether its imports would have the same result with these variables."""
+        changed = {name for name, value in variables.items() if self.variables.get(name) != value}
+        return self.variables.keys() <= variables.keys() and changed <= RANK_VARIABLES - self.used
 
     @property
     def job(self) -> str:
@@ -122,11 +137,23 @@ class TemplateTable:
     def died(self, template: Template) -> ForkRequest | None:
         """Replace a template that had been ready; return the request that it may have forked."""
         self._remove(template)
-        for request, until in template.waiting:
+        self._reassign(template)
+        return template.forking
+
+    def uses_variable(self, template: Template, name: str) -> None:
+        """Handle an import that uses a rank variable. Other values need their own templates."""
+        template.used.add(name)
+        self._reassign(template)
+
+    def _reassign(self, template: Template) -> None:
+        """Move each waiting request to the template that serves it now."""
+        for request, until in list(template.waiting):
             successor = self._template_for(request.variables)
             assert successor is not None
-            successor.waiting.append((request, until))
-        return template.forking
+            if successor is not template:
+                template.waiting.remove((request, until))
+                successor.waiting.append((request, until))
+                self._serve(successor)
 
     def release_one(self, template: Template) -> bool:
         """Fork one waiting worker from the zygote; return whether there was one."""
@@ -171,9 +198,13 @@ class TemplateTable:
             key = _import_variables(variables)
         else:
             return None
-        template = next((each for each in self._templates if each.variables == key), None)
+        template = next((each for each in self._templates if each.serves(key)), None)
         if template is None:
-            template = Template(key)
+            # The same imports will use the same variables, so no other rank waits to find that out.
+            alike = (
+                each for each in self._templates if sharing_key(each.variables) == sharing_key(key)
+            )
+            template = Template(key, used={name for each in alike for name in each.used})
             self._evict(template.job)
             self.commands.append(Start(template))
         else:
@@ -190,6 +221,12 @@ class TemplateTable:
     def _remove(self, template: Template) -> None:
         self._templates.remove(template)
         self.commands.append(Stop(template))
+
+
+def sharing_key(variables: Mapping[str, str]) -> str:
+    """Return a text that is equal for workers that may share a template."""
+    shared = _import_variables(variables)
+    return json.dumps({name: shared[name] for name in sorted(shared.keys() - RANK_VARIABLES)})
 
 
 def _is_needed(request: ForkRequest) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 from zray.client.core_worker import CoreWorker
 from zray.errors import RuntimeEnvSetupError
+from zray.host.descendants import tag_descendants
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.runtime_env import ScriptModules
 from zray.protocol.units import CPU
@@ -45,7 +46,7 @@ class WorkerProcess(ExecutionContext):
         self._runtime_env = runtime_env
         runtime.job.env_vars = runtime_env.variables
         self._code: dict[bytes, Any] = {}
-        self._devices = Devices(os.environ, runtime.connection.welcome["resources"])
+        self._devices = Devices(os.environ, runtime.connection.welcome["device_variables"])
         self._thread_limits = ThreadLimits()
         self.usage = self.events.usage = UsageMonitor(self.events.record_usage)
 
@@ -91,6 +92,8 @@ class WorkerProcess(ExecutionContext):
         """Set the visible devices and the thread limits for what runs next."""
         self._thread_limits.apply(resources.get(CPU, 0))
         self._devices.expose(gpus)
+        if gpus:
+            tag_descendants()
 
     def report_failure(self, _label: str, error: BaseException) -> None:
         """Print the traceback to stderr, which is forwarded to the driver."""

@@ -48,7 +48,7 @@ def serve(descriptor: int, directory: str, started_fd: int) -> int:
     channel = Channel(socket.socket(fileno=descriptor))
     import_everything()
     zygote = _Zygote(channel, WorkerStart(directory, started_fd))
-    gc.collect()
+    # No collection comes first: the children would fill the holes that it leaves in shared pages.
     gc.freeze()  # Otherwise the children's collections would copy these pages.
     gc.enable()
     zygote.run()
@@ -62,7 +62,8 @@ class _Zygote:
         """The process ids of the workers, by pid."""
         self._early_exits: dict[int, int] = {}
         """The statuses of unknown children, one of which a template may report as a worker."""
-        self._reaper = Reaper()
+        self._has_devices = False
+        self._reaper = Reaper(self._descendants_exited)
         self._evictor = CacheEvictor(base.directory)
         self._fencing: LeaseFencing | None = None
         self._unfenced: dict[bytes, int] = {}
@@ -103,6 +104,9 @@ class _Zygote:
             self._forker.request(ForkRequest(message.process, message.env, message.region, outputs))
         elif isinstance(message, messages.StartTemplate):
             self._forker.table.prepare(message.env_vars)
+        elif isinstance(message, messages.SetDeviceVariables):
+            self._has_devices = True
+            self._forker.set_device_variables(message.variables)
         elif isinstance(message, messages.StopTemplates):
             self._forker.table.job_ended(message.job)
         elif isinstance(message, messages.FenceWorker):
@@ -120,6 +124,7 @@ class _Zygote:
         slot = self._unfenced.pop(request.process, None)
         if pid in self._early_exits:
             self._send(messages.ChildExited(pid, self._early_exits.pop(pid)))
+            self._descendants_exited(request.process)
         elif pid > 0:
             self._reaper.worker_started(pid, request.process, request.outputs)
             self._evictor.worker_started(pid, request.variables)
@@ -145,6 +150,10 @@ class _Zygote:
         if not self._forker.is_forking:
             self._early_exits.clear()
             self._unfenced.clear()
+
+    def _descendants_exited(self, process: bytes) -> None:
+        if self._has_devices:
+            self._send(messages.DescendantsExited(process))
 
     def _send(self, message: messages.FromZygote) -> None:
         self._channel.socket.setblocking(True)

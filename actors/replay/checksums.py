@@ -52,7 +52,7 @@ class ChecksummedValues:
     def __init__(
         self,
         values: ValueIO,
-        encode: Callable[[Any, bytes, int], bytes],
+        encode: Callable[[Any, bytes, int, str | bytes], bytes],
         attempts: AttemptLog | None = None,
     ) -> None:
         self._attempts = attempts
@@ -65,7 +65,9 @@ class ChecksummedValues:
         self.cluster_error = ""
         """The text of the last ClusterError, such as the loss of an argument."""
 
-    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+    def make_outcome(
+        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+    ) -> bytes:
         if self._attempts is None:
             self.digest_0_2 = checksum_of(value, self.digest_0_2, has_objects=False)
         elif self._attempts.is_repeat:
@@ -75,7 +77,7 @@ class ChecksummedValues:
             self.digest = crc32(result, self.digest)
             return result
         self.digest = checksum_of(value, self.digest)
-        return self._encode(value, client, number)
+        return self._encode(value, client, number, method)
 
     def make_error(self, error: BaseException, where: str) -> bytes:
         # A result that could not be stored counts as that result, because a replay stores none.

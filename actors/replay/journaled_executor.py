@@ -55,7 +55,9 @@ class JournaledExecutor:
         self._pins, self._archive = log.pins, log.archive
         self._outgoing, self._recorder, self._sent = outgoing, recorder, outgoing.calls.pending
         self._values = values = ChecksummedValues(
-            context.values, context.values.make_outcome, outgoing.attempts
+            context.values,
+            partial(context.values.make_outcome, is_recorded=True),
+            outgoing.attempts,
         )
         self._make_error = context.values.make_error
         self._execute = CallExecutor(context, exits, values=values, reply=self._commit).execute

@@ -170,7 +170,7 @@ class Replayer:
         if self._keeps_reply:
             self.replies.append((client, number, result, special))
 
-    def _encode(self, value: Any, _client: bytes, _number: int) -> bytes:
+    def _encode(self, value: Any, _client: bytes, _number: int, _method: str | bytes) -> bytes:
         """Encode a result without storing or registering it, because it may never be needed."""
         encoded = blob.encode(value)
         if encoded.nbytes > INLINE_BYTES_MAX or encoded.refs:

@@ -79,11 +79,13 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
 
 
 class _JournaledTimer(Timer):
-    __slots__ = ("due", "id", "inputs", "key", "payload", "request", "table", "watched")
+    __slots__ = ("due", "id", "inputs", "key", "next_due", "payload", "request", "table", "watched")
 
     def __init__(self, table: TimerTable, period_s: float | None, due: float) -> None:
         super().__init__(table.own_route(), "", period_s)
         self.table, self.due = table, due
+        self.next_due = due
+        """The due time for which this incarnation has scheduled its next tick."""
         self.id, self.payload, self.inputs = b"", b"", list[Ref]()
         self.watched: tuple[ActorRoute, bytes | None] | None = None
         self.key: bytes | None = None
@@ -226,11 +228,17 @@ class TimerTable:
             self._context.call_soon(partial(self._send_fire, timer))
 
     def _send_fire(self, timer: _JournaledTimer) -> None:
-        next_due = timer.due
+        due = timer.next_due
+        if due != timer.due:
+            # A call from before a restart has served this tick, or a full mailbox has refused the
+            # previous one. The journal decides when the next tick is due.
+            timer.request = 0
+            self._schedule(timer)
+            return
         if timer.period_s is not None:
-            next_due = time.time() + min(timer.due_at - time.monotonic(), timer.period_s)
+            timer.next_due = time.time() + min(timer.due_at - time.monotonic(), timer.period_s)
         ends = () if timer.trigger is None else (timer.trigger,)
-        timer.request = self._send(_FIRE, timer.id, timer.due, next_due, *ends)
+        timer.request = self._send(_FIRE, timer.id, due, timer.next_due, *ends)
 
     def request_end(self, timer: _JournaledTimer, error: bytes) -> bool:
         """Remove a timer and return True, or have a call of the actor remove it later."""
@@ -298,7 +306,7 @@ class TimerTable:
                 self._schedule(timer)
 
     def _schedule(self, timer: _JournaledTimer) -> None:
-        timers = self._runtime.call_timers
+        timers, timer.next_due = self._runtime.call_timers, timer.due
         if timer.watched is not None:
             timers.schedule_on(timer, watch_route(self._runtime, *timer.watched))
         else:

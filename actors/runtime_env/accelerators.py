@@ -1,26 +1,40 @@
 """Sets CUDA_VISIBLE_DEVICES and its equivalents to the devices that user code holds.
 
-GPUs that it does not hold are hidden. Programs may use other kinds of devices without requesting
-them, so if it holds none of a kind, that variable gets its original value back.
+By default, work without a GPU sees none. Programs may use other kinds of devices without requesting
+them, so work that holds none of such a kind gets that variable's original value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, MutableMapping
+from collections.abc import Mapping, MutableMapping, Sequence
 
-from zray.protocol.units import GPU, VISIBLE_DEVICES_VARIABLES, devices_of
+from zray.protocol.accelerators import NOSET_PREFIX, OVERRIDE_ON_ZERO, VENDORS, devices_of
+from zray.protocol.units import GPU
+
+DeviceVariables = Mapping[str, Sequence[str]]
+"""The variables that list a node's devices, by vendor."""
+
+
+def managed_variables(offered: DeviceVariables, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that no NOSET variable protects, each with its resource."""
+    return {
+        variable: vendor.resource
+        for vendor in VENDORS
+        for variable in offered.get(vendor.name, ())
+        if not (_flag(environ, vendor.noset_variable) or _flag(environ, NOSET_PREFIX + variable))
+    }
+
+
+def _flag(environ: Mapping[str, str], name: str, *, default: bool = False) -> bool:
+    return environ[name].lower() in ("1", "true") if name in environ else default
 
 
 class Devices:
-    """The device variables of one process.
+    """The device variables of one process."""
 
-    Args:
-        offered: the names of the node's resources.
-    """
-
-    def __init__(self, environ: MutableMapping[str, str], offered: Collection[str]) -> None:
+    def __init__(self, environ: MutableMapping[str, str], offered: DeviceVariables) -> None:
         self._environ = environ
-        self._has_gpus = GPU in offered
+        self._offered = offered
         self._visible: list[str] | None = None
         self._original: dict[str, str | None] = {}
         """The original values of the variables that are currently overridden."""
@@ -35,15 +49,9 @@ class Devices:
             else:
                 self._environ[variable] = value
         self._original.clear()
-        for kind, variable in VISIBLE_DEVICES_VARIABLES.items():
+        for variable, kind in managed_variables(self._offered, self._environ).items():
             ids = devices_of(kind, devices)
-            if kind == GPU:
-                if ids or self._has_gpus:
-                    self._environ[variable] = ",".join(ids)
-            elif ids:
+            if ids or _flag(self._environ, OVERRIDE_ON_ZERO, default=kind == GPU):
                 self._original[variable] = self._environ.get(variable)
                 self._environ[variable] = ",".join(ids)
         self._visible = devices
-
-
-__all__ = ["Devices"]

@@ -1,8 +1,9 @@
-"""Applies a runtime_env to this worker: env_vars, working_dir, py_modules and packages.
+"""Applies a runtime_env to this worker: its variables, files, packages and interpreter.
 
 A forked worker cannot load another version of the zygote's modules, and it ignores variables that
-are read at start-up. A worker with packages or such variables therefore calls exec(), which takes
-0.3 s. A failed setup never kills the worker: its tasks and actors raise the error.
+are read at start-up. A worker with packages, such variables or a py_executable therefore calls
+exec(), which takes 0.3 s. A failed setup never kills the worker: its tasks and actors raise the
+error.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ import site
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from zray.alias.activation import follow_driver
 from zray.errors import RuntimeEnvSetupError, UserError
@@ -33,15 +35,19 @@ from zray.protocol.runtime_env import (
     PRELOAD,
     PRELOAD_OPTIONAL_VARIABLE,
     PRELOAD_PATH,
+    PY_EXECUTABLE,
+    PY_EXECUTABLE_CWD,
+    expand_variables,
     parts_of,
     setup_timeout_s,
 )
 
+from . import entry_script
 from .preload import PreloadedModules, import_module
 from .script_copies import ScriptCopies
 
-_REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
 _INSTALLED = ("site-packages", "dist-packages")
+_is_standard_library = re.compile(r"/lib(64)?/python3\.?\d+(\.zip|/lib-dynload)?$").search
 _READ_AT_START = re.compile(
     r"PYTHON.*|MIMALLOC_.*"  # The interpreter.
     r"|LD_.*|GLIBC_TUNABLES|(TC|JE_)?MALLOC_.*|GCONV_PATH|[A-Z]+SAN_OPTIONS"  # Loader, allocators.
@@ -53,6 +59,25 @@ _probed = mmap.mmap(-1, 256 * _DIGEST_BYTES)
 """A direct-mapped cache of the variables that passed the probe, shared by the zygote's children."""
 
 
+class ExecRequest(NamedTuple):
+    """The state that a worker passes to its new interpreter, as JSON."""
+
+    start: Mapping[str, Any]
+    """The fields of its WorkerStart."""
+    descriptors: list[int]
+    """The descriptors that stay open."""
+    restore: Mapping[str, tuple[str | None, str | None]]
+    """The temporary and the original value of each variable that was changed for the exec()."""
+    node_path: list[str] | None
+    """The node's sys.path, if the new interpreter adds packages to it."""
+    has_interpreter: bool
+    """Whether py_executable replaces the node's interpreter."""
+    needs_packages: bool
+    """Whether the packages of the runtime_env have yet to be installed."""
+    deadline: float
+    """The monotonic time by which the setup must end."""
+
+
 class ActiveRuntimeEnv:
     """The runtime_env of this worker: its variables, directories and module path.
 
@@ -60,7 +85,7 @@ class ActiveRuntimeEnv:
         directory: the node's directory.
         variables: the environment variables by which the node tells its workers apart.
         setup_error: the reason why the runtime_env could not be set up, or "".
-        package_path: the entries of sys.path that its own packages have added.
+        package_path: the entries of sys.path that its own packages or interpreter have added.
     """
 
     def __init__(
@@ -190,11 +215,18 @@ class ActiveRuntimeEnv:
 
     def module_path(self, job_path: list[str]) -> list[str]:
         """Return this worker's sys.path, given the driver's. Call this in the working directory."""
-        path = list(job_path)
-        # The worker's own packages take precedence over the driver's.
-        first = next((each for each in path if os.path.basename(each) in _INSTALLED), None)
-        at = len(path) if first is None else path.index(first)
-        path[at:at] = self._package_path
+        # The worker's own packages take precedence over the driver's. Its own interpreter, which
+        # brings a standard library, hides the driver's installation.
+        has_interpreter = any(map(_is_standard_library, self._package_path))
+        installed = [
+            entry
+            for entry in job_path
+            if os.path.basename(entry) in _INSTALLED
+            or (has_interpreter and _is_standard_library(entry))
+        ]
+        at = job_path.index(installed[0]) if installed else len(job_path)
+        rest = [entry for entry in job_path[at:] if not has_interpreter or entry not in installed]
+        path = [*job_path[:at], *self._package_path, *rest]
         path = [*self._modules, *map(os.path.abspath, self._python_path), *path]
         return path + [entry for entry in sys.path if entry not in path]
 
@@ -205,10 +237,9 @@ def set_variables(variables: Mapping[str, str]) -> None:
     zray's own pseudo-variables are left out: subprocesses do not need them, and exec() fails if a
     variable is too long.
     """
-    before = dict(os.environ)
-    for name, text in variables.items():
+    for name, text in expand_variables(variables, os.environ).items():
         if name not in (ENVIRONMENT_VARIABLE, GPU_VARIABLE, PRELOAD_OPTIONAL_VARIABLE):
-            os.environ[name] = _REFERENCE.sub(lambda match: before.get(match["name"], ""), text)
+            os.environ[name] = text
 
 
 def _join_paths(*entries: str | None) -> str:
@@ -216,14 +247,14 @@ def _join_paths(*entries: str | None) -> str:
 
 
 def activate(start: Mapping[str, Any]) -> str:
-    """Set this worker's variables, and exec() a new interpreter if they or its packages need one.
+    """Set this worker's variables, and exec() a new interpreter if its runtime_env needs one.
 
     Args:
         start: the fields of the worker's WorkerStart, which a new interpreter gets too.
 
     Returns "" if the fork can continue, or the reason why the runtime_env cannot be set up.
     """
-    directory, variables = start["directory"], start["variables"]
+    variables = start["variables"]
     node = dict(os.environ)
     user_base = site.getuserbase()
     set_variables(variables)
@@ -234,29 +265,76 @@ def activate(start: Mapping[str, Any]) -> str:
     )
     if not changed and ENVIRONMENT_VARIABLE not in variables:
         return ""
-    from .pip_environments import VirtualEnvironment, are_installed
+    from .pip_environments import are_installed
 
     parts = parts_of(variables)
-    has_packages = not are_installed(parts)
-    if not changed and not has_packages:
+    has_interpreter = parts.get(PY_EXECUTABLE, sys.executable) != sys.executable
+    has_packages = not has_interpreter and not are_installed(parts)
+    if not (changed or has_packages or has_interpreter):
         return ""
     # The new interpreter must find zray where the node has found it. It restores both variables.
-    restore = {name: os.environ.get(name) for name in ("PYTHONPATH", "PYTHONUSERBASE")}
+    original = {name: os.environ.get(name) for name in ("PYTHONPATH", "PYTHONUSERBASE")}
     os.environ.setdefault("PYTHONUSERBASE", user_base)
     if "PYTHONPATH" in changed:
         os.environ["PYTHONPATH"] = _join_paths(os.environ["PYTHONPATH"], node.get("PYTHONPATH"))
-    python = sys.executable
-    descriptors = [start[name] for name in ("started_fd", "template_fd") if start[name] >= 0]
+    request = ExecRequest(
+        start,
+        descriptors=[start[name] for name in ("started_fd", "template_fd") if start[name] >= 0],
+        restore={name: (os.environ.get(name), value) for name, value in original.items()},
+        node_path=sys.path if has_packages else None,
+        has_interpreter=has_interpreter,
+        needs_packages=has_packages or has_interpreter,
+        deadline=time.monotonic() + setup_timeout_s(variables),
+    )
+    if has_interpreter:
+        return _error_of(partial(_exec_py_executable, request))
+    return _error_of(partial(_exec_python, request, changed))
+
+
+def activate_packages(request: ExecRequest) -> str:
+    """Add the packages that the interpreter of py_executable lacks. Returns as activate()."""
+    from .pip_environments import are_installed
+
+    if are_installed(parts_of(request.start["variables"])):
+        return ""
+    return _error_of(partial(_exec_python, request, []))
+
+
+def _exec_py_executable(request: ExecRequest) -> NoReturn:
+    from .early_files import acquire_early
+    from .file_cache import cache_path
+    from .py_executable import resolve
+
+    directory, parts = request.start["directory"], parts_of(request.start["variables"])
+    cwd = from_portable(parts.get(PY_EXECUTABLE_CWD) or "")
+    # The command may name files of the working_dir, or look for a project there.
+    if archive := parts.get("working_dir"):
+        cwd = cache_path(directory, archive)
+        request.descriptors.append(acquire_early(directory, archive, request.deadline))
+    if os.path.isdir(cwd):
+        os.chdir(cwd)
+    command, descriptors = resolve(parts[PY_EXECUTABLE], directory, request.deadline)
+    request.descriptors.extend(descriptors)
+    _exec(command, request)
+
+
+def _exec_python(request: ExecRequest, changed: list[str]) -> NoReturn:
+    """Execute this interpreter again, or a virtual environment on top of it."""
+    from .pip_environments import VirtualEnvironment
+
+    python, variables = sys.executable, request.start["variables"]
+    if request.needs_packages:
+        environment = VirtualEnvironment(parts_of(variables), request.start["directory"])
+        request.descriptors.append(environment.acquire(request.deadline - time.monotonic()))
+        python = environment.python
+    if changed:
+        _probe(python, variables, changed)
+    _exec([python, *entry_script.interpreter_options()], request._replace(needs_packages=False))
+
+
+def _error_of(execute: Callable[[], NoReturn]) -> str:
     try:
-        if has_packages:
-            environment = VirtualEnvironment(parts, directory)
-            descriptors.append(environment.acquire(setup_timeout_s(variables)))
-            python = environment.python
-        if changed:
-            _probe(python, variables, changed)
-        arguments: dict[str, Any] = {"start": start, "restore": restore}
-        arguments |= {"descriptors": descriptors, "node_path": sys.path if has_packages else None}
-        _exec(python, directory, arguments)
+        execute()
     except RuntimeEnvSetupError as error:
         return str(error)
     except Exception as error:  # A worker's death at start-up would be blamed on its node.
@@ -282,13 +360,13 @@ def _probe(python: str, variables: Mapping[str, str], changed: list[str]) -> Non
     _probed[slot] = digest
 
 
-def _exec(python: str, directory: str, request: Mapping[str, Any]) -> NoReturn:
+def _exec(python: list[str], request: ExecRequest) -> NoReturn:
+    directory = request.start["directory"]
     with tempfile.TemporaryFile("w+", dir=directory) as file:
-        json.dump(request, file)
+        json.dump(request._asdict(), file)
         file.flush()
         file.seek(0)
-        for descriptor in (*request["descriptors"], file.fileno()):
+        for descriptor in (*request.descriptors, file.fileno()):
             os.set_inheritable(descriptor, True)
-        # -P: a module in the working directory must not shadow the standard library.
-        command = [python, "-P", "-m", "zray.actors", "worker"]
-        os.execv(python, [*command, "--fd", str(file.fileno()), "--dir", directory])
+        command = [*python, entry_script.__file__, "zray.actors", "worker"]
+        os.execv(command[0], [*command, "--fd", str(file.fileno()), "--dir", directory])

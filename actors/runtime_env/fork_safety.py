@@ -12,7 +12,8 @@ import signal
 import stat
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,9 @@ from zray.host.stdlib_patches import patch
 
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """pyarrow's allocator starts this thread, and has fork handlers for it."""
+_HARMLESS_SCANNERS = ("tqdm", "ctypes", "platform", "uuid")
+"""These packages scan the environment only for their own prefix, or to pass it to a system tool.
+torch imports tqdm."""
 
 
 def open_descriptors() -> dict[int, str]:
@@ -43,6 +47,8 @@ def find_hazard(descriptors_before: dict[int, str]) -> str:
         hasattr(torch, "cuda") and torch.cuda.is_initialized()
     ):
         return "initialises CUDA"
+    if "/dev/kfd" in opened.values():
+        return "initialises ROCm"
     if _has_threads():
         _run_fork_handlers()  # OpenBLAS ends its threads in one, and restarts them on demand.
         if _has_threads():
@@ -55,6 +61,48 @@ def find_hazard(descriptors_before: dict[int, str]) -> str:
         if stat.S_ISREG(mode) and not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND:
             return f"leaves {target} open"
     return ""
+
+
+@contextlib.contextmanager
+def watching_variables(names: Iterable[str], on_use: Callable[[str], None]) -> Generator[None]:
+    """Report the first time that Python code in this block reads or writes each of these variables.
+
+    os.environ encodes the key of each access, and decodes keys only when code iterates over it. An
+    iteration, as for a copy, uses all variables, because it also shows which ones are unset.
+    """
+    unused = set(names)
+
+    def use(used: set[str]) -> None:
+        if unused.isdisjoint(used) or _calling_package() in _HARMLESS_SCANNERS:
+            return
+        for name in sorted(unused & used):
+            unused.discard(name)
+            on_use(name)
+
+    def encode(original: Callable[[Any], Any], key: Any) -> Any:
+        encoded = original(key)
+        use({os.fsdecode(encoded)})
+        return encoded
+
+    def decode(original: Callable[[Any], Any], key: Any) -> Any:
+        use(unused)
+        return original(key)
+
+    with contextlib.ExitStack() as restore:
+        for mapping in ("environ", "environb"):
+            for attribute, hook in (("encodekey", encode), ("decodekey", decode)):
+                original = getattr(getattr(os, mapping), attribute)
+                restore.callback(patch, f"os.{mapping}.{attribute}", original)
+                patch(f"os.{mapping}.{attribute}", partial(hook, original))
+        yield
+
+
+def _calling_package() -> str:
+    """Return the top-level package of the code that is accessing os.environ."""
+    frame, own = sys._getframe(), (__name__, "os", "collections.abc")
+    while frame.f_globals.get("__name__") in own and frame.f_back is not None:
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _has_threads() -> bool:

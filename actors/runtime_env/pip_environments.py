@@ -28,8 +28,9 @@ from typing import Any
 from zray.errors import RuntimeEnvSetupError
 from zray.host.archives import unpack
 from zray.host.requirements import ROOT_URL, LocalPath
-from zray.protocol.ids import JOB_VARIABLE
 from zray.protocol.runtime_env import INSTALLERS, LocalFiles, parse_files_name
+
+from .early_files import read_early
 
 _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
 _COMPLETE = "complete"
@@ -37,7 +38,6 @@ _COMPLETE = "complete"
 _OUTPUT_MAX = 4000
 PROBE = "from zray.actors.process import bootstrap; bootstrap.import_everything()"
 """A program that fails in any interpreter in which a worker could not start."""
-_DOWNLOAD = f"import sys; from {__name__} import download; download(*sys.argv[1:])"
 _UNUSED_S = 30 * 24 * 3600.0
 
 
@@ -150,8 +150,9 @@ class VirtualEnvironment:
                     option="runtime_env",
                 )
             target = f"{os.path.dirname(link)}.copy"
-            command = [sys.executable, "-P", "-c", _DOWNLOAD, self._directory, files.archive]
-            self._run(f"the download of {files.path}", [*command, target], until)
+            with tempfile.TemporaryFile(dir=self._directory) as file:
+                file.writelines(read_early(self._directory, files.archive, until))
+                unpack(file, target)
             if files.is_file:
                 target = os.path.join(target, os.path.basename(files.path))
         os.makedirs(os.path.dirname(link))
@@ -194,29 +195,6 @@ def _is_visible_here(files: LocalFiles) -> bool:
         return here.fingerprint() == files.fingerprint
     except RuntimeEnvSetupError:
         return False
-
-
-def download(directory: str, archive: str, target: str) -> None:
-    """Unpack an archive from the object store into a new directory.
-
-    This runs as a driver in a child process, because a worker connects to its node only after its
-    packages are installed.
-    """
-    from zray.client import global_state
-    from zray.client.runtime_env_upload import read
-
-    # A detached actor's archive is stored as code, which a node looks up by job.
-    details = {"for_job": os.environ[JOB_VARIABLE]}
-    runtime = global_state.connect(
-        directory, log_to_driver=False, errors_to_driver=False, details=details
-    )
-    global_state.set_runtime(runtime)
-    try:
-        with tempfile.TemporaryFile(dir=directory) as file:
-            file.writelines(read(runtime, archive))
-            unpack(file, target)
-    finally:
-        runtime.close()
 
 
 def are_installed(parts: Mapping[str, Any]) -> bool:

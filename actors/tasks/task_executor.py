@@ -21,7 +21,8 @@ from zray.client.task_context import Execution, ExecutionInfo
 from zray.errors import SerializationError
 from zray.host.paths import printable
 from zray.protocol import messages, outcome
-from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US
+from zray.protocol.ids import node_of
+from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US, RESULT_DELAY_MAX_US
 from zray.protocol.packing import packer
 from zray.serialization import blob
 from zray.serialization.blob import PLAIN
@@ -44,6 +45,8 @@ from .requeue import LongTaskMonitor
 
 _now = time.monotonic
 _STEP_S = 0.0002
+_LONG_STEP_S = RESULT_DELAY_MAX_US / 1e6
+"""The result of a longer task is sent before the next task starts, which is probably long too."""
 _STEP_MAX = 256
 _TIMED_EVERY = 8
 """One in this many single tasks reports its duration, because that message costs more."""
@@ -174,7 +177,18 @@ class TaskExecutor:
                 step = min(step * 4, _STEP_MAX)
             elif took_s > _STEP_S * 4:
                 step = 1
+                if took_s > _LONG_STEP_S:
+                    context.outbound.make_due(self._waiting_count(work) * took_s / (high - low))
             context.flush_if_due()
+
+    def _waiting_count(self, work: TaskRange) -> int:
+        """Count the unstarted tasks, for the batching of results to a remote caller."""
+        queue, runtime = self.context.queue, self.context.runtime
+        if node_of(work.client) == runtime.connection.node:
+            return 0
+        if work.next >= work.high and not queue.items:
+            runtime.receiver.read_pending()
+        return sum(each.high - each.next for each in (work, *queue.ranges()))
 
     def _run_single(self, work: TaskRange, running: Execution, calls: list[Any]) -> None:
         """Run a lease holder's single task. Its outcome usually goes in the cheaper REPLIES."""

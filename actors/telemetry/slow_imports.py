@@ -10,10 +10,13 @@ import contextlib
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from zlib import crc32
 
 from zray.protocol.log_lines import SLOW_IMPORT_PREFIX
+from zray.protocol.runtime_env import preload_of
 
+from ..process.template_table import sharing_key
 from ..runtime_env.preload import peek
 
 _SLOW_S = 1.0
@@ -24,9 +27,11 @@ class SlowImports:
 
     Args:
         check_in: has check() called within a number of seconds.
+        variables: the variables of this worker's runtime_env.
     """
 
-    def __init__(self, check_in: Callable[[float], None]) -> None:
+    def __init__(self, check_in: Callable[[float], None], variables: Mapping[str, str]) -> None:
+        self._variables = variables
         self._check_in = check_in
         self._current = ("", 0.0)
         """The outermost import, and the time from which it is slow."""
@@ -56,8 +61,12 @@ class SlowImports:
             self._check_in(left_s)
             return
         self._reported = name
+        if name in preload_of(self._variables):
+            return
+        # `preload` helps only workers that could share a template, so the driver compares this.
+        template = crc32(sharing_key(self._variables).encode())
         with contextlib.suppress(OSError):  # User code has closed stderr.
-            os.write(2, f"{SLOW_IMPORT_PREFIX}{name}\n".encode())
+            os.write(2, f"{SLOW_IMPORT_PREFIX}{name} {template}\n".encode())
 
 
 def _is_running(name: str) -> bool:

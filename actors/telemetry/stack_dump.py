@@ -80,7 +80,8 @@ class WorkerInspector:
         if work is not None and running is not None and running.started_at:
             yield running, _running_row(running, now - running.started_at, direct=work.direct)
         for instance in list(self._actors.creating.values()):
-            row = _running_row(instance.running, None, direct=True)
+            row = _running_row(instance.running, now - (instance.created_at or now), direct=True)
+            row["name"] = row["name"] or f"{instance.class_name}.__init__"
             yield instance.running, {**row, "task": instance.actor}
         for instance in list(self._actors.instances.values()):
             for call in instance.running_calls():
@@ -99,7 +100,8 @@ class WorkerInspector:
 
     def _queued(self) -> list[dict[str, Any]]:
         actors = self._actors
-        names = {actor: each.class_name for actor, each in list(actors.instances.items())}
+        instances = [*actors.creating.values(), *actors.instances.values()]
+        names = {each.actor: each.class_name for each in instances}
         rows: list[dict[str, Any]] = []
         queue = self._context.queue
         for item in (queue.running, *list(queue.items)):
@@ -109,6 +111,7 @@ class WorkerInspector:
                     row = {"task": object_id(item.client, item.first + low), "actor": b""}
                     rows.append({**row, "name": item.name_of(low), "count": high - low})
             elif isinstance(item, ActorStart):
+                names[item.actor] = item.details["class"]
                 name = f"{item.details['class']}.__init__"
                 rows.append({"task": item.actor, "name": name, "actor": item.actor, "count": 1})
         calls = actors.dispatcher.waiting_calls()

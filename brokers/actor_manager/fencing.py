@@ -8,6 +8,8 @@ granted has expired. leases.py explains why that is sufficient.
 
 from __future__ import annotations
 
+import math
+
 from msgspec import Struct
 
 from zray.protocol.ids import ActorId, ProcessId
@@ -33,8 +35,6 @@ class _RemoteWorker(Struct):
 
     actors: set[ActorId]
     is_shared: bool
-    may_run_until: float | None = None
-    """If the worker is unreachable, the time until which it may still run."""
     dead_actors: list[ActorId] | None = None
     """The dead actors whose names stay reserved until the worker has stopped."""
 
@@ -45,6 +45,8 @@ class ActorFences:
     def __init__(self) -> None:
         self._workers: dict[ProcessId, _RemoteWorker] = {}
         self._worker_of: dict[ActorId, ProcessId] = {}
+        self._fences: dict[ProcessId, float] = {}
+        """The time until which each unreachable worker may still run."""
         self.commands: list[Command] = []
 
     def actor_started(self, actor: ActorId, worker: ProcessId, *, is_shared: bool) -> None:
@@ -61,7 +63,7 @@ class ActorFences:
         remote = None if worker is None else self._workers[worker]
         self._remove_actor(actor)
         # A reachable shared worker stays alive, and has itself confirmed the end of the actor.
-        if remote is None or (remote.is_shared and remote.may_run_until is None):
+        if remote is None or (remote.is_shared and worker not in self._fences):
             return True
         remote.dead_actors = [*(remote.dead_actors or ()), actor]
         assert worker is not None
@@ -74,7 +76,7 @@ class ActorFences:
             return
         remote = self._workers[worker]
         remote.actors.discard(actor)
-        if not remote.actors and remote.may_run_until is None and not remote.dead_actors:
+        if not remote.actors and worker not in self._fences and not remote.dead_actors:
             del self._workers[worker]
 
     def worker_lost(self, worker: ProcessId, until: float, now: float) -> None:
@@ -84,11 +86,12 @@ class ActorFences:
             self.commands.append(Stopped(worker))
         elif until <= now:
             self.worker_stopped(worker)
-        elif remote.may_run_until is None:
-            remote.may_run_until = until
+        elif worker not in self._fences:
+            self._fences[worker] = until
 
     def worker_stopped(self, worker: ProcessId) -> None:
         """Lift the fence of a worker that has certainly stopped."""
+        self._fences.pop(worker, None)
         remote = self._workers.pop(worker, None)
         if remote is not None:
             for actor in remote.actors:
@@ -98,29 +101,20 @@ class ActorFences:
 
     def tick(self, now: float) -> None:
         """Lift the fences that have expired."""
-        due = [
-            worker
-            for worker, remote in self._workers.items()
-            if remote.may_run_until is not None and remote.may_run_until <= now
-        ]
-        for worker in due:
-            self.worker_stopped(worker)
+        if self._fences:
+            for worker in [each for each, until in self._fences.items() if until <= now]:
+                self.worker_stopped(worker)
 
     @property
     def next_due(self) -> float:
         """The time at which the next fence expires."""
-        ends = [
-            remote.may_run_until
-            for remote in self._workers.values()
-            if remote.may_run_until is not None
-        ]
-        return min(ends, default=float("inf"))
+        return min(self._fences.values()) if self._fences else math.inf
 
     def check(self) -> None:
         for actor, worker in self._worker_of.items():
             assert actor in self._workers[worker].actors
         for worker, remote in self._workers.items():
-            assert remote.actors or remote.dead_actors or remote.may_run_until is not None, (
+            assert remote.actors or remote.dead_actors or worker in self._fences, (
                 "an unused worker is still tracked"
             )
             assert all(self._worker_of.get(actor) == worker for actor in remote.actors)

@@ -86,7 +86,8 @@ class LeaseEnforcement:
             self.leases.tick(now)
             self._write_expiries()
             self._log_suspension(now)
-        self._perform()
+        if self.leases.outbox or self.fences.commands:
+            self._perform()
         if self._deferred_starts and self.may_run(self._node):
             starts, self._deferred_starts = self._deferred_starts, {}
             self._actor_manager.commands.extend(starts.values())
@@ -186,7 +187,7 @@ class LeaseEnforcement:
             each for each in self._buffered if self.leases.owner_nodes[each] == owner_node
         ]:
             for header, payloads in self._buffered.pop(worker):
-                self._cluster.node.peers.send(worker, header, payloads)
+                self._cluster.node.sender.send_packed(worker, header, payloads)
 
     # -- as the owner node -----------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from zray.protocol.packing import unpackb
 
 from ..lineage.inherited_index import LineageIndex
 from ..objects.reconstruction import LineageBatch
+from ..objects.shared_values import store_recovered_value
 from ..scheduling.types import Range, TaskClass
 from .object_recovery import batch_of
 
@@ -130,7 +131,7 @@ class LineageFailover:
             for index in self._replicas.indexes_of(node_of(object_id)).values():
                 value = index.value(object_id)
                 if value is not None:
-                    node.objects.ownership.set_inline_value(object_id, value)
+                    store_recovered_value(node.store, object_id, value)
                     return
         reconstruction = node.objects.reconstruction
         batches: dict[ObjectId, tuple[LineageBatch, int] | None] = {}

@@ -58,7 +58,9 @@ def _on_stored_at(node: Node, peer: bytes, message: peer_messages.StoredAt) -> N
     if message.holder == node.node_id and is_redundant_result(node, message.object, peer):
         node.objects.commands.append(RemoveRemoteRef(peer, message.object))
         return
-    node.objects.on_stored_at(peer, message.object, message.nbytes, message.holder)
+    node.objects.on_stored_at(
+        peer, message.object, message.nbytes, message.holder, message.contained
+    )
     if message.nbytes >= 0:
         on_remote_object_created(node, peer, message.object)
 

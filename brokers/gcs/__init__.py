@@ -16,6 +16,7 @@ Files (P = pure state machine, S = does I/O):
     requests.py          P  the queue of requests, with backpressure for slow clients
     load_reports.py      P  publishes the nodes' load reports to subscribers
     watches.py           P  sends the changes of key ranges to their watchers
+    read_leases.py       P  read leases for the nodes' replicas of the subscriptions of topics
     leader.py            P  node leases, heartbeat timeouts, fencing and periodic cleanup
     fencing_time.py      P  the part of a lease in which a node may run actors
     snapshot.py          P  sends and receives Raft snapshots in chunks

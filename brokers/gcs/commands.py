@@ -522,6 +522,19 @@ class Unwatch(Soft, tag=48):
     prefix: Prefix
 
 
+class ReadLease(Soft, tag=49):
+    """Requests a read lease for a replica of the subscriptions that has reached this revision."""
+
+    stamp: float
+    revision: Count
+
+
+class ReadBarrier(Soft, tag=50):
+    """Requests BARRIER_PASSED once all replicas with a read lease have the current rows."""
+
+    number: Count
+
+
 # -- the maps and rows inside commands -------------------------------------------------------------
 
 

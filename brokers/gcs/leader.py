@@ -53,6 +53,7 @@ from .commands import Command
 from .fencing_time import fencing_s
 from .gc import RETENTION, PruneScan
 from .load_reports import LoadPublisher
+from .read_leases import Barrier, ReadLeases
 from .records import NodeRecord
 from .requests import RequestQueue
 from .state_machine import RaftHandler, Request, Session, StateMachine, refuse_raft_command
@@ -147,6 +148,7 @@ class Leader:
         self._proxy_silence_s = 0.0
         """The longest silence of the proxying node since the last begin()."""
         self._loads = LoadPublisher(term)
+        self._read_leases = ReadLeases(store.revision, self.state_machine.alive, now)
         self._uploads = {key: now for key, _entry in store.scan("unfinished").entries}
         """The start time of each unfinished function upload, by hash."""
         self._cleanups = {key for key, _entry in store.scan(CLEANUPS).entries}
@@ -235,6 +237,16 @@ class Leader:
                 self._watch(peer, command.table, command.prefix, command.from_revision)
             elif isinstance(command, commands.Unwatch):
                 self._unwatch(peer, command.table, command.prefix)
+            elif isinstance(command, commands.ReadBarrier):
+                self._read_leases.add_barrier(Barrier(peer, session_id, command.number), now)
+            elif (
+                isinstance(command, commands.ReadLease)
+                and session is not None
+                and self._is_live_session(session)
+            ):
+                revision = self._read_leases.grant(session.node, command.revision, now)
+                grant = wire.ReadLeaseGranted(self.term, session_id, command.stamp, revision)
+                self._soft_replies.append((peer, encode(grant)))
 
     def _handle_heartbeat(
         self,
@@ -266,7 +278,7 @@ class Leader:
         load_position = self._loads.sent_version(peer)
         if load_position is not None:
             positions.append((_LOAD_TABLE, b"", load_position))
-        reply = encode(wire.Renewed(self.term, session_id, stamp, incarnation, positions))
+        reply = encode(wire.Renewed(self.term, session_id, stamp, incarnation, positions, now))
         self._soft_replies.append((peer, reply))
 
     def answer_heartbeat_during_commit(self, peer: bytes, frame: bytes, now: float) -> bytes | None:
@@ -409,6 +421,8 @@ class Leader:
         if self._watchers.has_lagging:
             self._watchers.catch_up(send)
         self._loads.publish(now, send)
+        for peer, session, number in self._read_leases.take_passed(now):
+            self._send(send, peer, encode(wire.BarrierPassed(self.term, session, number)))
 
     @property
     def has_lagging_watch(self) -> bool:
@@ -448,7 +462,10 @@ class Leader:
                     (self._cleanups.discard if change.value is None else self._cleanups.add)(
                         change.key
                     )
+        if "kv" in changed:
+            self._read_leases.on_commit(changes)
         if "nodes" in changed:
+            self._read_leases.retain(self.state_machine.alive)
             self._track_nodes(changes, now)
 
     def _track_code(self, changes: Sequence[Change]) -> None:

@@ -21,6 +21,13 @@ SPACING_S = 0.01
 SPACING_S_PER_PEER = 0.001
 """The interval per subscriber, which reflects the cost of one message to the GCS and the head."""
 
+SUSTAINED_S_PER_PEER = 0.005
+SUSTAINED_S_MAX = 0.25
+"""The mean interval per subscriber if reports keep changing, and the limit on their sum."""
+
+_BURST_S = 0.5
+"""The depth of the token bucket that enforces that mean. A quiet cluster publishes at once."""
+
 BYTES_PER_S = 50e6
 """The limit on the average bandwidth of all publications."""
 
@@ -33,6 +40,11 @@ Send = Callable[[bytes, bytes], bool]
 def spacing_s(recipients: int, nbytes: int) -> float:
     """Return the pause after a publication of `nbytes` to each of `recipients` subscribers."""
     return max(SPACING_S, SPACING_S_PER_PEER * recipients, recipients * nbytes / BYTES_PER_S)
+
+
+def sustained_spacing_s(recipients: int) -> float:
+    """Return the least mean pause between publications if reports keep changing."""
+    return min(SUSTAINED_S_MAX, SUSTAINED_S_PER_PEER * recipients)
 
 
 class LoadPublisher:
@@ -51,7 +63,7 @@ class LoadPublisher:
         self._sent_versions: dict[bytes, int] = {}
         """By subscriber: the last version that it was sent, or -1 if it was sent nothing."""
         self._is_due = False
-        self._next_publish_at = 0.0
+        self._next_publish_at = self._refilled_at = 0.0
 
     def set(self, node: bytes, row: bytes) -> None:
         """Store a node's current report."""
@@ -107,7 +119,9 @@ class LoadPublisher:
                 nbytes = max(nbytes, len(frame))
             else:
                 self._is_due = True
-        self._next_publish_at = now + (_RETRY_S if self._is_due else spacing_s(sent, nbytes))
+        self._refilled_at = max(now, self._refilled_at) + sustained_spacing_s(sent)
+        pause_s = _RETRY_S if self._is_due else spacing_s(sent, nbytes)
+        self._next_publish_at = max(now + pause_s, self._refilled_at - _BURST_S)
 
     def _frame(self, sent_version: int) -> bytes:
         """Return the message with all changes after this version."""

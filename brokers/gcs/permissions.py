@@ -24,6 +24,7 @@ from . import commands, wire
 from .apply_deaths import NODE_PREFIX_BYTES, job_key
 from .code_gc import detached_key
 from .commands import KEYS_TABLE, Command, decode_command
+from .read_leases import TOPIC_ROWS
 
 SessionIdentity = tuple[bytes, str]
 """The node that a session is bound to (b"": none) and the role that it joined with."""
@@ -41,11 +42,12 @@ _SESSION = _Kinds(
 )
 _READS = _Kinds((*kinds_of(commands.Read), *kinds_of(commands.Soft))) - {
     commands.Load,  # Clients and gateways have no resources, so they report no load.
+    commands.ReadBarrier,
     commands.Backup,
     commands.Voters,
     commands.VoterLead,
 }
-_KEY_VALUE = _Kinds((commands.KvPut, commands.KvDelete))
+_KEY_VALUE = _Kinds((commands.KvPut, commands.KvDelete, commands.ReadBarrier))
 _WORK = _Kinds((commands.FunctionChunk, commands.FunctionPut, commands.Transact))
 _ACTORS = _Kinds(
     (
@@ -125,7 +127,11 @@ def _refusal_reason(role: Role, node: bytes, command: Command) -> str:
     name = name_of(type(command))
     if not may_issue(role, command):
         return f"{name} is refused to the key of a {role}"
-    if role is Role.GATEWAY and ("kv" in tables or _gets_job_output(command)):
+    reads_any_row = "kv" in tables and not (
+        isinstance(command, commands.Range | commands.Watch | commands.Unwatch)
+        and command.prefix == TOPIC_ROWS
+    )
+    if role is Role.GATEWAY and (reads_any_row or _gets_job_output(command)):
         return "a gateway may not read the output of jobs"
     is_own = _is_own(role, node, command)
     if is_own is not None and not node and not isinstance(command, commands.Join):

@@ -73,12 +73,27 @@ class Renewed(ToSession, tag=19):
     incarnation: Count
     watches: list[tuple[str, bytes, int]]
     """Each is [table, prefix, the `upto` or `last_version` of the watch's latest message]."""
+    received_at: float
+    """The heartbeat's arrival on the leader's monotonic clock."""
 
 
 class Unavailable(ToSession, tag=23):
     """Gives the reason why the GCS cannot commit now."""
 
     text: str
+
+
+class ReadLeaseGranted(ToSession, tag=24):
+    """The reply to READ_LEASE. It counts only if the replica has reached this revision."""
+
+    stamp: float
+    revision: Count
+
+
+class BarrierPassed(ToSession, tag=25):
+    """The reply to READ_BARRIER."""
+
+    number: Count
 
 
 class Events(FromGcs, tag=20):

@@ -274,10 +274,10 @@ class GcsConnection:
         if self._fragments:
             self._send_fragments()
         if now >= self._tick_at:
-            self._tick_at = now + _TICK_S
             self._connect_to_head(now)
             self.successor_registration.tick()
             self.session.tick(now)
+            self._tick_at = min(now + _TICK_S, self.session.next_heartbeat_at)
             self._update_lease()
         self._cluster.perform_membership()
 

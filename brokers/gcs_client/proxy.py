@@ -153,6 +153,8 @@ class GcsProxy:
                 self.raft_transport.send(address.decode(), body)
             else:
                 self._from_process.append(frames)
+            if not self._peer.has_message():
+                break  # The next poll reports further data.
         if self._from_process or self._peer.has_message() or self.raft_transport.has_backlog:
             self._loop.is_dirty = True
         self._check_activity()

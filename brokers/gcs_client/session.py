@@ -11,6 +11,7 @@ never blocks, opens no socket and reads no clock. Every request ends in a reply 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -39,6 +40,7 @@ from ..gcs.commands import (
 )
 from ..gcs.records import code_hash
 from ..processes.futures import Future
+from .topic_replica import TopicReplica
 from .watches import RANGES_MAX, OnRange, WatchedRanges
 
 REQUEST_TIMEOUT_S = 30.0
@@ -122,13 +124,14 @@ class GcsSession:
         self._term = b""
         self._reason = "it has not answered yet"
         self._ranges = WatchedRanges(self._request_for_watch, self._set_watch)
+        self.topic_replica = TopicReplica(self._ranges, self._send_soft, now)
         self._on_loads: OnLoads | None = None
         self._loads_version = -1
         self._watched_at = now
         self._is_barrier_pending = False
         """Whether a NOOP is in flight as a barrier: its reply follows all earlier watch events."""
         self._load: bytes | None = None
-        self._next_heartbeat_at = now
+        self.next_heartbeat_at = now
         self._next_expiry = now
         self.outage_reason = ""
         """The reason why the GCS can't commit now, if the session's owner knows it."""
@@ -253,7 +256,7 @@ class GcsSession:
             if error is None:
                 self.incarnation = result
                 self.lease_expires_at = max(self.lease_expires_at, sent_at + self.lease_s)
-                self._next_heartbeat_at = self._now
+                self.next_heartbeat_at = self._now
                 held, self._held, self._held_bytes = self._held, None, 0
                 for request in held or ():
                     self._append(request)
@@ -430,7 +433,12 @@ class GcsSession:
                 self._expected, self._expected_at = number, self._now
                 self._retransmit(number)
         elif isinstance(message, wire.Renewed):
+            self._align_heartbeats(message.stamp, message.received_at)
             self._handle_heartbeat_reply(message.stamp, message.incarnation, message.watches)
+        elif isinstance(message, wire.ReadLeaseGranted):
+            self.topic_replica.on_granted(message.stamp, message.revision)
+        elif isinstance(message, wire.BarrierPassed):
+            self.topic_replica.on_barrier_passed(message.number)
         elif isinstance(message, wire.Refused):
             error_class = GcsFencedError if message.reason == "fenced" else GcsSessionLostError
             self._restart(error_class(message.text))
@@ -476,6 +484,15 @@ class GcsSession:
         elif request.done is not None:
             request.done(None, error)
 
+    def _align_heartbeats(self, stamp: float, received_at: float) -> None:
+        """Time the next heartbeat to arrive at a multiple of the interval on the leader's clock.
+
+        The heartbeats of all nodes then arrive together (timer coalescing). A wake-up costs the
+        head several times as much as a message.
+        """
+        if self.next_heartbeat_at == stamp + HEARTBEAT_INTERVAL_S:  # No later one is due or sent.
+            self.next_heartbeat_at -= math.remainder(received_at, HEARTBEAT_INTERVAL_S)
+
     def _handle_heartbeat_reply(
         self, stamp: float, incarnation: int, watches: list[tuple[str, bytes, int]]
     ) -> None:
@@ -483,7 +500,7 @@ class GcsSession:
             self.lease_expires_at = max(self.lease_expires_at, stamp + self.lease_s)
         elif self.incarnation:
             # The GCS renews the lease once it knows that replies arrive.
-            self._next_heartbeat_at = self._now
+            self.next_heartbeat_at = self._now
         if stamp > self._watched_at:
             self._check_positions(
                 {(table, prefix): reported for table, prefix, reported in watches}
@@ -533,6 +550,7 @@ class GcsSession:
         failed = [done, *(request.done for request in self._pending.values())]
         self._open()
         self._ranges.reread_all()
+        self.topic_replica.drop_lease()
         for callback in failed:
             if callback is not None:
                 callback(None, error)
@@ -594,14 +612,15 @@ class GcsSession:
             self._expire(now)
             self._expire_held(now)
             self._ranges.tick()
+        self.topic_replica.tick(now)
         timeout_s = self._resend_s + self._queue_bytes / RESEND_BYTES_PER_S
         if self._unsent > self._first and now - self._progress_at >= timeout_s:
             # Exponential backoff keeps retransmissions from slowing a slow GCS further.
             self._progress_at = now
             self._resend_s = min(self._resend_s * 2, RESEND_S_MAX)
             self._retransmit(self._first)
-        if now >= self._next_heartbeat_at:
-            self._next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
+        if now >= self.next_heartbeat_at:
+            self.next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
             heartbeat = encode(gcs_commands.Renew(now, now - self.last_received_at, self._load))
             self._send(encode(wire.Soft(self.session, self._first, [heartbeat])))
         self.flush()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.protocol.ids import ActorId, ProcessId
+from zray.protocol.messages import TOPICS_NAMESPACE
 from zray.protocol.specs import ActorSpec
 
 if TYPE_CHECKING:
@@ -25,6 +26,9 @@ alive."""
 
 FoundActor = tuple[ActorId, Mapping[str, Any]]
 """An actor, and the details that a handle needs."""
+
+SubscriptionRows = list[tuple[bytes, bytes | None]]
+"""The key of each subscription, and its value unless the reader knows it."""
 
 
 class SharedTables(Protocol):
@@ -69,6 +73,14 @@ class SharedTables(Protocol):
         """Run one key-value request. Return its result."""
         ...
 
+    async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
+        """List a topic's subscriptions, if possible without a message to another node."""
+        ...
+
+    async def await_topic_replicas(self) -> None:
+        """Wait until read_subscriptions() shows the writes so far on every node."""
+        ...
+
     def mark_detached(self, actor: ActorId) -> None:
         """Record a detached actor without a name, so that stored code is kept while it lives."""
         ...
@@ -98,6 +110,22 @@ async def find_owned_actor(
             add_ref(actor)
             return actor, manager.actors[actor].details
     return None
+
+
+async def read_subscriptions(
+    tables: SharedTables, prefix: bytes, known: list[bytes]
+) -> SubscriptionRows:
+    """List a topic's subscriptions from the key-value table itself."""
+    values: dict[bytes, bytes | None] = dict.fromkeys(known)
+    while True:  # A missing row may have been replaced by one that the list lacks.
+        keys = await tables.kv("keys", [TOPICS_NAMESPACE, prefix])
+        for key in keys:
+            if key not in values:
+                if (value := await tables.kv("get", [TOPICS_NAMESPACE, key])) is None:
+                    break
+                values[key] = value
+        else:
+            return [(key, values[key]) for key in keys]
 
 
 class StandaloneTables:
@@ -139,6 +167,12 @@ class StandaloneTables:
 
     async def kv(self, op: str, arguments: list[Any]) -> Any:
         return self._node.local_tables.kv(op, arguments)
+
+    async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
+        return await read_subscriptions(self, prefix, known)
+
+    async def await_topic_replicas(self) -> None:
+        """Do nothing: a standalone node has no replica."""
 
     def mark_detached(self, actor: ActorId) -> None:
         """Do nothing: this node sees all its actors."""

@@ -39,7 +39,9 @@ from .session import REQUEST_TIMEOUT_S, GcsSession
 from .shared_tables import (
     AddRef,
     FoundActor,
+    SubscriptionRows,
     find_owned_actor,
+    read_subscriptions,
 )
 
 if TYPE_CHECKING:
@@ -292,6 +294,20 @@ class GcsTables:
         if isinstance(command, gcs_commands.Paged):
             return await self._list(command)
         return await self._request(command)
+
+    async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
+        replica = self._session.topic_replica
+        if not replica.begin_read(self._node.loop.now):
+            return await read_subscriptions(self, prefix, known)
+        cached = set(known)
+        return [(key, None if key in cached else replica.rows[key]) for key in replica.keys(prefix)]
+
+    async def await_topic_replicas(self) -> None:
+        passed: Future[None] = Future()
+        self._session.topic_replica.request_barrier(
+            self._node.loop.now + REQUEST_TIMEOUT_S, passed.complete
+        )
+        await passed
 
     # -- code and jobs ---------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.protocol import messages, outcome, peer_messages
+from zray.protocol.arguments import calls_in
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
 from zray.protocol.ids import node_of
@@ -123,6 +124,12 @@ def _run(node: Node, command: scheduling.Run) -> None:
     if process is not None:
         process.death_subscribers.add(task_class.client)
     spec = task_class.spec if command.introduce else None
+    arguments = work.arguments_of(command.low, command.high)
+    worker_node = node_of(command.worker)
+    # Most batches name no object of their submitter, and need no decoding.
+    if worker_node != node.node_id and node.cluster is not None and task_class.client in arguments:
+        calls = calls_in(arguments)[command.low : command.high]
+        node.cluster.remote_objects.inline.push_arguments(worker_node, calls)
     node.sender.send(
         command.worker,
         messages.Run(
@@ -137,7 +144,8 @@ def _run(node: Node, command: scheduling.Run) -> None:
             list(command.gpu_ids),
             [],
         ),
-        payloads=(work.payload,),
+        payloads=(arguments,),
+        send_by=command.send_by,
     )
     if command.introduce:
         worker = node.workers.by_process.get(command.worker)

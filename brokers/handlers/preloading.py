@@ -26,7 +26,9 @@ _log = logging.getLogger(__name__)
 
 
 def start_for_node(node: Node, node_env: dict[str, Any] | None) -> None:
-    """Start the node's own template if it has one."""
+    """Tell the zygote the device variables, and start the node's own template if it has one."""
+    if node.device_variables:
+        node.workers.set_device_variables(node.device_variables)
     if node_env is not None and node_env[PRELOAD]:
         node.workers.start_template(merge_runtime_env({}, node_env))
 

@@ -276,7 +276,10 @@ def _journaled_remote_actors(node: Node, started_calls: StartedCalls | None) -> 
         actor
         for actor in started_calls or ()
         if node_of(actor) != node.node_id
-        and os.path.exists(journal_path(node.journal_directory, actor))
+        and (
+            actor in node.restart_pins.remote_durable
+            or os.path.exists(journal_path(node.journal_directory, actor))
+        )
     ]
 
 

@@ -36,24 +36,6 @@ def _submit(node: Node, process: Process, payloads: list[bytes], message: messag
     node.scheduler.submit(process.process_id, batches, payloads, inputs, record=record)
 
 
-def _finished(node: Node, process: Process, _: list[bytes], message: messages.Finished) -> None:
-    reports = message.reports
-    names = node.scheduler.state.function_names(process.process_id, reports)
-    functions = [name for name in names if name is not None]
-    if functions:
-        recorded = [each for each, name in zip(reports, names, strict=True) if name is not None]
-        node.local_tables.tasks_finished(process.process_id, process.pid, recorded, functions)
-    node.scheduler.finished(process.process_id, reports, node.loop.now)
-
-
-def _reconstructed(
-    node: Node, _process: Process, _: list[bytes], message: messages.Reconstructed
-) -> None:
-    node.objects.reconstruction.on_reconstructed(
-        message.client, message.first, message.low, message.count, message.outcomes
-    )
-
-
 def _actor_started(
     node: Node, process: Process, _: list[bytes], message: messages.ActorStarted
 ) -> None:
@@ -85,8 +67,6 @@ def _reconcile(node: Node, process: Process, _: list[bytes], message: messages.R
 MESSAGE_HANDLERS: dict[type[Message], Callable[[Node, Process, list[bytes], Any], None]] = {
     messages.Submit: _submit,
     messages.SubmitBarrier: _submit_barrier,
-    messages.Finished: _finished,
-    messages.Reconstructed: _reconstructed,
     messages.ActorStarted: _actor_started,
     messages.Reconcile: _reconcile,
     messages.Ping: lambda *_: None,

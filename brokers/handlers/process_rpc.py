@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zray import errors
-from zray.protocol import messages, peer_messages
+from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec
@@ -19,6 +19,7 @@ from ..actor_manager.termination import KILLED
 from ..failover import object_recovery
 from ..gcs_client.function_table import OPTIONAL_CODE_WAIT_S
 from ..objects.allocator import Extent
+from ..objects.shared_values import store_shared_value
 from ..objects.types import LocateTicket
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, with_job_and_owner
 from ..processes.registry import Process
@@ -191,13 +192,20 @@ def _register(node: Node, caller: Process, rpc: messages.Register) -> None:
         return
     node.objects.register(process, object_id, offset, rpc.nbytes, rpc.contained, holder)
     object_recovery.on_local_object_created(node, process, object_id)
+    if rpc.push and node.cluster is not None:
+        node.cluster.remote_objects.inline.push(node_of(holder), object_id)
     if rpc.contained:
         object_recovery.on_refs_shared(node, process)
 
 
 @_handles(messages.Share)
 def _share(node: Node, caller: Process, rpc: messages.Share) -> None:
-    node.objects.share(caller.process_id, rpc.object, rpc.outcome, rpc.contained, first=rpc.first)
+    process, value = caller.process_id, rpc.outcome
+    if value is not None and outcome.is_medium(value) and not rpc.contained:
+        node.objects.share(process, rpc.object, None, [], first=rpc.first)
+        store_shared_value(node.store, rpc.object, value, node.loop.now)
+    else:
+        node.objects.share(process, rpc.object, value, rpc.contained, first=rpc.first)
     caller.shares_without_lineage += rpc.outcome is None
     object_recovery.on_refs_shared(node, caller.process_id, rpc.object, rpc.outcome)
 
@@ -226,7 +234,8 @@ def _add_ref(node: Node, process: Process, rpc: messages.AddRef) -> None:
         return
     if not objects.knows(object_ids) and node.defer_rpc(process, rpc):
         return
-    node.sender.reply(process, objects.add_refs_and_locate(process.process_id, object_ids))
+    outcomes = objects.add_refs_and_locate(process.process_id, object_ids, for_task=rpc.for_task)
+    node.sender.reply(process, outcomes)
 
 
 @_handles(messages.TransferRefs)
@@ -281,6 +290,23 @@ def _blocked(node: Node, process: Process, _rpc: messages.Blocked) -> None:
 @_handles(messages.Unblocked)
 def _unblocked(node: Node, process: Process, _rpc: messages.Unblocked) -> None:
     node.scheduler.unblocked(process.process_id)
+
+
+@_handles(messages.Finished)
+def _finished(node: Node, process: Process, rpc: messages.Finished) -> None:
+    worker, age_s = process.process_id, 0.0
+    if node.cluster is not None and worker in node.cluster.remote_workers:
+        age_s = node.cluster.spillback_handlers.age_s(worker, rpc.sent_at)
+    names = node.scheduler.state.function_names(worker, rpc.reports)
+    node.local_tables.tasks_finished(worker, process.pid, rpc.reports, names, age_s)
+    node.loop.is_dirty |= node.scheduler.finished(worker, rpc.reports, node.loop.now)
+
+
+@_handles(messages.Reconstructed)
+def _reconstructed(node: Node, _process: Process, rpc: messages.Reconstructed) -> None:
+    node.objects.reconstruction.on_reconstructed(
+        rpc.client, rpc.first, rpc.low, rpc.count, rpc.outcomes
+    )
 
 
 @_handles(messages.StealReply)
@@ -480,6 +506,16 @@ def _actor_killed(node: Node, process: Process, rpc: messages.ActorKilled) -> No
 @_handles(messages.Kv)
 def _kv(node: Node, process: Process, rpc: messages.Kv) -> None:
     _reply_with(node, process, node.shared_tables.kv(rpc.op, rpc.arguments))
+
+
+@_handles(messages.ReadSubscriptions)
+def _read_subscriptions(node: Node, process: Process, rpc: messages.ReadSubscriptions) -> None:
+    _reply_with(node, process, node.shared_tables.read_subscriptions(rpc.prefix, rpc.known))
+
+
+@_handles(messages.AwaitTopicReplicas)
+def _await_topic_replicas(node: Node, process: Process, _rpc: messages.AwaitTopicReplicas) -> None:
+    _reply_with(node, process, node.shared_tables.await_topic_replicas())
 
 
 @_handles(messages.Inspect)

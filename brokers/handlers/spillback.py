@@ -15,7 +15,7 @@ from zray.errors import RemoteProtocolError
 from zray.net.peer_router import Payload
 from zray.net.unix_stream import Channel
 from zray.protocol import messages, peer_messages
-from zray.protocol.codec import Decoder, Message
+from zray.protocol.codec import Decoder, Message, encode
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
 from zray.store.started_calls import StartedCalls
@@ -38,19 +38,19 @@ if TYPE_CHECKING:
 
 _REPORT_INTERVAL_S = 0.1
 _PUBLISHED_MAX = 4096
+_EXACT_S = 1.0
+"""The delay of a small change of the queue's length, which only the state API needs."""
 _URGENT_REPORT_INTERVAL_S = 0.01
 """The shorter interval for load reports that show more free resources, which other nodes may be
 waiting for."""
-_REQUEST_INTERVAL_S = 0.001
-"""The minimum interval between two searches for remote workers. A loaded node runs thousands of
-event loop iterations a second."""
 
+_CLOCK_DRIFT = 1e-3
+"""A bound on the difference between the rates of two machines' clocks."""
 _RELOAD_PINS_S = 30.0
-WORK_MESSAGES = frozenset[type[Message]](
-    (messages.Finished, messages.Reconstructed, messages.ActorStarted)
-)
+WORK_MESSAGES = frozenset[type[Message]]((messages.ActorStarted,))
 WORK_RPCS = frozenset[type[Message]](
     (
+        *(messages.Finished, messages.Reconstructed),
         *(messages.StealReply, messages.ActorExit, messages.ActorKilled),
         *(messages.LoadFailed, messages.ActorLoadFailed, messages.ReloadActor),
         *(messages.ActorCrashed, messages.ActorUpgraded, messages.Blocked, messages.Unblocked),
@@ -63,6 +63,8 @@ _SHARED_RPCS = frozenset((messages.Blocked, messages.Unblocked))
 tasks."""
 M = TypeVar("M", bound=Message)
 _FROM_WORKER = Decoder([*WORK_MESSAGES, *WORK_RPCS])
+_START_ACTOR = Decoder([messages.StartActor])
+_START_ACTOR_PREFIX = encode(messages.StartActor([]))[:2]
 _CONTROL_MESSAGES = Decoder(
     (
         *(messages.StealRequest, messages.Superseded),
@@ -94,10 +96,11 @@ class SpillbackHandlers:
         self._loop, self._processes = cluster.node.loop, cluster.node.processes
         self._scheduler = scheduler = cluster.node.scheduler
         self.remote_workers: dict[bytes, Process] = {}
-        self._reported_at = self._requested_at = self._swept_at = 0.0
+        self._reported_at = self._swept_at = 0.0
         self._published: dict[NodeId, bytes] = {}
         """The last published load report of each node, for the times without a link to it."""
         scheduler.spillback.table.unlinked_rows = self._unlinked_rows
+        self._sent_queue_tasks, self._sent_at = 0, 0.0
         self._last_load: list[Any] = []
         """The significant fields of the last load report, to detect changes."""
         self._started_calls: dict[bytes, StartedCalls | None] = {}
@@ -124,9 +127,10 @@ class SpillbackHandlers:
     def due_s(self) -> float:
         """The number of seconds until after_iteration() is due."""
         scheduler = self._scheduler
-        if scheduler.spillback.needs_tick or scheduler.remote_grants.needs_tick:
+        if scheduler.remote_grants.needs_tick:
             return 0.005
-        due = scheduler.idle_offers.due_s(self._loop.now)
+        now = self._loop.now
+        due = min(scheduler.spillback.due_s(now), scheduler.idle_offers.due_s(now))
         return min(due, _REPORT_INTERVAL_S) if self._members else 60.0
 
     def after_iteration(self) -> bytes | None:
@@ -137,13 +141,10 @@ class SpillbackHandlers:
         scheduler, now = self._scheduler, self._loop.now
         scheduler.remote_grants.tick(now)
         scheduler.idle_offers.tick(now)
-        if now >= self._requested_at + _REQUEST_INTERVAL_S:
-            self._requested_at = now
-            scheduler.spillback.request_workers(now)
-            scheduler.spillback.tick(now)
+        scheduler.spillback.poll(now)
         if now >= self._swept_at + _REPORT_INTERVAL_S:
             self._swept_at = now
-            scheduler.spillback.table.expire_sent(now)
+            scheduler.spillback.sweep(now)
         if (
             scheduler.state.runs_work
             and self._members
@@ -162,12 +163,14 @@ class SpillbackHandlers:
         if not has_more_free and now < self._reported_at + _REPORT_INTERVAL_S:
             return None
         row = scheduler.spillback.load_report(now)
-        # The estimated wait drifts constantly, so only a change by a factor of two counts.
-        wait = row.wait_us.bit_length()
-        load = [row.incarnation, available, dict(row.total), row.queue_tasks, wait, row.state]
+        # The queue and its wait drift constantly, so only a change by a factor of two counts.
+        queue, wait = row.queue_tasks.bit_length(), row.wait_us.bit_length()
+        load = [row.incarnation, available, dict(row.total), queue, wait, row.state, row.devices]
         self._reported_at = now
-        if load == self._last_load:
+        is_inexact = row.queue_tasks != self._sent_queue_tasks and now >= self._sent_at + _EXACT_S
+        if load == self._last_load and not is_inexact:
             return None
+        self._sent_queue_tasks, self._sent_at = row.queue_tasks, now
         self._last_load = load
         return msgspec.msgpack.encode(row.report())
 
@@ -295,10 +298,20 @@ class SpillbackHandlers:
         if process is None:
             return  # The worker was returned or reported dead while this was in transit.
         report = _decode_forwarded(_FROM_WORKER, message.packed)
+        self._loop.is_dirty |= type(report) is not messages.Finished
         if isinstance(report, messages.ToNode):
             MESSAGE_HANDLERS[type(report)](self._node, process, [], report)
         else:
             RPC_HANDLERS[type(report)](self._node, process, report)
+
+    def age_s(self, worker: bytes, sent_at: float) -> float:
+        """Return how much longer a report has taken than the fastest recent one of its node."""
+        member, now = self._members.get(node_of(worker)), self._loop.now
+        if member is None:
+            return 0.0
+        lag_s = now * (1 - _CLOCK_DRIFT) - sent_at  # The drift lets an old minimum expire.
+        member.least_lag_s = min(member.least_lag_s, lag_s)
+        return lag_s - member.least_lag_s
 
     def on_worker_died(self, _peer: NodeId, message: peer_messages.WorkerDied) -> None:
         worker, leases = message.worker, self._cluster.lease_enforcement
@@ -339,10 +352,12 @@ class SpillbackHandlers:
         """Send the reply to a worker request."""
         worker = command.worker
         scheduler = self._scheduler
-        # A refused requester has a stale report of this node. A fresh one steers it to other nodes.
-        load = scheduler.spillback.load_report(self._loop.now).report() if worker is None else None
         process = None if worker is None else self._processes.by_id.get(worker)
         lease = None if worker is None else self._scheduler.remote_grants.leases.get(worker)
+        # A refused requester has a stale report of this node. A fresh one steers it to other nodes.
+        # The best fit of a group's next actor needs a fresh one too.
+        needs_load = worker is None or (lease is not None and lease.for_actor and lease.group)
+        load = scheduler.spillback.load_report(self._loop.now).report() if needs_load else None
         if worker is not None and lease is not None and lease.for_actor:
             self._cluster.lease_enforcement.worker_granted(worker, command.node)
         self._members.send(
@@ -375,8 +390,14 @@ class SpillbackHandlers:
     ) -> None:
         if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
             header, *rest = map(bytes, payloads)
-            if not self._cluster.lease_enforcement.buffer_message(message.worker, header, rest):
-                self._node.peers.send(message.worker, header, rest)
+            if header.startswith(_START_ACTOR_PREFIX):
+                starts = _decode_forwarded(_START_ACTOR, header).actors
+                durable = (each.actor for each in starts if each.details.get("durable"))
+                self._node.restart_pins.remote_durable.update(durable)
+            if self._cluster.lease_enforcement.buffer_message(message.worker, header, rest):
+                self._loop.is_dirty = True
+            else:
+                self._node.sender.send_packed(message.worker, header, rest)
 
     def on_control_worker(self, peer: NodeId, message: peer_messages.ControlWorker) -> None:
         if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
@@ -431,6 +452,8 @@ class SpillbackHandlers:
         ):
             self._pin_for_reload(message.pins)
         kind = type(message)
+        if kind in _SHARED_RPCS and self.runs_remote_actor(process.process_id):
+            return False  # The requester has no tasks at this worker.
         return kind in WORK_RPCS and self._forward(process, packed) and kind not in _SHARED_RPCS
 
     def _pin_for_reload(self, pins: list[bytes]) -> None:

@@ -452,20 +452,29 @@ class LocalTables:
             return -1
 
     def tasks_finished(
-        self, worker: bytes, pid: int, reports: list[Report], functions: list[str]
+        self,
+        worker: bytes,
+        pid: int,
+        reports: list[Report],
+        functions: Sequence[str | None],
+        age_s: float = 0.0,
     ) -> None:
-        """Record a worker's finished tasks: one event per report, and one per failed task."""
+        """Record a worker's finished tasks: one event per report, and one per failed task.
+
+        Args:
+            functions: the name for each report, or None if the worker records its events itself.
+            age_s: the time for which the reports were held back.
+        """
         now = time.time()
         name = worker.hex()
-        events = []
         for report, function in zip(reports, functions, strict=True):
+            if function is None:
+                continue
             task = object_id(report.client, report.first + report.low)
             ran, failed, busy_s = report.high - report.low, len(report.failed), report.busy_us / 1e6
-            span = (now - busy_s, busy_s, failed > 0, ran)
-            events.append(("task_executed", now, task, function, name, *span, pid))
+            span = (now - age_s - busy_s, busy_s, failed > 0, ran)
+            self.events.record("task_executed", now, task, function, name, *span, pid)
             self.function_stats.add(function, False, ran=ran, failed=failed, busy_s=busy_s)
-        self.events.record_batch(msgpack.packb(events))
-        for report, function in zip(reports, functions, strict=True):
             for item in report.failed:
                 self.task_failed(report.client, report.first + item, function, "it raised")
 

@@ -79,6 +79,10 @@ class LineageReplication:
         self.nodes.add(node)
         self._choose(now)
 
+    def is_settling(self, now: float) -> bool:
+        """Return whether the first choice of backups still waits for more links."""
+        return now < self._chooses_at
+
     def on_all_linked(self, now: float) -> None:
         """Choose the backups now, because all living nodes are linked."""
         if now < self._chooses_at:

@@ -30,8 +30,10 @@ class BorrowBarrier:
         """The number of ADD_REF messages sent, which is also the sequence number of the latest."""
         self._unacked: dict[NodeId, deque[int]] = {}
         """The unacknowledged sequence numbers by owner node, oldest first. No queue is empty."""
-        self._waiting: dict[NodeId, deque[tuple[int, Any]]] = {}
-        """(latest earlier sequence number, message) by receiver, in order. No queue is empty."""
+        self._waiting: dict[NodeId, deque[tuple[int, Any, int]]] = {}
+        """(latest earlier sequence number, message, size) by receiver. No queue is empty."""
+        self.waiting_bytes: dict[NodeId, int] = {}
+        """The size of each of those queues."""
 
     @property
     def is_open(self) -> bool:
@@ -52,14 +54,15 @@ class BorrowBarrier:
         if not unacked:
             self._unacked.pop(owner_node, None)
 
-    def admit(self, receiver: NodeId, message: Any) -> bool:
+    def admit(self, receiver: NodeId, message: Any, nbytes: int = 0) -> bool:
         """Return whether a message may be sent now. If not, queue it for ready()."""
         waiting = self._waiting.get(receiver)
         if waiting is None:
             if self._oldest(receiver) > self._sent:
                 return True
             waiting = self._waiting[receiver] = deque()
-        waiting.append((self._sent, message))
+        waiting.append((self._sent, message, nbytes))
+        self.waiting_bytes[receiver] = self.waiting_bytes.get(receiver, 0) + nbytes
         return False
 
     def ready(self) -> list[tuple[NodeId, Any]]:
@@ -68,9 +71,11 @@ class BorrowBarrier:
         for receiver, waiting in list(self._waiting.items()):
             oldest = self._oldest(receiver)
             while waiting and waiting[0][0] < oldest:
-                ready.append((receiver, waiting.popleft()[1]))
+                _number, message, nbytes = waiting.popleft()
+                ready.append((receiver, message))
+                self.waiting_bytes[receiver] -= nbytes
             if not waiting:
-                del self._waiting[receiver]
+                del self._waiting[receiver], self.waiting_bytes[receiver]
         return ready
 
     def _oldest(self, receiver: NodeId) -> int:
@@ -84,6 +89,7 @@ class BorrowBarrier:
         """Stop waiting for a lost node, and drop the messages for it."""
         self._unacked.pop(node, None)
         self._waiting.pop(node, None)
+        self.waiting_bytes.pop(node, None)
 
     def statistics(self) -> dict[str, int]:
         return {

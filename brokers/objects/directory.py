@@ -43,7 +43,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.protocol import outcome
-from zray.protocol.ids import NodeId, ObjectId, ProcessId, owner_of
+from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of, owner_of
 from zray.protocol.purposes import Purpose
 
 from .drain import Evacuation
@@ -143,12 +143,23 @@ class ObjectDirectory:
         return entry
 
     def adjust_refs(
-        self, object_id: ObjectId, entry: ObjectEntry, holder: bytes, delta: int
+        self,
+        object_id: ObjectId,
+        entry: ObjectEntry,
+        holder: bytes,
+        delta: int,
+        *,
+        is_reader: bool = False,
     ) -> None:
         """Change a holder's reference count by ``delta``. Dead holders are ignored."""
         if len(holder) == 8 and holder not in self.alive:
             return
         count = entry.holders.get(holder, 0) + delta
+        if holder in entry.readers:
+            if not count or (delta > 0 and not is_reader):
+                entry.readers = tuple(each for each in entry.readers if each != holder)
+        elif is_reader and holder not in entry.holders:
+            entry.readers += (holder,)
         if count:
             entry.holders[holder] = count
             if len(holder) == 8:
@@ -222,6 +233,20 @@ class ObjectDirectory:
             self._resolve(object_id, entry, result)
         self._drop_if_unreferenced(object_id, entry)
 
+    def value_shared(self, object_id: ObjectId, value: bytes, offset: int) -> None:
+        """Set the medium value of a SHARE, which is in an extent unless ``offset`` is -1."""
+        entry = self.entries.get(object_id)
+        missing = None, self.all_copies_lost_outcome, self.owner_died_outcome
+        if entry is None or entry.outcome not in missing:
+            if offset >= 0:
+                self.commands.append(FreeExtent(offset))
+            return
+        if offset >= 0:
+            entry.offset, entry.nbytes = offset, len(value)
+            value = outcome.stored(offset, len(value))
+        self._resolve(object_id, entry, value)
+        self._drop_if_unreferenced(object_id, entry)
+
     def add_nested_refs(
         self, object_id: ObjectId, entry: ObjectEntry, contained: list[ObjectId]
     ) -> None:
@@ -245,6 +270,8 @@ class ObjectDirectory:
             # A worker stored the object before it crashed, and may have told its caller that
             # location. All extents therefore stay until the entry is dropped.
             entry.duplicate_offsets.append(offset)
+            if entry.offset >= 0 or entry.file is not None:
+                nbytes = entry.nbytes  # Other nodes pull the first value.
         else:
             entry.offset, entry.nbytes = offset, nbytes
             self._resolve(object_id, entry, outcome.stored(offset, nbytes))
@@ -263,7 +290,7 @@ class ObjectDirectory:
         holder = holder or owner_of(object_id)
         entry = self._register_result(process, object_id, contained, holder)
         if self.ownership.owner_node(object_id) in entry.holders:
-            self.commands.append(StoredHere(object_id, -1, holder))
+            self.commands.append(StoredHere(object_id, -1, holder, tuple(contained)))
         self._drop_if_unreferenced(object_id, entry)
 
     def _register_result(
@@ -401,12 +428,18 @@ class ObjectDirectory:
         self._drop_if_unreferenced(object_id, entry)
 
     def on_stored_at(
-        self, node: NodeId, object_id: ObjectId, nbytes: int, holder: ProcessId
+        self,
+        node: NodeId,
+        object_id: ObjectId,
+        nbytes: int,
+        holder: ProcessId,
+        contained: tuple[ObjectId, ...] = (),
     ) -> None:
         """Handle STORED_AT: another node has the primary copy, or holds the nested references."""
         entry = self.entry(object_id)
         entry.known = True
         entry.primary_nodes.setdefault(node, False)
+        self.add_nested_refs(object_id, entry, list(contained))
         if holder in self.alive:
             entry.registered_for, entry.producer = holder, node
         if nbytes >= 0 and entry.outcome in (None, self.all_copies_lost_outcome):
@@ -581,7 +614,7 @@ class ObjectDirectory:
             self._drop_if_unreferenced(object_id, entry)
 
     def add_refs_and_locate(
-        self, process: ProcessId, object_ids: list[ObjectId]
+        self, process: ProcessId, object_ids: list[ObjectId], *, for_task: bool = False
     ) -> list[tuple[ObjectId, bytes | None]]:
         """Handle ADD_REF as a request: return each outcome, and pin the values in memory.
 
@@ -595,7 +628,8 @@ class ObjectDirectory:
             if entry is None or not entry.known:
                 replies.append((object_id, None))
                 continue
-            self.adjust_refs(object_id, entry, process, 1)
+            is_reader = for_task and entry.offset >= 0 and node_of(object_id) in entry.holders
+            self.adjust_refs(object_id, entry, process, 1, is_reader=is_reader)
             if entry.outcome in (None, self.all_copies_lost_outcome) or entry.needs_fetch:
                 replies.append((object_id, outcome.REMOTE_OUTCOME))
                 continue
@@ -781,7 +815,7 @@ class ObjectDirectory:
                 assert not entry.locations.keys() & self.lost_nodes
             owner_node = self.ownership.owner_node(object_id)
             if self.is_foreign(object_id) and owner_node not in self.lost_nodes:
-                held = any(holder != owner_node for holder in entry.holders)
+                held = entry.needs_remote_ref(owner_node)
                 assert entry.counted_by_owner == held, (
                     f"the owner node's count of {object_id.hex()} is wrong"
                 )

@@ -5,6 +5,9 @@ several threads on both nodes. For up to about 1 MiB, that latency exceeds the t
 owner node that has the value therefore attaches it to LOCATE_REPLY. Likewise, an owner node asks
 the node with the primary copy for the value (VALUE) before it pulls.
 
+If a node knows that another will read a value, it sends the value unasked (PUSH), ahead of the task
+or the reply that names the object. The receiver then fetches the object from its cache.
+
 This is only an optimization. If the link is congested, the value is not in memory, or the receiver
 has no free extent, the object is pulled as usual. Values thus delay control messages by a few
 milliseconds at most.
@@ -13,21 +16,31 @@ milliseconds at most.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from zray import errors
 from zray.net.peer_router import Payload
 from zray.protocol import peer_messages
+from zray.protocol.arguments import copied_inputs
 from zray.protocol.ids import NodeId, ObjectId
+from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.outcome import ON_DISK
 
 from ..peers.members import Members
-from .allocator import Extent
 from .directory import ObjectDirectory
 from .store import Store
 from .types import Pull
 
 INLINE_TRANSFER_BYTES_MAX = (1 << 20) + 4096
 """The largest value that is sent inline: 1 MiB of data plus its serialization overhead."""
+_PUSHED_BYTES_MAX = 32 << 20
+_PUSHED_S = 5.0
+"""The size of the cache of pushed values, and the time for which it keeps an unused one."""
+
+
+class _Pushed(NamedTuple):
+    source: NodeId
+    value: bytes
+    expires_at: float
 
 
 class InlineTransfer:
@@ -44,6 +57,7 @@ class InlineTransfer:
         """The value that arrived with the message that is being handled."""
         self._requested: dict[ObjectId, tuple[NodeId, Pull]] = {}
         """The pulls for which this node has sent a VALUE request, with the node that it asked."""
+        self.pushed: dict[ObjectId, _Pushed] = {}
         self.counts = {"received_bytes": 0, "sent_bytes": 0}
 
     # -- sending with LOCATE_REPLY ---------------------------------------------------------------
@@ -108,6 +122,7 @@ class InlineTransfer:
 
     def node_lost(self, node: NodeId) -> list[Pull]:
         """Return the pulls that waited for a lost node, and must now use other sources."""
+        self.pushed = {key: each for key, each in self.pushed.items() if each.source != node}
         lost = [pull for source, pull in self._requested.values() if source == node]
         for pull in lost:
             del self._requested[pull.object]
@@ -115,12 +130,51 @@ class InlineTransfer:
 
     def value_for_owner(self, node: NodeId, object_id: ObjectId) -> tuple[Payload, ...]:
         """Return the value that an owner node has requested, or nothing if it must pull."""
+        return self._value_for(node, object_id, INLINE_TRANSFER_BYTES_MAX)
+
+    def _value_for(self, node: NodeId, object_id: ObjectId, bytes_max: int) -> tuple[Payload, ...]:
         member, entry = self._members.get(node), self._directory.entries.get(object_id)
         if member is None or entry is None or self._members.is_congested(member.link):
             return ()
-        if not 0 <= entry.offset < ON_DISK or entry.nbytes > INLINE_TRANSFER_BYTES_MAX:
+        if not 0 <= entry.offset < ON_DISK or entry.nbytes > bytes_max:
             return ()
         return self._copy_value(entry.offset, entry.nbytes)
+
+    # -- PUSH ------------------------------------------------------------------------------------
+
+    def push(self, node: NodeId, object_id: ObjectId) -> None:
+        """Send a value to a node that is about to read it, if that is cheap."""
+        if payloads := self._value_for(node, object_id, EAGER_BYTES_MAX):
+            self._members.send(node, peer_messages.Push(object_id), payloads)
+
+    def push_arguments(self, node: NodeId, calls: Sequence[bytes]) -> None:
+        """Push the large values that these tasks take by value. No other task shares those."""
+        for call in calls:
+            try:
+                object_ids = [
+                    each for each in copied_inputs(call) if each in self._directory.entries
+                ]
+            except Exception:  # The worker reports malformed arguments when it runs the task.
+                object_ids = []
+            for object_id in object_ids:
+                if not self._directory.is_foreign(object_id):
+                    self.push(node, object_id)
+
+    def on_push(self, source: NodeId, object_id: ObjectId, value: Payload, now: float) -> None:
+        """Cache a pushed value, unless the cache is full."""
+        cached_bytes = sum(len(each.value) for each in self.pushed.values())
+        if INLINE_BYTES_MAX < len(value) <= _PUSHED_BYTES_MAX - cached_bytes:
+            self.pushed[object_id] = _Pushed(source, bytes(value), now + _PUSHED_S)
+
+    def expire_pushed(self, now: float) -> None:
+        self.pushed = {key: each for key, each in self.pushed.items() if now < each.expires_at}
+
+    def locate_pushed(self, object_id: ObjectId) -> bool:
+        """Answer this node's own LOCATE_REMOTE; return False if it must ask the owner node."""
+        pushed = self.pushed.get(object_id)
+        if pushed is not None:
+            self._directory.on_locate_reply(object_id, None, len(pushed.value), [pushed.source])
+        return pushed is not None
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -133,28 +187,19 @@ class InlineTransfer:
 
     def take(self, pull: Pull) -> bool:
         """Complete a pull with the received value. Return False if it must use the bulk port."""
-        if self._received is None or self._received[0] != pull.object:
+        pushed = self.pushed.pop(pull.object, None)
+        if self._received is not None and self._received[0] == pull.object:
+            value = self._received[1]
+        elif pushed is not None and pushed.source in pull.sources:
+            value = pushed.value
+        else:
             return False
         entry = self._directory.entries.get(pull.object)
         if entry is None or entry.pulling is None:
             return True  # This command only raised the priority of a pull that has completed.
         extent = self._store.lease_now(self._node, pull.nbytes)
-        if extent is None or not self._write(extent, pull.nbytes, self._received[1]):
+        if extent is None or not self._store.fill(self._node, extent, pull.nbytes, value):
             return False
         self.counts["received_bytes"] += pull.nbytes
-        self._store.registered(extent.offset)
         self._directory.pulled(pull.object, extent.offset, pull.nbytes)
         return True
-
-    def _write(self, extent: Extent, nbytes: int, value: Payload) -> bool:
-        """Write a value into an extent. On failure, free the extent and return False."""
-        segment = self._store.segment
-        try:
-            if extent.fresh:
-                segment.commit(extent.offset, extent.nbytes)
-            is_written = segment.fill(extent.offset, nbytes, value)
-        except errors.ObjectStoreFullError:  # The host has no memory left.
-            is_written = False
-        if not is_written:
-            self._store.freed(self._node, [extent.offset])
-        return is_written

@@ -90,16 +90,11 @@ class Ownership:
     # -- messages to owner nodes -----------------------------------------------------------------
 
     def sync_remote_ref(self, object_id: ObjectId, entry: ObjectEntry) -> None:
-        """Keep one reference at a foreign object's owner node while this node has holders.
-
-        The owner node's own reference to a primary copy does not count. It would form a cycle.
-        """
+        """Keep one reference at a foreign object's owner node while this node has holders."""
         if not self.is_foreign(object_id):
             return
         owner_node, directory = self.owner_node(object_id), self._directory
-        held = owner_node not in directory.lost_nodes and any(
-            holder != owner_node for holder in entry.holders
-        )
+        held = owner_node not in directory.lost_nodes and entry.needs_remote_ref(owner_node)
         if held != entry.counted_by_owner:
             entry.counted_by_owner = held
             if owner_node not in directory.lost_nodes:
@@ -233,6 +228,7 @@ class Ownership:
         self.undecided.difference_update(dead_nodes, previous_owners.values())
         self.successors.update(dict.fromkeys(dead_nodes, successor))
         for object_id, entry in entries:
+            entry.readers = ()
             previous_owner = previous_owners[node_of(object_id)]
             if entry.holders.pop(previous_owner, None) is not None:
                 directory.held_by[previous_owner].discard(object_id)

@@ -107,6 +107,10 @@ class OwnershipTransfer:
 
     def tick(self) -> None:
         """Apply timeouts and changes of the node table, and send the reports that are due."""
+        if not (
+            self._lost or self._ownership.undecided or self._unconfirmed or self._collecting_since
+        ):
+            return
         now = self._loop.now
         self._lost = {
             node: lost

@@ -358,7 +358,8 @@ class Reconstruction:
             return
         lineage.state, lineage.active_inputs, lineage.missing_inputs = _WAITING, inputs, set(inputs)
         for each in inputs:
-            was_dropped = each not in directory.entries
+            # A node whose worker still views a dropped object creates an entry that is not known.
+            was_dropped = not directory.knows([each])
             directory.add_refs(LINEAGE, [each])
             producer = self.tasks.get(task_of(each))
             if was_dropped and producer is not None:

@@ -44,6 +44,11 @@ _PRUNE_STEP = 500
 _DEAD_REFS_GRACE_S = 0.25
 """The time that a dead node's references still count. It may have passed references to other nodes,
 whose ADD_REF messages are in flight."""
+_NOTICE_DELAY_S = 0.01
+"""STORED_AT and REMOVE_REF wait this long for another message to their node, and share its packet.
+A result follows its STORED_AT, and no process waits for a release."""
+_REPLY_BYTES = 1 << 20
+"""A LOCATE_REPLY is full once its inline values have this size."""
 _ROWS_MAX = 500
 """The maximum number of objects in one EVACUATE."""
 _CONNECT_TIMEOUT_S = 10.0
@@ -115,6 +120,7 @@ class RemoteObjects:
         cluster.members.on(peer_messages.LocateRemote, self.on_locate_remote)
         cluster.members.on(peer_messages.LocateReply, self.on_locate_reply)
         cluster.members.on(peer_messages.Value, self.on_value)
+        cluster.members.on(peer_messages.Push, self.on_push)
         cluster.members.on(peer_messages.Transfer, self.on_transfer)
         cluster.members.on(peer_messages.Replicate, self.on_replicate)
         cluster.members.on(peer_messages.ReplicateAck, self.on_replicate_ack)
@@ -175,6 +181,7 @@ class RemoteObjects:
         """Apply timeouts."""
         now = self._loop.now
         self.bulk.tick()
+        self.inline.expire_pushed(now)
         self.ownership_transfer.tick()
         self.replication.tick()
         if len(self._directory.lost_nodes) >= self._prune_at:
@@ -207,7 +214,9 @@ class RemoteObjects:
         """Return whether a message may be sent now. If not, the barrier sends it later."""
         if self._directory.commands:
             self._perform()  # This iteration's ADD_REF and STORED_AT messages go first.
-        return self.barrier.is_open or self.barrier.admit(node, (header, payloads))
+        return self.barrier.is_open or self.barrier.admit(
+            node, (header, payloads), len(header) + sum(map(len, payloads))
+        )
 
     def buffer_until_joined(
         self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]
@@ -273,6 +282,11 @@ class RemoteObjects:
             self._start_pull(pull)
         self.inline.clear_received()
 
+    def on_push(self, peer: NodeId, message: peer_messages.Push, value: Payload) -> None:
+        entry = self._directory.entries.get(message.object)
+        if self._is_source(peer) and (entry is None or entry.pulling is None):
+            self.inline.on_push(peer, message.object, value, self._loop.now)
+
     def on_add_ref_ack(self, peer: NodeId, message: peer_messages.AddRefAck) -> None:
         self.barrier.acknowledged(peer, message.count)
         self._send_ready()
@@ -316,14 +330,17 @@ class RemoteObjects:
                 case types.RemoveRemoteRef(node, object_id):
                     releases[node].append((object_id, 1))
                 case types.LocateRemote(object_id, purpose):
-                    locates[owner_node(object_id), purpose].append(object_id)
+                    if not self.inline.locate_pushed(object_id):
+                        locates[owner_node(object_id), purpose].append(object_id)
                 case types.CopyDropped(object_id):
                     dropped[owner_node(object_id)].append(object_id)
                 case types.LocateReply(node, object_id, result, nbytes, sources):
                     location = peer_messages.Location(object_id, result, nbytes, list(sources))
                     replies[node].append(location)
                 case types.StoredHere(object=object_id, nbytes=nbytes, holder=holder):
-                    stored.append(peer_messages.StoredAt(object_id, nbytes, holder))
+                    stored.append(
+                        peer_messages.StoredAt(object_id, nbytes, holder, command.contained)
+                    )
                 case types.Replicate(node, row):
                     replication.append((node, peer_messages.Replicate([row], is_leaving=False)))
                 case types.AckReplicated(node, object_id):
@@ -334,8 +351,9 @@ class RemoteObjects:
             if node not in self._directory.lost_nodes:
                 self.barrier.ref_added(node)
                 send(node, peer_messages.AddRef(object_ids))
+        flush_by = self._loop.now + _NOTICE_DELAY_S
         for notice in stored:
-            send(owner_node(notice.object), notice)
+            send(owner_node(notice.object), notice, flush_by=flush_by)
         for node, message in replication:
             send(node, message)
         for (node, purpose), object_ids in locates.items():
@@ -343,10 +361,19 @@ class RemoteObjects:
         for node, object_ids in dropped.items():
             send(node, peer_messages.CopyDropped(object_ids))
         for node, locations in replies.items():
-            values = self.inline.value_for_reply(node, locations)
-            send(node, peer_messages.LocateReply(locations), values)
+            self._send_locations(node, locations)
         for node, deltas in releases.items():
-            send(node, peer_messages.RemoveRef(deltas, []))
+            send(node, peer_messages.RemoveRef(deltas, []), flush_by=flush_by)
+
+    def _send_locations(self, node: NodeId, locations: list[peer_messages.Location]) -> None:
+        """Send LOCATE_REPLY, in several parts if the inline values could exceed a frame."""
+        start = nbytes = 0
+        for end, location in enumerate(locations, 1):
+            nbytes += len(location.outcome or b"")
+            if nbytes >= _REPLY_BYTES or end == len(locations):
+                part, start, nbytes = locations[start:end], end, 0
+                values = self.inline.value_for_reply(node, part)
+                self._members.send(node, peer_messages.LocateReply(part), values)
 
     def _perform_bulk(self, command: types.Command) -> None:
         match command:

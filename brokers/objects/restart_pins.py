@@ -31,6 +31,8 @@ class RestartPins:
         self._pending_restarts: dict[ProcessId, int] = {}
         """For each dead worker, the number of its actors that have not restarted yet."""
         self._arguments: dict[ActorId, list[ObjectId]] = {}
+        self.remote_durable: set[ActorId] = set()
+        """The durable actors of other nodes that run here. Their journals may be anywhere."""
 
     def pin_arguments(self, actor: ActorId, spec: ActorSpec) -> None:
         """Reference the objects that an actor's constructor needs, until unpin_arguments()."""
@@ -71,9 +73,10 @@ class RestartPins:
         """Release the pins of the actors that have no owner node (b"") and so cannot restart."""
         for actor in [
             each
-            for each in (*self._dead_workers, *self._journal_objects)
+            for each in (*self._dead_workers, *self._journal_objects, *self.remote_durable)
             if owner_node_of(each) == b""
         ]:
+            self.remote_durable.discard(actor)
             self.release(actor)
 
     def release(self, actor: ActorId) -> None:

@@ -170,6 +170,24 @@ class Store:
         extent = None if self.waiting else self._try_allocate(nbytes, process)
         return None if extent is None else self._lease(extent, process)
 
+    def fill(self, process: bytes, extent: Extent, nbytes: int, value: bytes | memoryview) -> bool:
+        """Write a value into a leased extent and register that, or free it and return False."""
+        try:
+            if extent.offset >= ON_DISK:
+                self.segment.disk.write(extent.offset, [value])
+                is_written = True
+            else:
+                if extent.fresh:
+                    self.segment.commit(extent.offset, extent.nbytes)
+                is_written = self.segment.fill(extent.offset, nbytes, value)
+        except (ObjectStoreFullError, OutOfDiskError):  # The host has no space left.
+            is_written = False
+        if is_written:
+            self.registered(extent.offset)
+        else:
+            self.freed(process, [extent.offset])
+        return is_written
+
     def _lease(self, extent: Extent, process: bytes) -> Extent:
         if not extent.fresh and self._holes and self._has_hole(extent):
             extent = replace(extent, fresh=True)

@@ -114,6 +114,8 @@ class StoredHere(Struct):
     object: ObjectId
     nbytes: int
     holder: ProcessId
+    contained: tuple[ObjectId, ...] = ()
+    """The references in an inline result."""
 
 
 class CopyDropped(Struct):
@@ -231,6 +233,7 @@ class ObjectEntry:
         "producer",
         "pull_failures",
         "pulling",
+        "readers",
         "registered_for",
         "restoring",
         "waiters",
@@ -244,6 +247,8 @@ class ObjectEntry:
         self.holders: dict[bytes, int] = {}
         """The nonzero reference count of each process or node (8-byte id) or object (16-byte
         id)."""
+        self.readers: tuple[ProcessId, ...] = ()
+        """The holders that only read this primary copy as a task's argument."""
         self.contained: list[ObjectId] = []
         self.pinned: set[ProcessId] = set()
         self.waiters: dict[ProcessId, int] = {}
@@ -280,6 +285,16 @@ class ObjectEntry:
     def add_waiter(self, process: ProcessId, purpose: int) -> None:
         """Add a waiter, or raise the urgency of an existing one."""
         self.waiters[process] = min(purpose, self.waiters.get(process, purpose))
+
+    def needs_remote_ref(self, owner_node: NodeId) -> bool:
+        """Return whether the owner node of this foreign object must count this node.
+
+        The owner node's own reference to a primary copy does not count, because it would form a
+        cycle. Nor do the readers of that copy: they need no location, and cannot pass it on.
+        """
+        holders = self.holders
+        exempt = (owner_node, *self.readers) if owner_node in holders else ()
+        return any(holder not in exempt for holder in holders)
 
     def mark_as_actor(self) -> None:
         """Make this the entry of an actor, which counts its handles."""

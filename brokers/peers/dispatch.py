@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.net.peer_router import LinkMessage, Payload, Sender
 from zray.protocol.codec import name_of
-from zray.protocol.peer_messages import GcsRaft, Relay
+from zray.protocol.peer_messages import FromWorker, GcsRaft, Relay, ToWorker
 from zray.protocol.roles import Role, may_claim
 
 from .relay import RELAY
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_RELAYED = frozenset((Relay, GcsRaft))
-"""The messages that only pass through this node and change none of its state."""
+_RELAYED = frozenset((Relay, GcsRaft, ToWorker, FromWorker))
+"""The messages that need no full iteration, unless their handler marks the loop as dirty."""
 
 
 def handle(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:

@@ -1,6 +1,6 @@
 """The nodes that this node has a link to, with messages and requests in both directions.
 
-A message leaves at once unless the borrow barrier holds it back
+A message leaves at the end of the iteration unless the borrow barrier holds it back
 (brokers/objects/borrow_barrier.py). A node whose link overflows is added to ``overflowed``, and
 brokers/cluster.py then treats it as lost.
 """
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
 
 
+_WORK = Lane.WORK
 _CONGESTED_MESSAGES = 100
 _CONGESTED_BYTES = 1 << 20
 
@@ -49,6 +50,8 @@ class Member(Struct):
     role: Role = Role.NODE
     key: bytes = b""
     """The public key that the node has presented."""
+    least_lag_s: float = math.inf
+    """The least difference between the arrival of a worker's report and its time on that node."""
 
 
 class LostNode(Struct):
@@ -83,6 +86,11 @@ class Members(dict[NodeId, Member]):
     def nodes(self) -> list[Member]:
         """The members that run work, which excludes clients and gateways."""
         return [each for each in self.values() if each.role is Role.NODE]
+
+    def round_trip_s(self, node: NodeId) -> float:
+        """Return the recent minimum round trip to a node, or 0 if none has been measured."""
+        member = self.get(node)
+        return 0.0 if member is None else self.links.round_trip_s(member.link)
 
     # -- handlers, which dispatch.py calls -------------------------------------------------------
 
@@ -124,11 +132,21 @@ class Members(dict[NodeId, Member]):
 
     # -- sending ---------------------------------------------------------------------------------
 
-    def send(self, node: NodeId, message: PeerMessage, payloads: tuple[Payload, ...] = ()) -> bool:
-        """Send to another node. Return False if it is gone or its link is full."""
+    def send(
+        self,
+        node: NodeId,
+        message: PeerMessage,
+        payloads: tuple[Payload, ...] = (),
+        flush_by: float = 0.0,
+    ) -> bool:
+        """Send to another node. Return False if it is gone or its link is full.
+
+        Args:
+            flush_by: the time until which the message may wait for others (PeerLinks.send()).
+        """
         if message.uses_barrier:
-            return self.send_header(node, encode(message), payloads)
-        return self.deliver(node, encode(message), payloads, message.lane)
+            return self.send_header(node, encode(message), payloads, flush_by)
+        return self.deliver(node, encode(message), payloads, message.lane, flush_by)
 
     async def request(
         self, node: NodeId, message: Request, reply_type: type[R], timeout_s: float = math.inf
@@ -150,21 +168,28 @@ class Members(dict[NodeId, Member]):
             raise ClusterError("it has sent the wrong kind of reply")
         return reply
 
-    def send_header(self, node: NodeId, header: bytes, payloads: tuple[Payload, ...]) -> bool:
+    def send_header(
+        self, node: NodeId, header: bytes, payloads: tuple[Payload, ...], flush_by: float = 0.0
+    ) -> bool:
         """Send a packed message, after earlier references have been counted by their owner
         nodes."""
         if self._cluster.remote_objects.admit(node, header, payloads):
-            return self.deliver(node, header, payloads)
+            return self.deliver(node, header, payloads, _WORK, flush_by)
         return True
 
     def deliver(
-        self, node: NodeId, header: bytes, payloads: Sequence[Payload], lane: Lane = Lane.WORK
+        self,
+        node: NodeId,
+        header: bytes,
+        payloads: Sequence[Payload],
+        lane: Lane = _WORK,
+        flush_by: float = 0.0,
     ) -> bool:
         """Send past the barrier, or buffer the message if the node has no link yet."""
         member = self.get(node)
         if member is None:
             return self._cluster.remote_objects.buffer_until_joined(node, header, tuple(payloads))
-        sent = self.links.send(member.link, header, payloads, lane)
+        sent = self.links.send(member.link, header, payloads, lane, flush_by)
         if not sent:
             self.mark_overflowed(node)
         return sent

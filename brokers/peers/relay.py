@@ -4,12 +4,13 @@ An envelope from a local RPC stream (FORWARD) goes to the link of its destinatio
 an envelope from a link goes to its destination process. The relay reads only the two addresses, and
 verifies the source. Messages from one process to another stay in order.
 
-For backpressure, the node stops reading from a process that sends more than a link can take.
+For backpressure, the node stops reading from a process that sends more than a link can take. The
+link gets headroom for the last read, so that no number of senders can make it overflow.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from zray.errors import RemoteProtocolError
@@ -17,16 +18,18 @@ from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
 from zray.protocol import messages, peer_messages, relay
+from zray.protocol.buffers import LONG_BYTES
 from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
-from zray.protocol.limits import ENVELOPE_BYTES_MAX
-from zray.protocol.relay import check_envelope, destination_node, destination_of
+from zray.protocol.limits import ENVELOPE_BYTES_MAX, REPORT_DELAY_MAX_US
+from zray.protocol.relay import check_envelope, open_forward
 from zray.protocol.roles import Role
 
 from ..processes.loop import SWEEP_S
 from ..processes.registry import Process
 from .authorization import check_sources
 from .backpressure import HIGH_WATER_BYTES, Backpressure
+from .fan_in import FanIn
 from .lineage_barrier import LineageBarrier
 from .validation import BreachError
 
@@ -38,14 +41,13 @@ _ENVELOPES_MAX = 256
 """The limit per RELAY, so that the receiving node can serve others in between."""
 _PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
 _RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
-_KIND_AT = slice(1, 2)
-"""The position of the message kind in a packed RPC."""
-_FORWARD = bytes((kind_of(messages.Forward),))
-_FORWARDS = Decoder([messages.Forward])
+_FINISHED = bytes((kind_of(messages.Finished),))
+_CALL, _REPLIES = kind_of(messages.Call), kind_of(messages.Replies)
+_REPORTS = Decoder([messages.Finished])
 RELAY = encode(peer_messages.Relay())
 """The header of every RELAY."""
 
-Outgoing = tuple[Process, list[bytes], NodeId | None]
+Outgoing = tuple[Process, list[Payload], NodeId | None]
 """A process's FORWARDs; or its report as a granted worker, with the requester to send it to."""
 
 
@@ -72,36 +74,48 @@ class Relays:
         self.paused: list[tuple[Process, NodeId]] = []
         """The processes that are not being read, each with the node whose link must drain first, or
         with b"" if it waits for the lineage barrier."""
+        self._headroom_bytes: dict[NodeId, int] = {}
+        self._fan_in = FanIn()
+        self._undelivered: dict[ProcessId, list[Payload]] = {}
         cluster.members.on(peer_messages.Relay, self._on_relay)
         node.loop.call_every(SWEEP_S, self._deliveries.retry)
 
-    def filter_forwards(self, process: Process, calls: list[bytes]) -> Iterable[bytes]:
+    def filter_forwards(self, process: Process, calls: Sequence[Payload]) -> Iterator[bytes]:
         """Relay the FORWARDs among a process's RPCs and yield the others, keeping their order."""
-        is_held = process.process_id in self.lineage_barrier.awaited_round
-        if len(calls) == 1 and calls[0][_KIND_AT] == _FORWARD and not is_held:
-            # The fast path, for a synchronous caller.
-            opened = self._unwrap(process, calls[0])
-            if opened is not None:
-                node, envelope = opened
-                self._members.send_header(node, RELAY, (envelope,))
-                self._pause_if_full(process, node)
-            return ()
-        return self._filter_forwards(process, calls)
-
-    def _filter_forwards(self, process: Process, calls: list[bytes]) -> Iterator[bytes]:
-        forwards: list[bytes] = []
+        forwards: list[Payload] = []
         for packed in calls:
-            if packed[_KIND_AT] == _FORWARD:
+            if packed[:2] == relay.FORWARD:
                 forwards.append(packed)
+                continue
+            if packed[1:2] == _FINISHED and self._relay_finished(process, forwards, bytes(packed)):
+                forwards = []
                 continue
             if forwards:
                 self.forward(process, forwards)
                 forwards = []
-            yield packed
+            yield bytes(packed)
         if forwards:
             self.forward(process, forwards)
 
-    def forward(self, process: Process, calls: list[bytes]) -> None:
+    def _relay_finished(self, process: Process, results: list[Payload], packed: bytes) -> bool:
+        """Relay a granted worker's FINISHED with its results, or return False.
+
+        Both may wait for those of other workers, so that the requester wakes once for several.
+        """
+        node, worker = self._cluster.node, process.process_id
+        lease = node.scheduler.remote_grants.leases.get(worker)
+        if lease is None or worker in self.lineage_barrier.awaited_round:
+            return False
+        try:
+            slack_us = min(_REPORTS.decode(packed).slack_us, REPORT_DELAY_MAX_US)
+        except RemoteProtocolError:
+            return False  # The general path refuses it.
+        flush_by = self._loop.now + slack_us / 1e6
+        self.send_now((process, results, None), flush_by)
+        self.send_now((process, [packed], lease.requester), flush_by)
+        return True
+
+    def forward(self, process: Process, calls: list[Payload]) -> None:
         """Relay consecutive FORWARDs of a local process, in one RELAY per node."""
         self._send_or_hold((process, calls, None))
 
@@ -125,53 +139,66 @@ class Relays:
 
     def flush_process(self, process: Process) -> None:
         """Relay all held messages of a dead process, ahead of the notice of its death."""
+        self._fan_in.forget(process.process_id)
         for outgoing in self.lineage_barrier.flush_process(process.process_id):
             self.send_now(outgoing)
 
-    def send_now(self, outgoing: Outgoing) -> None:
+    def send_now(self, outgoing: Outgoing, flush_by: float = 0.0) -> None:
         """Send a process's FORWARDs, in one RELAY per node, or send its report."""
         process, calls, requester = outgoing
         if requester is not None:
-            self._members.send(requester, peer_messages.FromWorker(process.process_id, *calls))
+            report = peer_messages.FromWorker(process.process_id, bytes(calls[0]))
+            self._members.send(requester, report, flush_by=flush_by)
             return
-        by_node: dict[NodeId, list[bytes]] = {}
+        by_node: dict[NodeId, list[Payload]] = {}
         for packed in calls:
-            opened = self._unwrap(process, packed)
-            if opened is not None:
-                node, envelope = opened
+            try:
+                node, envelope = open_forward(packed, process.process_id)
+            except RemoteProtocolError as error:
+                self._cluster.node.refuse(process, error)
+            else:
                 by_node.setdefault(node, []).append(envelope)
         for node, sealed in by_node.items():
-            self._send_envelopes(node, sealed)
-            self._pause_if_full(process, node)
+            if process.process_id in self._fan_in.awaited:
+                flush_by = min([self._reply_due_at(process, each) for each in sealed])
+            if (
+                self._members.links.has_backlog
+                or self._cluster.remote_objects.barrier.waiting_bytes
+            ):
+                self._pause_if_full(process, node, sum(map(len, sealed)))
+            self._send_envelopes(node, sealed, flush_by)
 
-    def _unwrap(self, process: Process, packed: bytes) -> tuple[NodeId, bytes] | None:
-        """Return the destination node and the envelope of a FORWARD, or None if it is invalid."""
-        try:
-            envelope = _FORWARDS.decode(packed).envelope
-            check_envelope(envelope, process.process_id)
-            node = destination_node(envelope)
-            if node == self._node:
-                raise RemoteProtocolError("FORWARD to a process of this node")
-        except RemoteProtocolError as error:
-            self._cluster.node.refuse(process, error)
-            return None
-        return node, envelope
+    def _reply_due_at(self, process: Process, envelope: Payload) -> float:
+        if relay.kind_of(envelope) != _REPLIES:
+            return 0.0
+        due_at = self._fan_in.on_reply(
+            process.process_id, relay.destination_of(envelope), self._loop.now
+        )
+        # The transfer of a long reply should overlap with the work of the other actors.
+        return due_at if len(envelope) < LONG_BYTES else 0.0
 
     # -- backpressure ----------------------------------------------------------------------------
 
-    def _pause_if_full(self, process: Process, node: NodeId) -> None:
+    def _pause_if_full(self, process: Process, node: NodeId, nbytes: int) -> None:
         """Pause a sender whose link is filling up, so that a burst does not overflow the link."""
-        if self._queued_bytes(node) > _PAUSE_BYTES and process.rpc_stream is not None:
-            self._pause(process, node)
+        if node in self._members and self._queued_bytes(node) + nbytes > _PAUSE_BYTES:
+            self._headroom_bytes[node] = headroom = self._headroom_bytes.get(node, 0) + nbytes
+            self._members.links.set_headroom(self._members[node].link, headroom)
+            if process.rpc_stream is not None:
+                self._pause(process, node)
 
     def _pause(self, process: Process, node: NodeId) -> None:
         assert process.rpc_stream is not None
         self.paused.append((process, node))
+        self._loop.is_dirty = True  # Only a full iteration starts polling for the resumption.
         self._loop.modify(process.rpc_stream.fileno(), 0)
 
     def _queued_bytes(self, node: NodeId) -> int:
         member = self._members.get(node)
-        return 0 if member is None else self._members.links.queued(member.link)[1]
+        if member is None:
+            return 0
+        held_bytes = self._cluster.remote_objects.barrier.waiting_bytes.get(node, 0)
+        return held_bytes + self._members.links.queued(member.link)[1]
 
     def resume(self) -> None:
         """Resume reading from the processes whose link has drained or is gone."""
@@ -187,6 +214,11 @@ class Relays:
             else:
                 self._resume_reading(process)
         self.paused = still_paused
+        for node in list(self._headroom_bytes):
+            if self._queued_bytes(node) <= _RESUME_BYTES:
+                del self._headroom_bytes[node]
+                if node in self._members:
+                    self._members.links.set_headroom(self._members[node].link, 0)
 
     def _resume_reading(self, process: Process) -> None:
         stream = process.rpc_stream
@@ -208,13 +240,15 @@ class Relays:
         sealed = relay.seal(destination, source or self._node, parts)
         return self._send_envelopes(node_of(destination), sealed)
 
-    def _send_envelopes(self, node: NodeId, sealed: list[bytes]) -> bool:
+    def _send_envelopes(
+        self, node: NodeId, sealed: Sequence[Payload], flush_by: float = 0.0
+    ) -> bool:
         send = self._members.send_header
         if len(sealed) == 1:
-            return send(node, RELAY, tuple(sealed))
+            return send(node, RELAY, tuple(sealed), flush_by)
         sent = True
         for group in _grouped(sealed):
-            sent = send(node, RELAY, tuple(group)) and sent
+            sent = send(node, RELAY, tuple(group), flush_by) and sent
         return sent
 
     def _on_relay(self, peer: NodeId, _message: peer_messages.Relay, *payloads: Payload) -> None:
@@ -226,30 +260,32 @@ class Relays:
         self.deliver(peer, envelopes)
 
     def deliver(self, peer: NodeId, sealed: Sequence[Payload]) -> None:
-        """Deliver another node's envelopes to local processes.
+        """Queue another node's envelopes for local processes, until flush_deliveries().
 
         Raises BreachError if the source of an envelope is not a process of that node.
         """
+        source, undelivered = peer[:NODE_PREFIX_BYTES], self._undelivered
         try:
             for envelope in sealed:
-                check_envelope(envelope, peer[:NODE_PREFIX_BYTES])
+                undelivered.setdefault(check_envelope(envelope, source), []).append(envelope)
         except RemoteProtocolError as error:
             raise BreachError(str(error)) from None
-        if len(sealed) == 1:
-            self._deliver(destination_of(sealed[0]), sealed)
-            return
-        by_process: dict[ProcessId, list[Payload]] = {}
-        for envelope in sealed:
-            by_process.setdefault(destination_of(envelope), []).append(envelope)
-        for destination, each in by_process.items():
-            self._deliver(destination, each)
+        if len(sealed) > 1 and len(undelivered) > 1:
+            called = [relay.destination_of(each) for each in sealed if relay.kind_of(each) == _CALL]
+            living = filter(self._processes.by_id.__contains__, called)
+            self._fan_in.on_calls(relay.source_of(sealed[0]), living, self._loop.now)
 
-    def _deliver(self, destination: ProcessId, envelopes: Sequence[Payload]) -> None:
-        process = self._processes.by_id.get(destination)
-        if process is not None:  # Otherwise it has died, and its callers will be notified.
-            endpoint = process.details["endpoint"]
-            self._deliveries.send(destination, endpoint, envelopes)
+    def flush_deliveries(self) -> None:
+        """Write the envelopes that deliver() has queued, with one system call for each process."""
+        while self._undelivered:  # A delivery may end a process, which calls this method again.
+            destination = next(iter(self._undelivered))
+            envelopes = self._undelivered.pop(destination)
+            process = self._processes.by_id.get(destination)
+            if process is None:
+                continue  # It has died, and its callers will be notified.
+            self._deliveries.send(destination, process.details["endpoint"], envelopes)
             if self._deliveries.backlog_bytes(destination) > HIGH_WATER_BYTES:
+                self._loop.is_dirty = True
                 self.backpressure.backlog_grew(destination, envelopes)
 
     def when_delivered(self, process: ProcessId, callback: Callable[[], None]) -> None:
@@ -259,15 +295,16 @@ class Relays:
             self._loop.is_dirty = True  # This iteration may otherwise only relay.
             callback()
 
+        self.flush_deliveries()
         self._deliveries.call_when_flushed(process, mark_dirty)
 
     def _send_flow_control(self, sender: ProcessId, process: ProcessId, is_behind: bool) -> None:
         self.send(sender, [encode(messages.FlowControl(process, not is_behind))])
 
 
-def _grouped(sealed: list[bytes]) -> Iterator[list[bytes]]:
+def _grouped(sealed: Sequence[Payload]) -> Iterator[list[Payload]]:
     """Yield the envelopes in groups that each fit into one RELAY."""
-    group: list[bytes] = []
+    group: list[Payload] = []
     nbytes = 0
     for envelope in sealed:
         if group and (len(group) >= _ENVELOPES_MAX or nbytes > ENVELOPE_BYTES_MAX):

@@ -22,6 +22,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import OptionError
+from zray.protocol.device_packing import Budget
 from zray.protocol.peer_messages import GroupOperation
 
 from ..resources.load_table import LoadTable
@@ -119,6 +120,15 @@ class Changed(Struct, frozen=True):
 GroupCommand = Save | DeleteRecord | NodeRequest | Changed
 
 
+class _Free(Struct):
+    """The free resources of one node. The coordinator plans again when they change."""
+
+    node: bytes
+    incarnation: int
+    amounts: dict[str, int]
+    devices: Mapping[str, tuple[int, ...]]
+
+
 class _Group:
     """A group's record and the volatile state of its protocol."""
 
@@ -167,7 +177,7 @@ class Coordinator:
         """The groups that tick() visits: those that are neither complete nor waiting for resources.
         """
         self._waiting: dict[Hashable, OrderedDict[bytes, _Group]] = {}
-        self._free: list[tuple[bytes, int, dict[str, int]]] | None = None
+        self._free: list[_Free] | None = None
         """The free resources of each node incarnation when no waiting group last fitted."""
         self._incarnations: set[tuple[bytes, int]] = set()
         for record in records:
@@ -330,10 +340,13 @@ class Coordinator:
         for group in list(self._active.values()):
             self._advance(group)
 
-    def _free_now(self) -> list[tuple[bytes, int, dict[str, int]]]:
+    def _free_now(self) -> list[_Free]:
         table = self.table
         return [
-            (each, table.rows[each].incarnation, table.available(each)) for each in table.candidates
+            _Free(
+                each, table.rows[each].incarnation, table.available(each), table.rows[each].devices
+            )
+            for each in table.candidates
         ]
 
     def _plan_waiting(self) -> None:
@@ -342,8 +355,8 @@ class Coordinator:
             return
         self._free = free
         total: Counter[str] = Counter()
-        for _node, _incarnation, amounts in free:
-            total.update(+Counter(amounts))
+        for each in free:
+            total.update(+Counter(each.amounts))
         for queue in self._waiting.values():
             group = next(iter(queue.values()))
             may_fit = all(units <= total[name] for name, units in group.missing.items())
@@ -424,11 +437,16 @@ class Coordinator:
         record = group.record
         placed = {index: location.node for index, location in record.locations.items()}
         is_heuristic = record.strategy in (PACK, SPREAD) and len(record.bundles) > 1
-        new_plan = None
+        new_plan, budget = None, Budget()
         for _ in range(_SEEDS if is_heuristic and len(self.table.candidates) > 1 else 1):
             self._attempt += 1
             new_plan = plan(
-                record.bundles, record.strategy, self.table, placed=placed, seed=self._attempt
+                record.bundles,
+                record.strategy,
+                self.table,
+                placed=placed,
+                seed=self._attempt,
+                budget=budget,
             )
             if new_plan:
                 break

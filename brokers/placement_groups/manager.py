@@ -22,6 +22,7 @@ from ..processes.registry import Process
 from ..resources.load_table import LoadTable
 from ..resources.node_resources import read_request
 from ..resources.node_selection import why_unreachable
+from ..scheduling.bundle_affinity import PlacedBundle
 from . import coordinator, reservations, transactions
 from . import table as group_table
 from .coordinator_election import CoordinatorElection
@@ -93,6 +94,13 @@ class PlacementGroupManager:
         """Something has changed, so serve() must run at once."""
         self._next_tick_at = self._warn_at = 0.0
         self._waiting_s = _TICK_S
+        self._scheduler.bundle_affinity.bundles_of = self._placed_bundles
+
+    def _placed_bundles(self, group: bytes) -> dict[int, PlacedBundle]:
+        if (spec := self.table.specs.get(group)) is None:
+            return {}
+        requests, placed = spec.requests, self.table.placed(group)
+        return {at: PlacedBundle(node, requests[at].amounts) for at, node in placed.items()}
 
     def join(self, cluster: Cluster) -> None:
         """Enter cluster mode, before the node serves any request."""

@@ -129,21 +129,16 @@ class Reservations:
         for bundle in existing:
             if not bundle.committed:
                 self._release(bundle)
-        taken: list[Bundle] = []
-        for index, amounts in sorted(requested.items()):
-            grant = self.resources.acquire(amounts)
-            if grant is None:
-                break
-            taken.append(
-                Bundle(group, index, attempt, coordinator, grant, False, now + _INQUIRE_AFTER_S)
-            )
-        if len(taken) < len(requested):
-            for bundle in taken:
-                self.resources.release(bundle.grant)
+        indexes = sorted(requested)
+        grants = self.resources.acquire_all([requested[index] for index in indexes])
+        if grants is None:
             self._settle(group, attempt)
             self.commands.append(Prepared(group, attempt, False))
             return
-        self.bundles.update({(group, bundle.index): bundle for bundle in taken})
+        for index, grant in zip(indexes, grants, strict=True):
+            self.bundles[group, index] = Bundle(
+                group, index, attempt, coordinator, grant, False, now + _INQUIRE_AFTER_S
+            )
         self.commands.append(Prepared(group, attempt, True))
 
     def commit(self, group: bytes, attempt: int) -> None:

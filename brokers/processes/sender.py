@@ -6,6 +6,7 @@ that the kernel does not accept is sent when the socket becomes writable.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -36,13 +37,28 @@ class ProcessSender:
             return self._node.cluster.remote_workers.get(process_id)
         return process
 
-    def send(self, peer: bytes, message: Message, *, payloads: tuple[bytes, ...] = ()) -> None:
-        """Send to a process's transport, or to another node."""
+    def send(
+        self,
+        peer: bytes,
+        message: Message,
+        *,
+        payloads: tuple[bytes, ...] = (),
+        send_by: float = 0.0,
+    ) -> None:
+        """Send to a process's transport, or to another node.
+
+        A message for a remote worker may wait for others until `send_by`.
+        """
         header = encode(message)
         if self._node.cluster is not None and node_of(peer) != self._node.node_id:
-            self._node.cluster.to_process(peer, header, payloads)
+            self._node.cluster.to_process(peer, header, payloads, send_by)
         else:
-            self._peers.send(peer, header, payloads)
+            self.send_packed(peer, header, payloads)
+
+    def send_packed(self, process_id: ProcessId, header: bytes, payloads: Sequence[bytes]) -> None:
+        """Send a packed message to a local process's transport."""
+        self._flush_relayed()
+        self._peers.send(process_id, header, payloads)
 
     def notify(self, process_id: ProcessId, message: messages.Control) -> None:
         """Send on a process's control channel."""
@@ -78,7 +94,13 @@ class ProcessSender:
             reply = encode(messages.RpcReply(encode_exception(size_error, where="node"), None))
         self._queue(process.rpc_stream, reply)
 
+    def _flush_relayed(self) -> None:
+        """Keep the node's own message, such as a notice of a death, behind relayed results."""
+        if self._node.cluster is not None:
+            self._node.cluster.relays.flush_deliveries()
+
     def _queue(self, stream: Channel, packed: bytes) -> None:
+        self._flush_relayed()
         stream.queue(packed)
         if stream.outbound_bytes:  # The node's handler of the stream writes the rest.
             self._node.loop.modify(stream.fileno(), READABLE | WRITABLE)

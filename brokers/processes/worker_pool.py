@@ -16,13 +16,14 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from zray.host.descendants import subprocesses_of
 from zray.net.fds import FORK_RESERVE, WORKER_DESCRIPTORS, is_scarce
 from zray.net.poller import is_readable
 from zray.protocol import messages
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.codec import Decoder, encode, kinds_of
 from zray.protocol.ids import worker_id
-from zray.protocol.log_lines import split
+from zray.protocol.log_lines import LineBuffer, split
 from zray.store.lease_table import LeaseTable
 from zray.store.started_calls import StartedCalls
 
@@ -69,7 +70,7 @@ class WorkerProcess:
         self.env = env
         self.pid = 0
         self.pipes = pipes
-        self.buffers = {pipe: b"" for pipe in pipes}
+        self.buffers = {pipe: LineBuffer(_LINE_BYTES_MAX) for pipe in pipes}
         self.label = ""
         self.status: int | None = None
         self.killed = False
@@ -117,6 +118,9 @@ class WorkerPool:
         self._early_statuses: dict[int, int] = {}
         self.exited: deque[WorkerProcess] = deque()
         """The reaped workers that the node has not processed yet."""
+        self._has_devices = False
+        self._with_processes: set[bytes] = set()
+        """The workers that are alive or have a living descendant, if the node has devices."""
         self.zygote = zygote.process
         self.channel = zygote.channel
         self._started_calls = zygote.started_calls
@@ -143,6 +147,8 @@ class WorkerPool:
         process = worker_id(self.node, self._forked)
         worker = WorkerProcess(process, env, (out_read, err_read), self._started_calls.allocate())
         self.by_process[process] = worker
+        if self._has_devices:
+            self._with_processes.add(process)
         for descriptor in worker.pipes:
             os.set_blocking(descriptor, False)
             self._watch(descriptor, partial(self._read_output, worker, descriptor))
@@ -157,6 +163,11 @@ class WorkerPool:
     def start_template(self, variables: Mapping[str, str]) -> None:
         """Have the zygote import the modules of `preload` for workers with these variables."""
         self._notify(messages.StartTemplate(dict(variables)))
+
+    def set_device_variables(self, variables: dict[str, tuple[str, ...]]) -> None:
+        """Declare the node's devices before the first fork. This enables has_processes()."""
+        self._has_devices = True
+        self._notify(messages.SetDeviceVariables(variables))
 
     def stop_templates(self, job: str) -> None:
         self._notify(messages.StopTemplates(job))
@@ -213,11 +224,14 @@ class WorkerPool:
             self.ready = True
         elif isinstance(message, messages.Preloaded):
             self._on_preloaded(message.job, message.warning)
+        elif isinstance(message, messages.DescendantsExited):
+            self._with_processes.discard(message.process)
         elif isinstance(message, messages.Forked):
             process, pid = message.process, message.pid
             forgotten = (each for each in self._forgotten if each.process == process)
             worker = self.by_process.get(process) or next(forgotten, None)
             if worker is not None and pid < 0:
+                self._with_processes.discard(process)
                 worker.fork_error = os.strerror(-pid)
                 self.exited.append(worker)
             elif worker is not None:
@@ -248,7 +262,7 @@ class WorkerPool:
         if not data:
             self._close_pipe(worker, descriptor)
             return
-        self._emit_lines(worker, descriptor, data)
+        self._emit_lines(worker, descriptor, worker.buffers[descriptor].feed(data))
 
     def read_output(self) -> None:
         """Read what every worker has printed so far, partial lines included."""
@@ -264,33 +278,23 @@ class WorkerPool:
                 data = os.read(descriptor, _LINE_BYTES_MAX)
                 if not data:
                     break  # The poll will report the end of file.
-                self._emit_lines(worker, descriptor, data)
+                self._emit_lines(worker, descriptor, worker.buffers[descriptor].feed(data))
         except BlockingIOError:
             pass  # The pipe is empty.
-        rest = worker.buffers.get(descriptor)
-        if rest:
-            worker.buffers[descriptor] = b""
-            self._on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
+        self._emit_lines(worker, descriptor, worker.buffers[descriptor].flush())
 
-    def _emit_lines(self, worker: WorkerProcess, descriptor: int, data: bytes) -> None:
-        *lines, rest = (worker.buffers[descriptor] + data).split(b"\n")
-        if len(rest) > _LINE_BYTES_MAX:
-            lines.append(rest)
-            rest = b""
-        worker.buffers[descriptor] = rest
+    def _emit_lines(self, worker: WorkerProcess, descriptor: int, lines: list[str]) -> None:
         if lines:
             is_stderr = descriptor == worker.pipes[1]
-            texts = [line.decode(errors="replace") for line in lines]
             if is_stderr:
-                _name, worker.last_line = split(texts[-1])
-            self._on_lines(worker, is_stderr, texts)
+                _name, worker.last_line = split(lines[-1])
+            self._on_lines(worker, is_stderr, lines)
 
     def _close_pipe(self, worker: WorkerProcess, descriptor: int) -> None:
-        rest = worker.buffers.pop(descriptor, None)
-        if rest is None:
+        buffer = worker.buffers.pop(descriptor, None)
+        if buffer is None:
             return
-        if rest:
-            self._on_lines(worker, descriptor == worker.pipes[1], [rest.decode(errors="replace")])
+        self._emit_lines(worker, descriptor, buffer.flush())
         self._unwatch(descriptor)
         os.close(descriptor)
 
@@ -309,6 +313,18 @@ class WorkerPool:
         while not self.channel.flush():
             self._wait_writable()
         self.channel.queue(encode(messages.FenceWorker(process, slot)), descriptors)
+
+    def has_processes(self, process: bytes) -> bool:
+        """Return whether a worker or any of its descendants may still run."""
+        return process in self._with_processes
+
+    def has_subprocesses(self, process: bytes) -> bool:
+        """Return whether a living worker with devices has a running descendant."""
+        worker = self.by_process.get(process)
+        if worker is None or isinstance(self.zygote, NoProcess):
+            return False
+        pids = {each.pid for each in self.by_process.values()}
+        return bool(subprocesses_of(worker.pid, self.zygote.pid, pids))
 
     def is_stopped(self, process: bytes, pid: int = 0) -> bool:
         """Return whether /proc shows that a signal or a debugger has stopped a process.
@@ -398,16 +414,9 @@ class WorkerPool:
         return worker.status is not None
 
     def _drain_pipe(self, worker: WorkerProcess, descriptor: int) -> None:
-        if descriptor not in worker.buffers:
-            return
-        with contextlib.suppress(BlockingIOError):
-            # Read at most a full pipe, because the worker's child processes may keep printing.
-            for _ in range(_PIPE_READS_MAX):
-                data = os.read(descriptor, _LINE_BYTES_MAX)
-                if not data:
-                    break
-                self._emit_lines(worker, descriptor, data)
-        self._close_pipe(worker, descriptor)
+        if descriptor in worker.buffers:
+            self._read_available(worker, descriptor)
+            self._close_pipe(worker, descriptor)
 
     def close(self) -> bool:
         """End all workers and the zygote, and reap the zygote. Return whether all are known

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 from zray.net.unix_stream import Channel
+from zray.protocol.ids import NODE_VARIABLE
 from zray.store.started_calls import StartedCallsFile
 
 
@@ -27,7 +28,7 @@ class Zygote:
                 *("--fd", str(theirs.fileno()), "--dir", directory),
                 *("--begun-fd", str(self.started_calls.descriptor)),
             ],
-            env=environment,
+            env=environment | {NODE_VARIABLE: directory},
             pass_fds=(theirs.fileno(), self.started_calls.descriptor),
             stdin=subprocess.DEVNULL,
         )

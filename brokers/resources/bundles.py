@@ -5,9 +5,9 @@ bundle opens, requests of its group draw from the bundle alone. A request never 
 and never falls back to the node's pool.
 
 A request encodes its group in the names of its resources (see ``in_group``), so the load table and
-spillback need no knowledge of placement groups. A request without a bundle index gets the fitting
-bundle with the fewest resource types that it does not need. That keeps bundles with GPUs free for
-requests that need GPUs.
+spillback need no knowledge of placement groups. A request without a bundle index gets the smallest
+bundle that fits (best fit), which keeps large bundles and those with GPUs for the requests that
+need them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from msgspec import Struct
 
 from zray.errors import InternalError
-from zray.protocol.units import VISIBLE_DEVICES_VARIABLES
+from zray.protocol.accelerators import DEVICE_RESOURCES
 
 from .node_resources import Grant, ResourceSet
 
@@ -60,7 +60,7 @@ def group_of(amounts: Iterable[str]) -> bytes:
 
 def needs_devices(amounts: Iterable[str]) -> bool:
     """Return whether a request, inside a group or not, asks for GPUs or other devices."""
-    return any(name.partition(_SEPARATOR)[0] in VISIBLE_DEVICES_VARIABLES for name in amounts)
+    return any(name.partition(_SEPARATOR)[0] in DEVICE_RESOURCES for name in amounts)
 
 
 def outside_groups(amounts: Mapping[str, int]) -> dict[str, int]:
@@ -141,6 +141,17 @@ class ResourcePools(ResourceSet):
     def offered_total(self) -> dict[str, int]:
         """The total units of the node and of its open bundles."""
         return self._with_bundles(self.total, lambda account: account.total)
+
+    @property
+    def offered_devices(self) -> dict[str, tuple[int, ...]]:
+        """The free units of each device of the node, and of each group's open bundles."""
+        devices = super().offered_devices
+        for (group, _index), bundle in self._open.items():
+            if bundle.pool._device_kinds and not bundle.is_closing:
+                for kind, free in bundle.pool.offered_devices.items():
+                    name = kind + _suffix(group, -1)
+                    devices[name] = devices.get(name, ()) + free
+        return devices
 
     def _with_bundles(self, own: dict[str, int], amounts_of: _Amounts) -> dict[str, int]:
         if not self._open:
@@ -298,8 +309,29 @@ class ResourcePools(ResourceSet):
 def _best_fit(
     plain: Mapping[str, int], bundles: Mapping[tuple[bytes, int], _OpenBundle]
 ) -> tuple[bytes, int] | None:
-    """Return the first of the bundles with the fewest resource types that the request does not
-    need.
+    if len(bundles) <= 1:
+        return next(iter(bundles), None)
+    ranks = fit_ranks(plain, [bundle.pool.available for bundle in bundles.values()])
+    return list(bundles)[ranks.index(min(ranks))]
+
+
+def fit_ranks(
+    plain: Mapping[str, int], bundles: Sequence[Mapping[str, int]]
+) -> list[tuple[int, int, float]]:
+    """Rank the free amounts of the bundles that a request fits. The best fit has the lowest rank.
+
+    Devices count most, then the resource types that the request does not need, and then the sum of
+    all amounts, each as a share of its largest value.
     """
-    unused = {key: len(bundle.pool.total.keys() - plain) for key, bundle in bundles.items()}
-    return min(unused, key=unused.__getitem__, default=None)
+    largest: dict[str, int] = {}
+    for free in bundles:
+        for name, units in free.items():
+            largest[name] = max(units, largest.get(name, 1))
+    return [
+        (
+            sum(units for name, units in free.items() if name in DEVICE_RESOURCES),
+            len(free.keys() - plain),
+            sum(units / largest[name] for name, units in free.items() if name != _BUNDLE),
+        )
+        for free in bundles
+    ]

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from zray.errors import RemoteProtocolError
+from zray.protocol.device_packing import lacking_devices
 from zray.protocol.peer_messages import LoadReport, NodeState
 from zray.protocol.units import CPU, RESOURCE_UNITS
 from zray.protocol.version import PYTHON
@@ -49,6 +50,7 @@ class NodeLoad:
         store_bytes_max: the capacity of the object store.
         state: ALIVE, DRAINING or DEAD. Only an ALIVE node gets work.
         python: the minor version of the node's Python, such as "3.12".
+        devices: the free units of each single device, by resource name.
     """
 
     node: bytes
@@ -63,6 +65,7 @@ class NodeLoad:
     store_bytes_max: int = 0
     state: NodeState = ALIVE
     python: str = PYTHON
+    devices: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     slots: float = field(init=False, compare=False)
     """The number of one-CPU tasks that the node runs at once. A node without CPUs counts as 1."""
 
@@ -90,6 +93,7 @@ class NodeLoad:
             self.store_bytes_max,
             self.state,
             self.python,
+            dict(self.devices),
         )
 
 
@@ -315,7 +319,10 @@ class LoadTable:
 
     def fits_now(self, node: bytes, amounts: Mapping[str, int]) -> bool:
         """Return whether a node is believed to have these units free."""
-        free = self.rows[node].available
+        row = self.rows[node]
+        if row.devices and lacking_devices(row.devices, amounts):
+            return False
+        free = row.available
         sent = self._unreported.get(node)
         if sent is None or not sent.amounts:
             return _covers(free, amounts)
@@ -326,7 +333,7 @@ class LoadTable:
 
     def is_idle(self, node: bytes) -> bool:
         """Return whether all resources of a node are believed to be free."""
-        return self.fits_now(node, self.rows[node].total)
+        return _covers(self.available(node), self.rows[node].total)
 
     def fits_ever(self, node: bytes, amounts: Mapping[str, int]) -> bool:
         """Return whether a node has these units in total."""

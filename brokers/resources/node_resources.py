@@ -11,13 +11,16 @@ releases repay first.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from msgspec import Struct
 
 from zray.errors import InternalError, OptionError, RemoteProtocolError
-from zray.protocol.units import CPU, GPU, RESOURCE_UNITS, device_kind, is_amounts
+from zray.protocol.accelerators import device_kind
+from zray.protocol.device_packing import Budget, choices, pack
+from zray.protocol.units import CPU, GPU, RESOURCE_UNITS, is_amounts
 
 
 class Grant(Struct, frozen=True):
@@ -95,6 +98,23 @@ class ResourceSet:
         """The total units under every name that a request may use."""
         return self.total
 
+    @property
+    def devices(self) -> dict[str, int]:
+        """The free units of each device, by its name."""
+        return {device: max(0, free) for device, free in self._device_free.items()}
+
+    @property
+    def offered_devices(self) -> dict[str, tuple[int, ...]]:
+        """The free units of each device, by the resource name that a request uses."""
+        return {kind: tuple(self._free_devices(kind).values()) for kind in self._device_kinds}
+
+    def _free_devices(self, kind: str, spare: Mapping[str, int] | None = None) -> dict[str, int]:
+        return {
+            device: max(0, free + (spare.get(device, 0) if spare else 0))
+            for device, free in self._device_free.items()
+            if device_kind(device) == kind
+        }
+
     def infeasible(self, request: Mapping[str, int]) -> dict[str, tuple[int, int]]:
         """Return the amounts that this node could never supply, as {name: (requested, total)}.
 
@@ -123,6 +143,26 @@ class ResourceSet:
         for name, units in request.items():
             self._free[name] -= units
         return self._grant(request, self._choose_devices(request) or ())
+
+    def acquire_all(self, requests: Sequence[Mapping[str, int]]) -> list[Grant] | None:
+        """Take all requests or none. Fractions may fit together though not one after the other."""
+        total: Counter[str] = Counter()
+        for request in requests:
+            total.update(request)
+        if any(map(self.infeasible, requests)) or total - Counter(self._free):
+            return None
+        devices: list[tuple[str, ...]] = [()] * len(requests)
+        for kind in self._device_kinds:
+            sizes = {at: each[kind] for at, each in enumerate(requests) if each.get(kind)}
+            free = self._free_devices(kind)
+            names, packed = list(free), pack([*free.values()], [*sizes.values()], Budget())
+            if packed is None:
+                return None
+            for at, indexes in zip(sizes, packed, strict=True):
+                devices[at] += tuple(names[index] for index in indexes)
+        for name, units in total.items():
+            self._take(name, units)
+        return list(map(self._grant, requests, devices))
 
     def fits_overcommitted(self, request: Mapping[str, int], holders: Collection[Grant]) -> bool:
         """Return whether the request would fit if the resources of `holders` were free."""
@@ -251,9 +291,6 @@ class ResourceSet:
     ) -> tuple[str, ...] | None:
         """Return the devices for a request, or None if there are too few.
 
-        A fractional request goes to the fullest device that it fits (best fit), which keeps whole
-        devices free. A request for more than one unit gets whole devices.
-
         Args:
             spare: additional units of each device that count as free.
         """
@@ -262,22 +299,11 @@ class ResourceSet:
             units = request.get(kind, 0)
             if not units:
                 continue
-            free = {
-                device: units_free + (spare.get(device, 0) if spare else 0)
-                for device, units_free in self._device_free.items()
-                if device_kind(device) == kind
-            }
-            if units <= RESOURCE_UNITS:
-                fitting = [device for device, units_free in free.items() if units_free >= units]
-                if not fitting:
-                    return None
-                chosen += (min(fitting, key=free.__getitem__),)
-                continue
-            whole = [device for device, units_free in free.items() if units_free == RESOURCE_UNITS]
-            count = units // RESOURCE_UNITS
-            if count > len(whole) or (kind == GPU and _is_invalid_gpu_amount(units)):
+            free = self._free_devices(kind, spare)
+            names, indexes = list(free), next(choices([*free.values()], units), None)
+            if indexes is None or (kind == GPU and _is_invalid_gpu_amount(units)):
                 return None
-            chosen += tuple(whole[:count])
+            chosen += tuple(names[index] for index in indexes)
         return chosen
 
 

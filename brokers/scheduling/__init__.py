@@ -9,6 +9,7 @@ Files (P = pure state machine, S = does I/O):
     scheduler.py           P  the local scheduler: dispatches tasks and manages the worker pool
     types.py               P  scheduling keys, task ranges, worker state, and the commands
     queues.py              P  the task queues, one per scheduling key
+    pipelining.py          P  the window of tasks that each worker gets
     state.py               P  the workers, queues and resources that all parts share
     worker_requests.py     P  assigns whole workers to actors and to other nodes
     admission.py           P  admission control, and overcommit for recovery work
@@ -21,7 +22,8 @@ Files (P = pure state machine, S = does I/O):
     work_stealing.py       P  takes unstarted tasks away from stuck workers
     speculation.py         P  speculative execution of stragglers
     task_durations.py      P  measures task durations, to detect stragglers
-    exiting_workers.py     P  reserves the GPUs of an exiting worker until its process ends
+    bundle_affinity.py     P  steers an actor to the node of its smallest fitting bundle
+    exiting_workers.py     P  reserves a worker's devices until all its processes have ended
     slow_workers.py        P  backs off from slow workers
     worker_leases.py       P  leases workers to clients, which then send tasks directly
     spillback.py           P  spillback, requester side: obtains workers from other nodes

@@ -94,15 +94,16 @@ class AutoResources:
 
     def _key_of(self, task_class: TaskClass) -> SchedulingKey:
         where, env = task_class.where, task_class.scheduling_key.env
+        holder = task_class.scheduling_key.holder
         amounts = read_request(task_class.spec.resources)
         if where.group:  # The user has fixed the amounts of the bundles.
-            return SchedulingKey(where.amounts(amounts), env, where)
+            return SchedulingKey(where.amounts(amounts), env, where, holder=holder)
         name, auto_resources = task_class.name, task_class.auto_resources
         estimates = self._estimate(name, auto_resources, where, explicit=amounts, is_class=False)
         if estimates is None:
-            return SchedulingKey(amounts, env, where, throttle=TRIAL)
+            return SchedulingKey(amounts, env, where, throttle=TRIAL, holder=holder)
         _apply_estimates(amounts, estimates)
-        return SchedulingKey(amounts, env, where)
+        return SchedulingKey(amounts, env, where, holder=holder)
 
     def _estimate(
         self,
@@ -158,7 +159,12 @@ def _rekey(work: Range) -> None:
         work.one_at_a_time = work.retries == 0 and not work.task_class.runs_once
     throttle = old.throttle if old.throttle != TRIAL else new.throttle
     work.scheduling_key = SchedulingKey(
-        new.amounts, new.env, old.where, is_recovery=old.is_recovery, throttle=throttle
+        new.amounts,
+        new.env,
+        old.where,
+        is_recovery=old.is_recovery,
+        throttle=throttle,
+        holder=new.holder,
     )
 
 

@@ -129,7 +129,7 @@ class Feasibility:
             node != table.own
             and (not request.node or request.node == node)
             and now >= self.refused_until.get(node, 0.0)
-            and request.may_run_on(table, node)
             and table.fits_now(node, key.amounts)
+            and request.may_run_on(table, node)
             for node in table.candidates
         )

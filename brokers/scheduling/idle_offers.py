@@ -52,7 +52,7 @@ class IdleOffers:
     def is_idle(self) -> bool:
         """Whether this node has a free CPU that no local or remote work waits for."""
         state = self._state
-        return not state.has_demand and self._table.has_others() and state.resources.fits({CPU: 1})
+        return state.resources.fits({CPU: 1}) and self._table.has_others() and not state.has_demand
 
     def due_s(self, now: float) -> float:
         """Return the number of seconds until tick() is due."""

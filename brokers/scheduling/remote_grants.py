@@ -275,8 +275,15 @@ class RemoteGrants:
 
     @property
     def needs_tick(self) -> bool:
-        """Whether any remote request waits, or local tasks wait while workers are leased out."""
-        return bool(self.pending) or bool(self.leases and self._state.queues.task_count)
+        """Whether a lease may have to be revoked soon, for a remote request or a local task."""
+        if not self.leases:
+            return False
+        if self._state.queues.task_count:
+            return True
+        waiting = {each.requester for each in self.pending.values()}
+        return (
+            bool(waiting) and len(waiting | {each.requester for each in self.leases.values()}) > 1
+        )
 
     def tick(self, now: float) -> None:
         """Refuse expired requests, and revoke leases that waiting work needs."""
@@ -286,7 +293,9 @@ class RemoteGrants:
                 del self.pending[name]
                 self._state.cancel_request(name)
                 self._state.commands.append(GrantWorker(pending.requester, pending.number, None))
-        missing = self._missing_workers() if self.leases else None
+        has_local_requests = len(self._state.worker_requests) > len(self.pending)
+        is_contended = self.needs_tick or (has_local_requests and bool(self.leases))
+        missing = self._missing_workers() if is_contended else None
         if not missing:
             self._missing_since = now
             return

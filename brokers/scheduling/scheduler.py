@@ -11,9 +11,8 @@ and placement constraints). After every event, schedule() makes one pass:
 1. It serves worker requests, by which actors and other nodes get whole workers
    (worker_requests.py).
 2. It visits the queues round robin and splits a range off for an idle worker, or else for the least
-   busy worker of the same key. Tasks are pipelined: a worker gets about 5 ms of work, by the
-   measured duration of the function. Very short tasks stay together, because waking a second worker
-   costs more than it saves.
+   busy worker of the same key. Tasks are pipelined: a worker gets a window of work, by the measured
+   duration of the function and the round trip to its node (pipelining.py).
 3. If resources are free but no worker is idle, it forks workers.
 
 Five mechanisms correct these decisions:
@@ -39,7 +38,7 @@ to ``commands``, which brokers/handlers/commands.py carries out.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -47,8 +46,6 @@ from typing import TYPE_CHECKING, Any
 from zray.protocol import messages
 from zray.protocol.ids import is_external_process, node_of
 from zray.protocol.limits import (
-    WORKER_BACKLOG_TASKS_MAX,
-    WORKER_BACKLOG_US,
     WORKERS_MAX,
 )
 from zray.protocol.rows import Batch, Report
@@ -59,12 +56,14 @@ from ..resources.node_resources import ResourceSet
 from ..resources.node_selection import ANYWHERE, SPREAD, Locality
 from .admission import Admission
 from .auto_resources import AutoResources
+from .bundle_affinity import BundleAffinity
 from .exiting_workers import ExitingWorkers
 from .feasibility import Feasibility
 from .group_states import GroupStates
 from .idle_offers import IdleOffers
 from .load_failures import LoadRetries, avoid_nodes
 from .oom_policy import OomPolicy
+from .pipelining import Pipelining
 from .queues import missing_ranges
 from .remote_grants import RemoteGrants
 from .retries import TaskRetries
@@ -86,7 +85,7 @@ from .types import (
     WorkerRequest,
     WorkerState,
 )
-from .work_stealing import LONG_STUCK_S, WorkStealing
+from .work_stealing import WorkStealing
 from .worker_leases import WorkerLeases
 from .worker_requests import WorkerRequestQueue
 
@@ -110,7 +109,10 @@ class Scheduler:
         runs_work: bool = True,
         awaits_object: Callable[[bytes], bool] = lambda _process: False,
         awaits_memory: Callable[[bytes], bool] = lambda _process: False,
+        has_processes: Callable[[bytes], bool] = lambda _process: False,
+        has_subprocesses: Callable[[bytes], bool] = lambda _process: False,
         is_partitioned: Callable[[bytes], bool] = lambda _node: False,
+        round_trip_s: Callable[[bytes], float] = lambda _node: 0.0,
     ) -> None:
         self.pool_size = pool_size
         self.state = state = SchedulerState(resources, runs_work=runs_work)
@@ -128,6 +130,7 @@ class Scheduler:
         admission = Admission(state, awaits_object, awaits_memory)
         self.feasibility = Feasibility(state, node, labels or {}, admission)
         groups = GroupStates()
+        self.bundle_affinity = BundleAffinity(state, self.feasibility.table)
         self.leases = WorkerLeases(state)
         self.idle_offers = IdleOffers(state, self.feasibility.table)
         self.remote_grants = RemoteGrants(
@@ -166,14 +169,18 @@ class Scheduler:
             work_stealing=self.work_stealing,
             schedule=self.schedule,
             is_partitioned=is_partitioned,
+            round_trip_s=round_trip_s,
         )
-        self.exiting_workers = ExitingWorkers(resources)
+        self._pipelining = Pipelining(state, self.feasibility, self.spillback)
+        self.exiting_workers = ExitingWorkers(state, has_processes)
+        self._has_subprocesses = has_subprocesses
         self.retries = TaskRetries(self.commands, groups, partial(self.queue, front=True))
         self._load_retries = LoadRetries(state, self.feasibility, partial(self.queue, front=True))
         self.failed_starts = 0
         """The number of consecutive workers that died during startup. It sets the backoff for
         forks."""
         self.next_fork_at = 0.0
+        self._is_batching = self._is_pass_due = False
 
     # -- clients ---------------------------------------------------------------------------------
 
@@ -216,11 +223,9 @@ class Scheduler:
             work.nested = nested
             work.record = record + at if record >= 0 else -1
             if at in inputs:
-                work.scheduling_key = self.spillback.key_near_inputs(
-                    work, inputs[at], self.state.now
-                )
+                self.spillback.place_near_inputs(work, inputs[at], self.state.now)
             self._spread_and_queue(work)
-        self.schedule()
+        self._schedule_soon()
 
     def resubmit(self, work: Range) -> None:
         """Queue tasks for lineage reconstruction. Their original submitter may be dead."""
@@ -319,7 +324,6 @@ class Scheduler:
         worker = self.workers.pop(process, None)
         if worker is None:
             return None
-        self.exiting_workers.worker_died(process)
         self.remote_grants.worker_died(process, reason, lacks_memory=bool(worker.oom_reason))
         self.spillback.forget(process)
         if worker.state == STARTING:
@@ -330,17 +334,21 @@ class Scheduler:
         pool = self.idle.get(worker.env)
         if pool is not None and worker in pool:
             pool.remove(worker)
-        if worker.scheduling_key is not None:
-            self.running.get(worker.scheduling_key, {}).pop(process, None)
+        self.state.remove_running(worker)
         if worker.grant is not None:
-            self.resources.release(worker.grant)
-            worker.grant = None
+            self.exiting_workers.release(worker, is_exiting=True)
+        self.exiting_workers.release_ended()
         self.speculation.worker_died(worker)
         outstanding, worker.outstanding = list(worker.outstanding), deque()
         self.retries.worker_died(worker, outstanding, reason=reason, task_log=task_log)
         self._refill_pool()
         self.schedule()
         return worker
+
+    def release_devices(self) -> None:
+        """Hand on the devices of the dead workers whose descendants have all ended."""
+        if self.exiting_workers.release_ended():
+            self.schedule()
 
     def evict(self, grants: Collection[int], reason: str) -> list[bytes]:
         """Kill the workers that hold these grants. Return the nodes that had leased any of them."""
@@ -369,9 +377,10 @@ class Scheduler:
         if self.failed_starts and now >= self.next_fork_at:
             self._refill_pool()
             self.schedule()
+        self._end_lingering()
         released_cpus = self.feasibility.admission.tick()
         should_retry = (
-            self.exiting_workers.release_overdue(now)
+            self.exiting_workers.enforce_timeouts(now)
             or self.queues.has_recovery_work
             or self.auto_resources.has_trials
         )
@@ -436,6 +445,7 @@ class Scheduler:
             if request.where.group in self.queues.parked:
                 self.state.parked_requests[request.actor] = request
                 return
+            self.bundle_affinity.steer(request)
         self._request_queue.add(request)
 
     def group_pending(self, group: bytes) -> None:
@@ -461,8 +471,26 @@ class Scheduler:
 
     # -- dispatch --------------------------------------------------------------------------------
 
+    def begin_batch(self) -> None:
+        """Let the submissions and reports until end_batch() share one scheduling pass."""
+        self._is_batching = True
+
+    def end_batch(self) -> None:
+        self._is_batching = False
+        if self._is_pass_due:
+            self.schedule()
+
+    def _schedule_soon(self) -> None:
+        if self._is_batching:
+            self._is_pass_due = True
+        else:
+            self.schedule()
+
     def schedule(self) -> None:
         """Run a scheduling pass: dispatch everything that can be dispatched now."""
+        self._is_pass_due = False
+        if self.exiting_workers.held:
+            self._end_lingering()
         if self.worker_requests:
             self._request_queue.serve()
             if self.worker_requests and not self.feasibility.request_fits_here(
@@ -497,9 +525,14 @@ class Scheduler:
 
     def _pick_worker(self, key: SchedulingKey) -> WorkerState | None:
         """Return the worker for the next range: an idle worker, or else the least busy one."""
-        worker = self.state.take_idle(key.env) if self.feasibility.fits_here(key) else None
+        near = self.queues.by_key[key][0].near
+        if near and not key.throttle and (worker := self._pipelining.idle_near(key, near)):
+            return worker
+        worker = self._resume_lingering(key) if self.exiting_workers.held else None
+        if worker is None and self.feasibility.fits_here(key):
+            worker = self.state.take_idle(key.env)
         if worker is not None:
-            worker.grant = self.resources.acquire(key.amounts)
+            worker.grant = worker.grant or self.resources.acquire(key.amounts)
             if worker.grant is None:
                 worker.grant = self.feasibility.admission.acquire(
                     key.amounts, is_recovery=key.is_recovery
@@ -508,40 +541,26 @@ class Scheduler:
             worker.scheduling_key = key
             worker.backlog_us = 0.0
             self.queues.start_count += 1
-            self.running.setdefault(key, {})[worker.process] = worker
+            self.running.setdefault(key, OrderedDict())[worker.process] = worker
             return worker
         if (self.state.checks_memory or key.throttle) and not self.feasibility.memory_allows(key):
             return None  # Pipelining to a busy worker also starts a task.
-        others_wait = self._others_wait(key)
-        if others_wait and not self.spillback.remote_workers:
-            # A worker that is refilled before it is idle never frees resources for the others.
-            return None
-        stays_local = bool(self.spillback.remote_workers) and self.spillback.stays_local(
+        # A local worker that is refilled before it is idle never frees resources for the others.
+        local = not self._others_wait(key)
+        remote = bool(self.spillback.remote_workers) and not self.spillback.stays_local(
             key, self.state.now
         )
-        best = None
-        for worker in self.running.get(key, {}).values():
-            if worker.grantor is not None and stays_local:
-                continue
-            if (
-                worker.blocked
-                or worker.is_being_stolen_from
-                or worker.backlog_us > WORKER_BACKLOG_US / 2
-            ):
-                continue
-            if worker.retiring or worker.is_revoked or worker.blameless:
-                continue
-            if others_wait and (worker.outstanding or worker.grantor is None):
-                continue
-            if worker.outstanding and (
-                worker.gets_one_at_a_time(worker.outstanding[0])
-                or worker.gets_one_at_a_time(self.queues.by_key[key][0])
-                or self.state.now - worker.reported_at > LONG_STUCK_S
-            ):
-                continue
-            if best is None or worker.backlog_us < best.backlog_us:
-                best = worker
-        return best
+        return self._pipelining.pick(key, local=local, remote=remote) if local or remote else None
+
+    def _resume_lingering(self, key: SchedulingKey) -> WorkerState | None:
+        may_run = self.feasibility.may_run_here(key.where, key.amounts)
+        if may_run and self.feasibility.memory_allows(key):
+            return self.exiting_workers.resume(key)
+        return None
+
+    def _end_lingering(self) -> None:
+        for worker in self.exiting_workers.end_lingering():
+            self._retire(worker)
 
     def _others_wait(self, key: SchedulingKey) -> bool:
         return (
@@ -551,16 +570,15 @@ class Scheduler:
         )
 
     def _dispatch(self, worker: WorkerState, key: SchedulingKey, queue: deque[Range]) -> None:
-        work = queue[0]
+        if queue[0].near:
+            self._pipelining.promote_near(key, worker)
+        work, running = queue[0], self.running[key]
         task_class = work.task_class
-        estimate = task_class.estimate_us
-        capacity = int((WORKER_BACKLOG_US - worker.backlog_us) / estimate)
-        slots = len(self.running[key]) + self._more_slots(key)
-        share = -(-self.queues.counts[key] // max(1, slots))
-        share = max(share, task_class.min_dispatch_count(is_local=worker.grantor is None))
-        count = max(1, min(capacity, share, WORKER_BACKLOG_TASKS_MAX, work.high - work.low))
-        if worker.gets_one_at_a_time(work):
-            count = 1
+        count = 1
+        if work.high - work.low > 1 and not worker.gets_one_at_a_time(work):
+            slots = max(1, len(running) + self._more_slots(key))
+            others_wait = worker.grantor is None and self._others_wait(key)
+            count = self._pipelining.count(worker, work, slots=slots, others_wait=others_wait)
         if task_class.max_calls:
             count = self._within_max_calls(worker, task_class, count)
         if count < work.high - work.low:
@@ -570,10 +588,14 @@ class Scheduler:
             part = queue.popleft()
         part.one_at_a_time = work.one_at_a_time
         self.queues.dispatched(key, part)
+        send_by = self._pipelining.send_by(worker)
         if not worker.outstanding:
             worker.reported_at = self.state.now
+        if worker.outstanding or count > 1:
+            self.state.pipelined[worker.process] = worker
         worker.outstanding.append(part)
-        worker.backlog_us += count * estimate
+        worker.backlog_us += count * task_class.estimate_us
+        running.move_to_end(worker.process)
         known = task_class.key in worker.known_classes
         worker.known_classes.add(task_class.key)
         self.commands.append(
@@ -584,6 +606,7 @@ class Scheduler:
                 part.high,
                 not known,
                 worker.grant.gpu_ids if worker.grant else worker.gpu_ids,
+                send_by,
             )
         )
 
@@ -599,13 +622,11 @@ class Scheduler:
 
     def _more_slots(self, key: SchedulingKey) -> int:
         """Return how many more workers with this key the free resources allow, up to 8."""
-        if not self.feasibility.may_run_here(key.where, key.amounts):
-            return 0
         free = self.resources.offered
         slots = 8
         for name, units in key.amounts.items():
             slots = min(slots, free.get(name, 0) // units)
-        return slots
+        return slots if slots and self.feasibility.may_run_here(key.where, key.amounts) else 0
 
     def _provide_worker(self, key: SchedulingKey) -> None:
         """Get a worker for a key that has none: fork one if resources are free, or else revoke a
@@ -617,15 +638,16 @@ class Scheduler:
             self._fork(env, count - self.forking.get(env, 0))
         elif not key.where.group and self.feasibility.may_run_here(key.where, key.amounts):
             self.leases.revoke_for_queue()
+            self.work_stealing.shorten_other_pipelines(key)
 
     # -- reports from workers --------------------------------------------------------------------
 
-    def finished(self, process: bytes, reports: Iterable[Report], now: float) -> None:
-        """Handle FINISHED."""
+    def finished(self, process: bytes, reports: Iterable[Report], now: float) -> bool:
+        """Handle FINISHED. Return whether it has produced commands or may have freed resources."""
         self.state.now = now
         worker = self.workers.get(process)
         if worker is None:
-            return
+            return False
         worker.reported_at = now
         if len(self.queues.by_key) >= MANY_KEYS:
             self.state.drop_keys(lambda _key: True)
@@ -635,12 +657,23 @@ class Scheduler:
             )
             if task_class is not None and (report.usage or self.state.checks_memory):
                 self.auto_resources.task_finished(task_class, report.usage)
-        if not worker.outstanding:
-            self._worker_drained(worker)
-        self.schedule()
-        self._free_if_drained(worker)
-        if self.idle and not self.queues.task_count:
-            self.work_stealing.tick(now)
+        if worker.outstanding:
+            worker.backlog_us = sum(
+                (work.high - work.low) * work.task_class.estimate_us for work in worker.outstanding
+            )
+            if not self._pipelining.is_supplied(worker):
+                self._schedule_soon()
+        elif worker.grantor is not None:
+            worker.backlog_us = 0.0
+            self.spillback.worker_drained(worker)
+            if self.queues.task_count:
+                self._schedule_soon()
+        else:
+            self._after_return(worker)
+            if self.state.pipelined and not worker.outstanding:
+                self.work_stealing.tick(now)
+            return True
+        return bool(self.commands)
 
     def _record_progress(
         self, worker: WorkerState, client: bytes, first: int, low: int, high: int, busy_us: int
@@ -652,7 +685,6 @@ class Scheduler:
             return None
         count = high - low
         task_class = work.task_class
-        worker.backlog_us = max(0.0, worker.backlog_us - count * task_class.estimate_us)
         task_class.observe(busy_us / count, count)
         work.low = high
         if work.low >= work.high:
@@ -694,21 +726,27 @@ class Scheduler:
         if worker.grantor is not None:
             self.spillback.worker_drained(worker)
             return
-        if worker.scheduling_key is not None:
-            self.running.get(worker.scheduling_key, {}).pop(worker.process, None)
-        if worker.grant is not None:
-            self.exiting_workers.release(worker, self.state.now)
+        self.state.remove_running(worker)
         worker.blocked = False
+        if (grant := worker.grant) is not None:
+            if grant.gpu_ids and not worker.retiring and self._has_subprocesses(worker.process):
+                if worker.scheduling_key is not None:
+                    self.exiting_workers.linger(worker)
+                    return
+                worker.retiring = True  # Another node has returned the worker.
+            self.exiting_workers.release(worker, is_exiting=worker.retiring)
         if worker.retiring:
-            worker.state = IDLE  # The worker joins no idle pool, so it gets no more work.
-            worker.scheduling_key = None
-            worker.pooled = False
-            worker.blameless = True
-            self.commands.notify(worker.process, messages.Exit("max_calls"))
-            self._refill_pool()
-            return
-        if not (worker.is_revoked and self.slow_workers.suspend_if_slow(worker)):
+            self._retire(worker)
+        elif not (worker.is_revoked and self.slow_workers.suspend_if_slow(worker)):
             self.state.put_idle(worker)
+
+    def _retire(self, worker: WorkerState) -> None:
+        worker.state = IDLE  # The worker joins no idle pool, so it gets no more work.
+        worker.scheduling_key = None
+        worker.pooled = False
+        worker.blameless = worker.retiring = True
+        self.commands.notify(worker.process, messages.Exit("max_calls"))
+        self._refill_pool()
 
     def _worker_returned(self, process: bytes, *, spent: bool) -> None:
         """Take back an idle worker that was leased to another node."""
@@ -780,6 +818,8 @@ class Scheduler:
         if worker is None or worker.blocked:
             return
         worker.blocked = True
+        if worker.outstanding:
+            worker.outstanding[0].task_class.blocked_at = self.state.now
         self.durations.blocked(worker)
         self.feasibility.admission.worker_blocked(worker)
         self.work_stealing.worker_blocked(worker)

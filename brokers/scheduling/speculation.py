@@ -15,7 +15,7 @@ running time.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from copy import copy
 from typing import Any, Protocol
 
@@ -172,7 +172,7 @@ class Speculation:
         state = self._state
         if state.worker_requests or state.queues.task_count:
             return False
-        workers = state.running.get(key, {}).values()
+        workers = state.running.get(key, OrderedDict()).values()
         return (
             self._feasibility.fits_here(key)
             or any(not (worker.outstanding or worker.is_revoked) for worker in workers)

@@ -14,15 +14,17 @@ All knowledge of other nodes comes from the load table. See section 4.2.2 of the
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from msgspec import Struct
 
 from zray.protocol.limits import BATCH_TASKS
+from zray.protocol.link_streams import WINDOW_BYTES
 from zray.protocol.runtime_env import preload_of
 
-from ..processes.jobs import Environment, ends_with
+from ..processes.jobs import Environment, ends_with, job_of
 from ..resources.load_table import ALIVE, DRAINING, NodeLoad, estimate_wait_us
 from ..resources.node_selection import (
     DEFAULT,
@@ -62,6 +64,9 @@ _REFUSAL_BACKOFF_S = 0.02
 _IDLE_S, _IDLE_CONTENDED_S = 0.2, 0.005
 """An idle remote worker is returned after this time. The shorter time applies if any node has
 queued tasks."""
+_BEST_FIT_S = 2.0
+"""An actor waits this long for its smallest bundle, because a larger one may be another's only fit.
+"""
 _WORKER_START_S = 5.0
 """The time that a preferred node with room may take to start a worker, apart from `preload`."""
 _STARVED_S = 0.25
@@ -83,6 +88,11 @@ _STALLED_S = 0.01
 """A worker that has not reported for this long is running a long task."""
 _STREAM_S = 0.02
 """Batches that follow each other within this time form a stream."""
+_SEARCH_MIN_S, _SEARCH_MAX_S = 0.001, 0.05
+"""The bounds of the pause between two searches for workers. It grows while nothing changes."""
+_IN_FLIGHT_BYTES = 2 * WINDOW_BYTES
+"""The inline arguments in the windows of one node's workers. More would only wait for the link,
+and a link whose backlog overflows is ended."""
 _REQUESTS_MAX = 64
 """The limit on outstanding worker requests for one scheduling key."""
 
@@ -112,6 +122,7 @@ class Spillback:
     Args:
         work_stealing: steals tasks for an idle remote worker, and from a revoked one.
         schedule: runs a scheduling pass.
+        round_trip_s: returns the measured round trip to a node.
     """
 
     def __init__(
@@ -123,7 +134,12 @@ class Spillback:
         work_stealing: WorkStealing,
         schedule: Callable[[], None],
         is_partitioned: Callable[[bytes], bool],
+        round_trip_s: Callable[[bytes], float],
     ) -> None:
+        self.round_trip_s = round_trip_s
+        self._situation: object = None
+        """A summary of the demand and the supply that the last search saw."""
+        self._changed_at = self._searched_at = self._ticked_at = 0.0
         self._state = state
         self._feasibility = feasibility
         self._work_stealing = work_stealing
@@ -168,6 +184,7 @@ class Spillback:
             state.queues.task_count,
             int(min(1e12, self._wait_us(now))),
             state=ALIVE if state.accepts_work else DRAINING,
+            devices=state.resources.offered_devices,
         )
         self.table.update_own(row)
         return row
@@ -359,23 +376,34 @@ class Spillback:
         self._stream = task_class, now, before + count
         return before >= BATCH_TASKS
 
-    def key_near_inputs(self, work: Range, locality: Locality, now: float) -> SchedulingKey:
-        """Return the key for a range with large inputs: it prefers the best node by data
-        locality."""
+    def place_near_inputs(self, work: Range, locality: Locality, now: float) -> None:
+        """Let a range prefer the node with its inputs.
+
+        The range merely takes a worker there before others. It waits for that node, under a key of
+        its own, only if the inputs are large.
+        """
         key, table = work.scheduling_key, self.table
-        bound = bool(key.where.node) or key.where.strategy == SPREAD
-        cheap = locality.fetch_us(table.own) <= MOVE_COST_US
-        if bound or cheap or not table.has_others():
-            return key
+        if key.where.node or key.where.strategy == SPREAD or not table.has_others():
+            return
+        fetch_us = locality.fetch_us(table.own)
+        if fetch_us and locality.at:
+            work.near = max(sorted(locality.at), key=locality.at.__getitem__)
+        if fetch_us <= MOVE_COST_US:
+            return
+        is_minor = fetch_us < work.task_class.estimate_us / 2
+        if is_minor and any(
+            worker.grantor == work.near for worker in self._state.running.get(key, {}).values()
+        ):
+            return  # Another key would have to take these workers away from this one.
         self.load_report(now)
         self._spread_counter += 1
         request = key.where.request(key.amounts)
         node = choose(request, table, locality=locality, seed=self._spread_counter, now=now)
         if node is None:
-            return key
+            return
         table.record_sent(node, (work.high - work.low) * work.task_class.estimate_us, now)
         where = replace(key.where, node=node, soft=True, for_locality=True)
-        return key.with_constraints(where)
+        work.scheduling_key, work.near = key.with_constraints(where), b""
 
     # -- requesting workers ----------------------------------------------------------------------
 
@@ -386,6 +414,36 @@ class Spillback:
             bool(self._state.worker_requests) or bool(self._state.queues.task_count)
         )
 
+    def due_s(self, now: float) -> float:
+        """Return the number of seconds until poll() must run again for the queued work."""
+        return max(SPILL_AFTER_S, self._search_at() - now) if self.needs_tick else float("inf")
+
+    def _search_at(self) -> float:
+        unchanged_s = self._searched_at - self._changed_at
+        return self._searched_at + min(max(_SEARCH_MIN_S, unchanged_s / 4), _SEARCH_MAX_S)
+
+    def poll(self, now: float) -> None:
+        """Request and return workers if that is due. A busy node calls this very often."""
+        if now < self._searched_at + _SEARCH_MIN_S:
+            return
+        state = self._state
+        demand = {*state.queues.waiting_keys()}, len(state.worker_requests)
+        situation = demand, len(self.requests), self._next_request, len(self.remote_workers)
+        if situation != self._situation:
+            self._situation, self._changed_at = situation, now
+        if now >= self._search_at():
+            self._searched_at = now
+            self.request_workers(now)
+        if now >= self._ticked_at + _IDLE_CONTENDED_S:
+            self._ticked_at = now
+            self.tick(now)
+
+    def expects_workers(self, key: SchedulingKey) -> bool:
+        """Return whether another node is about to grant a worker for this key, or could."""
+        return any(
+            not each.is_waiting and each.demand.key == key for each in self.requests.values()
+        ) or self._feasibility.fits_on_other_node(key, self._state.now)
+
     def request_workers(self, now: float) -> None:
         """Request remote workers for the work that has waited too long or cannot run here."""
         if not self.table.has_others():
@@ -395,6 +453,8 @@ class Spillback:
             return
         self.load_report(now)
         self._return_unneeded(demands)
+        if len(demands) > 1:
+            self._share_between_jobs(demands, now)
         outstanding: dict[SchedulingKey, int] = {}
         requested_actors: set[bytes | None] = set()
         for request in self.requests.values():
@@ -447,6 +507,8 @@ class Spillback:
             since = self._waiting_since[worker_request.actor] = before.get(
                 worker_request.actor, now
             )
+            if now - since < _BEST_FIT_S and self._awaits_bundle(worker_request):
+                continue
             required = worker_request.where.without_preferences()
             if (
                 now - since > _STARVED_S
@@ -473,6 +535,13 @@ class Spillback:
             self._schedule()
         return demands
 
+    def _awaits_bundle(self, request: WorkerRequest) -> bool:
+        """Return whether the node of an actor's best-fitting bundle has yet to report it open."""
+        where = request.where
+        row = self.table.rows.get(where.node) if where.group else None
+        is_remote = row is not None and row.state == ALIVE and row.node != self.table.own
+        return is_remote and not self.table.fits_ever(where.node, request.needs)
+
     def _demand_of(self, request: WorkerRequest) -> _Demand | None:
         if self._feasibility.request_fits_here(request):
             return None
@@ -497,6 +566,8 @@ class Spillback:
         """Return whether the preferred node has room, and is only starting a worker."""
         if not preload_of(dict(env)) and (where.for_locality or waited_s > _WORKER_START_S):
             return False
+        if where.group and where.node and not where.for_locality and waited_s < _BEST_FIT_S:
+            return True
         if self._state.forking.get(env) and where.node == self.table.own:
             return True
         return any(
@@ -525,13 +596,59 @@ class Spillback:
             ):
                 self._return_worker(worker)
 
+    def _share_between_jobs(self, demands: list[_Demand], now: float) -> None:
+        """Move remote workers to the jobs that have fewest (max-min fairness).
+
+        A grantor cannot do that, because to it all jobs of this node are one requester.
+        """
+        workers = [each for each in self.remote_workers.values() if each.pooled]
+        held = Counter(job_of(each.env) for each in workers)
+        demands.sort(key=lambda each: (not each.key.is_recovery, held[job_of(each.key.env)]))
+        if any(each.is_revoked and not each.blocked for each in workers):
+            return
+        for demand in demands:
+            job = job_of(demand.key.env)
+            waited_s = now - self._waiting_since[demand.actor or demand.key]
+            if waited_s < _REFUSAL_BACKOFF_S or self.expects_workers(demand.key):
+                continue
+            # Jobs take turns on a worker that they cannot divide.
+            fair_max = held[job] + (1 if held[job] or waited_s < _STARVED_S else 0)
+            for worker in workers:
+                if held[job_of(worker.env)] > fair_max and self._would_make_room(worker, demand):
+                    self.on_revoke(worker.process)
+                    return
+
+    def _would_make_room(self, worker: WorkerState, demand: _Demand) -> bool:
+        node, key = worker.grantor or b"", worker.scheduling_key
+        if key is None or not worker.takes_tasks or node not in self.table.rows:
+            return False
+        free, where = self.table.rows[node].available, demand.key.where
+        lacking = {name for name, units in demand.placement.items() if units > free.get(name, 0)}
+        return (
+            bool(lacking)
+            and where.node in (b"", node)
+            and where.request(demand.placement).may_run_on(self.table, node)
+            and all(
+                demand.placement[name] <= free.get(name, 0) + key.amounts.get(name, 0)
+                for name in lacking
+            )
+        )
+
     def _send_requests(self, demand: _Demand, count: int, now: float) -> None:
         table = self.table
         request = demand.key.where.request(demand.placement)
         avoid = {node for node, until in self._feasibility.refused_until.items() if now < until}
         if demand.must_leave:
             avoid.add(table.own)
-        while count > 0:
+        avoid.update(
+            each.node
+            for each in self.requests.values()
+            if each.is_waiting
+            and each.node in table.rows
+            and each.demand.key.is_recovery == demand.key.is_recovery
+            and not table.fits_now(each.node, demand.placement)
+        )
+        while count > 0 and not avoid.issuperset(table.candidates):
             node = choose(
                 request,
                 table,
@@ -597,6 +714,7 @@ class Spillback:
         remote_worker.state = RUNNING
         remote_worker.grantor = node
         remote_worker.gpu_ids = gpu_ids
+        remote_worker.round_trip_us = self.round_trip_s(node) * 1e6
         state = self._state
         state.now = now
         state.workers[worker] = self.remote_workers[worker] = remote_worker
@@ -610,7 +728,9 @@ class Spillback:
             return
         remote_worker.scheduling_key = demand.key
         remote_worker.idle_since = now
-        state.running.setdefault(demand.key, {})[worker] = remote_worker
+        sharing = sum(each.pooled and each.grantor == node for each in self.remote_workers.values())
+        remote_worker.window_bytes = _IN_FLIGHT_BYTES / sharing
+        state.running.setdefault(demand.key, OrderedDict())[worker] = remote_worker
         if ends_with(remote_worker.env) in state.ended_jobs and not state.queues.task_count:
             self._return_worker(remote_worker)
         self._schedule()
@@ -633,6 +753,8 @@ class Spillback:
         worker.idle_since = self._state.now
         if worker.retiring or worker.is_revoked:
             self._return_worker(worker)
+        elif worker.scheduling_key is not None:
+            self._state.running[worker.scheduling_key].move_to_end(worker.process, last=False)
 
     def on_revoke(self, process: bytes, *, if_idle: bool = False) -> None:
         """Handle REVOKE_WORKER: return a worker after its current task, or with `if_idle` only if
@@ -671,6 +793,16 @@ class Spillback:
             if now - worker.idle_since > (_IDLE_CONTENDED_S if others_wait else _IDLE_S):
                 self._return_worker(worker)
 
+    def sweep(self, now: float) -> None:
+        """Update the workers' windows and the load table. Called a few times a second."""
+        self.table.expire_sent(now)
+        workers = [each for each in self.remote_workers.values() if each.pooled]
+        nodes = Counter(each.grantor or b"" for each in workers)
+        measured = {node: self.round_trip_s(node) for node in nodes}
+        for worker in workers:
+            worker.round_trip_us = measured[worker.grantor or b""] * 1e6
+            worker.window_bytes = _IN_FLIGHT_BYTES / nodes[worker.grantor or b""]
+
     def job_ended(self, job: str) -> None:
         """Return the remote workers of an ended job, each as soon as it is idle."""
         for worker in list(self.remote_workers.values()):
@@ -685,9 +817,8 @@ class Spillback:
         state = self._state
         self.forget(worker.process)
         del state.workers[worker.process]
-        if worker.scheduling_key is not None:
-            state.running.get(worker.scheduling_key, {}).pop(worker.process, None)
-            worker.scheduling_key = None
+        state.remove_running(worker)
+        worker.scheduling_key = None
         assert worker.grantor is not None
         # A worker with max_calls must exit, because its next user would count the calls from zero.
         spent = worker.retiring or bool(worker.calls)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
@@ -70,7 +70,11 @@ class SchedulerState:
         self.workers: dict[bytes, WorkerState] = {}
         """The local and the remote workers."""
         self.idle: dict[Environment, list[WorkerState]] = {}
-        self.running: dict[SchedulingKey, dict[bytes, WorkerState]] = {}
+        self.running: dict[SchedulingKey, OrderedDict[bytes, WorkerState]] = {}
+        """The workers of each key. The remote worker that became idle last comes first, so that
+        surplus ones stay idle and are returned."""
+        self.pipelined: dict[bytes, WorkerState] = {}
+        """The workers that may have tasks behind their current one. Work stealing prunes them."""
         self.forking: dict[Environment, int] = {}
         """The number of workers that are starting, by environment."""
         self.ended_jobs: set[str] = set()
@@ -97,6 +101,12 @@ class SchedulerState:
             self.forking[worker.env] = left
         else:
             self.forking.pop(worker.env, None)
+
+    def remove_running(self, worker: WorkerState) -> None:
+        """Remove a worker from the running workers of its key, if it is among them."""
+        key = worker.scheduling_key
+        if key is not None and (workers := self.running.get(key)):
+            workers.pop(worker.process, None)
 
     def put_idle(self, worker: WorkerState) -> None:
         """Put a worker into the idle pool of its environment."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from zray.protocol.arguments import calls_in, task_name
+from zray.protocol.arguments import calls_in, only_calls, task_name
 from zray.protocol.limits import (
     DIRECT_BACKLOG_BYTES_MAX,
     INLINE_BYTES_MAX,
@@ -24,6 +24,7 @@ from zray.protocol.limits import (
 from zray.protocol.specs import TaskSpec
 
 from ..processes.jobs import Environment
+from ..resources.bundles import needs_devices
 from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import ANYWHERE, NodeConstraints, read_where
 
@@ -41,6 +42,8 @@ the caller. They are dispatched in larger ranges, because waking a second worker
 than it saves."""
 _REMOTE_RUN_MIN_US = WORKER_BACKLOG_US / 2
 """The least work for a RUN to a remote worker, which costs all processes together 1 ms."""
+_UNUSED_BYTES_MAX, _UNUSED_BYTES_PER_TASK = 2048, 64
+"""A RUN carries this many bytes of other tasks' arguments, because removing them costs more."""
 STARTING, IDLE, RUNNING, LEASED = "STARTING", "IDLE", "RUNNING", "LEASED"
 TRIAL, ALONE = "TRIAL", "ALONE"
 """The throttles of a scheduling key: one task of the function at a time, or no other task on the
@@ -58,9 +61,11 @@ class SchedulingKey:
             overcommit the resources of blocked tasks, which may be waiting for it.
         throttle: TRIAL until the function's usage has been measured (auto_resources.py), ALONE
             after an OOM kill (oom_policy.py), and otherwise "".
+        holder: the id of a function that uses devices and keeps its worker, or b"". Another
+            function must not get those devices without a hand-over (exiting_workers.py).
     """
 
-    __slots__ = ("_hash", "_key", "amounts", "env", "is_recovery", "throttle", "where")
+    __slots__ = ("_hash", "_key", "amounts", "env", "holder", "is_recovery", "throttle", "where")
 
     def __init__(
         self,
@@ -70,28 +75,36 @@ class SchedulingKey:
         *,
         is_recovery: bool = False,
         throttle: str = "",
+        holder: bytes = b"",
     ) -> None:
         self.amounts = amounts
         self.env = env
         self.where = where
         self.is_recovery = is_recovery
         self.throttle = throttle
-        self._key = (tuple(sorted(amounts.items())), env, where, is_recovery, throttle)
+        self.holder = holder
+        self._key = (tuple(sorted(amounts.items())), env, where, is_recovery, throttle, holder)
         self._hash = hash(self._key)
 
     def with_constraints(self, where: NodeConstraints) -> SchedulingKey:
-        return SchedulingKey(
-            self.amounts, self.env, where, is_recovery=self.is_recovery, throttle=self.throttle
-        )
+        return self._variant(where, self.throttle, is_recovery=self.is_recovery)
 
     def for_recovery(self) -> SchedulingKey:
-        return SchedulingKey(
-            self.amounts, self.env, self.where, is_recovery=True, throttle=self.throttle
-        )
+        return self._variant(self.where, self.throttle, is_recovery=True)
 
     def isolated(self) -> SchedulingKey:
+        return self._variant(self.where, ALONE, is_recovery=self.is_recovery)
+
+    def _variant(
+        self, where: NodeConstraints, throttle: str, *, is_recovery: bool
+    ) -> SchedulingKey:
         return SchedulingKey(
-            self.amounts, self.env, self.where, is_recovery=self.is_recovery, throttle=ALONE
+            self.amounts,
+            self.env,
+            where,
+            is_recovery=is_recovery,
+            throttle=throttle,
+            holder=self.holder,
         )
 
     def __hash__(self) -> int:
@@ -108,7 +121,9 @@ class TaskClass:
     """A client's function with its options and its measured duration."""
 
     __slots__ = (
+        "_average_us",
         "auto_resources",
+        "blocked_at",
         "client",
         "estimate_us",
         "failed_nodes",
@@ -142,10 +157,14 @@ class TaskClass:
         """The resources that are sized automatically."""
         self.where = where = read_where(spec.where)
         amounts = where.amounts(read_request(spec.resources))
-        self.scheduling_key = SchedulingKey(amounts, tuple(sorted(spec.env_vars.items())), where)
+        holder = spec.function_id if spec.max_calls != 1 and needs_devices(amounts) else b""
+        env = tuple(sorted(spec.env_vars.items()))
+        self.scheduling_key = SchedulingKey(amounts, env, where, holder=holder)
         self.failed_nodes: frozenset[bytes] = frozenset()
         """The nodes that could not load the function (load_failures.py)."""
-        self.estimate_us = float(TASK_ESTIMATE_US)
+        self.blocked_at = float("-inf")
+        """The last time that one of its tasks blocked."""
+        self.estimate_us = self._average_us = float(TASK_ESTIMATE_US)
         self.is_measured = False
         """The estimate is based on a measurement."""
         self.min_us = float("inf")
@@ -170,7 +189,9 @@ class TaskClass:
         self.is_measured = True
         self.min_us = min(mean_us, self.min_us * 1.05)
         weight = min(0.5, 0.1 * count)
-        self.estimate_us = max(0.2, self.estimate_us + weight * (mean_us - self.estimate_us))
+        self._average_us += weight * (mean_us - self._average_us)
+        # The moving average starts far below the duration of a long task.
+        self.estimate_us = max(0.2, self._average_us, self.min_us)
 
 
 class Range:
@@ -183,8 +204,10 @@ class Range:
         "high",
         "low",
         "mode",
+        "near",
         "nested",
         "one_at_a_time",
+        "passed",
         "payload",
         "record",
         "retries",
@@ -226,6 +249,10 @@ class Range:
         """The position of the batch in its job's lineage log, or -1."""
         self.nested = False
         """A task submitted the batch, and may block its worker until these tasks have run."""
+        self.near = b""
+        """The node with most of the tasks' inputs, whose workers they prefer, or b""."""
+        self.passed = 0
+        """How often another range has passed this one for the sake of locality."""
 
     @property
     def is_reconstruction(self) -> bool:
@@ -242,6 +269,14 @@ class Range:
             return [(name, items)]
         calls = calls_in(self.payload)
         return [(task_name(calls, item) or name, [item]) for item in items]
+
+    def arguments_of(self, low: int, high: int) -> bytes:
+        """Return the payload for a RUN of these items, without the long arguments of the others."""
+        unused_bytes = len(self.payload) * (self.count - high + low) // self.count
+        is_map = self.mode & 1  # Its items are pickled together.
+        if is_map or unused_bytes < max(_UNUSED_BYTES_MAX, _UNUSED_BYTES_PER_TASK * self.count):
+            return self.payload
+        return only_calls(self.payload, low, high)
 
     def head(self, high: int) -> Range:
         """Return [self.low, high) as a new range."""
@@ -268,6 +303,7 @@ class Range:
         part.record = self.record
         part.submitted_at = self.submitted_at
         part.nested = self.nested
+        part.near = self.near
         return part
 
     def contains(self, client: bytes, first: int, item: int) -> bool:
@@ -368,10 +404,12 @@ class WorkerState:
         "process",
         "reported_at",
         "retiring",
+        "round_trip_us",
         "scheduling_key",
         "state",
         "steal_requested_at",
         "superseded",
+        "window_bytes",
     )
 
     def __init__(self, process: bytes, env: Environment) -> None:
@@ -418,6 +456,26 @@ class WorkerState:
         """The sequence number of the worker's lease, used to find the oldest lease."""
         self.reported_at = 0.0
         self.idle_since = 0.0
+        self.round_trip_us = 0.0
+        """The measured round trip to a remote worker's node."""
+        self.window_bytes = float("inf")
+        """A remote worker's share of the arguments that may be in flight to its node."""
+
+    @property
+    def takes_tasks(self) -> bool:
+        """Whether a running worker may be given further tasks."""
+        return not (
+            self.blocked
+            or self.is_being_stolen_from
+            or self.retiring
+            or self.is_revoked
+            or self.blameless
+        )
+
+    def overdue_s(self, now: float) -> float:
+        """Return how late a busy worker's next report is. It is negative until that is due."""
+        task_us = min(self.outstanding[0].task_class.estimate_us, self.backlog_us)
+        return now - self.reported_at - (task_us + self.round_trip_us) / 1e6
 
     def record_finished(self, work: Range, low: int, high: int) -> None:
         """Record that the worker has run these items and sent their results."""
@@ -494,6 +552,8 @@ class Run(Struct):
     high: int
     introduce: bool
     gpu_ids: tuple[str, ...]
+    send_by: float = 0.0
+    """The time until which the message may wait for others to the same node."""
 
 
 class SampleCpuTime(Struct):

@@ -11,18 +11,24 @@ from __future__ import annotations
 from collections import deque
 
 from zray.protocol import messages
-from zray.protocol.limits import STEAL_TIMEOUT_S, WORKER_BACKLOG_US
+from zray.protocol.limits import (
+    REFILL_US_MAX,
+    STEAL_TIMEOUT_S,
+    WORKER_BACKLOG_US,
+)
 
 from .feasibility import Feasibility
 from .state import SchedulerState
 from .types import LEASED, ProbeWorker, Range, SchedulingKey, Withdrawn, WorkerState
 
 _STUCK_S = 0.005
-"""A worker that has not reported for this long is in a task that takes longer than estimated."""
+"""A worker whose report is overdue by this time is in a task that takes longer than estimated."""
 _REMOTE_STUCK_S = 2 * _STUCK_S
 """The same limit for a remote worker, whose reports are coalesced and pass through two nodes."""
 LONG_STUCK_S = 4 * _STUCK_S
 """After this long the worker gets no new tasks, and its tasks may be stolen for other nodes."""
+_ABANDONED_S = REFILL_US_MAX / 1e6
+"""After this long its tasks return to the queue even if no other worker is idle."""
 _BACKOFF_MAX_S = 1.0
 """The longest backoff after an attempt to steal that found no task."""
 
@@ -37,48 +43,80 @@ class WorkStealing:
     @property
     def needs_tick(self) -> bool:
         """Whether any worker has tasks queued behind its current one."""
-        return any(
-            len(worker.outstanding) > 1
-            or (worker.outstanding and worker.outstanding[0].high - worker.outstanding[0].low > 1)
-            for worker in self._state.workers.values()
-            if worker.pooled
-        )
+        pipelined = self._state.pipelined
+        while pipelined:
+            worker = next(reversed(pipelined.values()))
+            if _has_unstarted(worker):
+                return True
+            del pipelined[worker.process]
+        return False
 
     def tick(self, now: float) -> None:
         """Steal tasks from stuck or overloaded workers if other resources are free to run them."""
         state = self._state
-        for key, workers in state.running.items():
-            queue_is_empty = not state.queues.counts.get(key)
-            spare = queue_is_empty and (
-                self._feasibility.fits_here(key)
-                or any(_is_idle_remote(worker) for worker in workers.values())
-            )
-            for worker in workers.values():
-                waiting = _unstarted_count(worker)
-                if waiting < 1:
-                    continue
-                if worker.is_being_stolen_from:
-                    self._probe_if_unresponsive(worker, now)
-                    continue
-                if _is_backing_off(worker, now):
-                    continue
-                if worker.blocked:
-                    # These tasks had not reached the worker when it was last asked. It may be
-                    # blocked on one of them, and then no other event would free them.
-                    self.steal(worker, None)
-                    continue
-                stuck = now - worker.reported_at > (
-                    _STUCK_S if worker.grantor is None else _REMOTE_STUCK_S
-                )
-                if spare and (stuck or worker.backlog_us > WORKER_BACKLOG_US):
-                    self.steal(worker, None if stuck else waiting // 2)
-                elif queue_is_empty and self._others_could_help(key, worker, now):
-                    self.steal(worker, None)
+        has_spare: dict[SchedulingKey, bool] = {}
+        overloaded: dict[SchedulingKey, list[WorkerState]] = {}
+        for worker in list(state.pipelined.values()):
+            key = worker.scheduling_key
+            if key is None or not _has_unstarted(worker):
+                del state.pipelined[worker.process]
+                continue
+            if worker.is_being_stolen_from:
+                self._probe_if_unresponsive(worker, now)
+                continue
+            overdue_s = worker.overdue_s(now)
+            # A blocked worker's tasks had not reached it when it was last asked. It may be blocked
+            # on one of them, and then no other event would free them.
+            must_steal = worker.blocked or overdue_s > _ABANDONED_S
+            if (state.queues.counts.get(key) and not must_steal) or _is_backing_off(worker, now):
+                continue
+            if key not in has_spare:
+                has_spare[key] = self._spare_count(key, now) > 0
+            is_stuck = overdue_s > (_STUCK_S if worker.grantor is None else _REMOTE_STUCK_S)
+            gain_us = _gain_us(worker, now)
+            is_long = max(overdue_s, gain_us / 1e6) > LONG_STUCK_S
+            if (
+                must_steal
+                or (is_stuck and has_spare[key])
+                or (is_long and self._others_could_help(key, now))
+            ):
+                self.steal(worker, None)
+            elif has_spare[key] and gain_us > WORKER_BACKLOG_US:
+                overloaded.setdefault(key, []).append(worker)
+        for key, workers in overloaded.items():
+            self._steal_halves(key, workers, now)
 
-    def _others_could_help(self, key: SchedulingKey, worker: WorkerState, now: float) -> bool:
-        return now - worker.reported_at > LONG_STUCK_S and (
-            self._feasibility.fits_on_other_node(key, now) or self._lease_could_end(key)
-        )
+    def _steal_halves(self, key: SchedulingKey, workers: list[WorkerState], now: float) -> None:
+        """Take half of the longest backlogs, from one victim for each idle worker."""
+        asked = sum(each.is_being_stolen_from for each in self._state.running[key].values())
+        # A caller often answers a result with the next task, which needs no stealing.
+        spare = self._spare_count(key, now - _STUCK_S)
+        workers.sort(key=lambda worker: -_gain_us(worker, now))
+        for worker in workers[: max(0, spare - asked)]:
+            self.steal(worker, max(1, _unstarted_count(worker) // 2))
+
+    def _spare_count(self, key: SchedulingKey, since: float) -> int:
+        """Count the remote workers idle since a time. Free local resources count as one."""
+        workers = self._state.running[key].values()
+        idle = [each for each in workers if each.idle_since <= since and _is_idle_remote(each)]
+        return len(idle) + self._feasibility.fits_here(key)
+
+    def shorten_other_pipelines(self, key: SchedulingKey) -> None:
+        """Empty the wide windows of local workers, because tasks with another key wait for them."""
+        now = self._state.now
+        for worker in self._state.pipelined.values():
+            if (
+                worker.grantor is None
+                and worker.scheduling_key != key
+                and not worker.is_being_stolen_from
+                and _has_unstarted(worker)
+                and _gain_us(worker, now) > 2 * WORKER_BACKLOG_US
+                and not _is_backing_off(worker, now)
+            ):
+                self.steal(worker, None)
+
+    def _others_could_help(self, key: SchedulingKey, now: float) -> bool:
+        return self._feasibility.fits_on_other_node(key, now) or self._lease_could_end(key)
 
     def _lease_could_end(self, key: SchedulingKey) -> bool:
         """Return whether a leased worker could be revoked to run tasks with this key."""
@@ -104,7 +142,7 @@ class WorkStealing:
 
     def steal_rest(self, worker: WorkerState) -> None:
         """Ask a worker to give up all tasks behind its current one, if it has any."""
-        if _unstarted_count(worker) >= 1:
+        if _has_unstarted(worker):
             self.steal(worker, None)
 
     def worker_blocked(self, worker: WorkerState) -> None:
@@ -180,6 +218,17 @@ class WorkStealing:
             worker.calls[task_class.key] -= high - low
             worker.retiring = False
         return stolen
+
+
+def _has_unstarted(worker: WorkerState) -> bool:
+    ranges = worker.outstanding
+    return len(ranges) > 1 or (bool(ranges) and ranges[0].high - ranges[0].low > 1)
+
+
+def _gain_us(worker: WorkerState, now: float) -> float:
+    """Return how much sooner a worker's last task would start if an idle worker stole it."""
+    before_us = worker.backlog_us - worker.outstanding[-1].task_class.estimate_us
+    return before_us - (now - worker.reported_at) * 1e6 - 2 * worker.round_trip_us
 
 
 def _unstarted_count(worker: WorkerState) -> int:

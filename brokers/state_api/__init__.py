@@ -13,6 +13,7 @@ Files (P = pure state machine, S = does I/O):
     filters.py           P  The filters, limit and columns of a query.
     state_rows.py        S  Builds the rows of the state API's tables.
     task_rows.py         S  Builds the rows for tasks and events.
+    device_rows.py       S  The devices of the nodes, and their holders.
     shard_rows.py        S  The shards of KeyedActors, with their keys and timers.
     actor_activity.py    S  The calls, timers and output of one actor.
     gcs_rows.py          S  Reads the rows that only the GCS has.

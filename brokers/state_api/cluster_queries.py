@@ -24,7 +24,7 @@ from zray.protocol.packing import packb
 from zray.protocol.roles import Role
 
 from ..processes.futures import gather
-from . import gcs_rows, node_status, state_rows
+from . import device_rows, gcs_rows, node_status, state_rows
 from .filters import StateQuery, parse_query
 from .gcs_rows import read_detached_jobs
 from .incremental import Steps, in_steps
@@ -307,6 +307,7 @@ async def _cluster_status(node: Node, _arguments: dict[str, Any]) -> Any:
         *_problems(node, statuses),
     ]
     return {
+        "devices": device_rows.merge(status.pop("devices") for status in statuses.values()),
         "status_of": {source.hex(): status for source, status in statuses.items()},
         "nodes": list(nodes.values()),
         "missing": _missing(result),

@@ -6,7 +6,6 @@ requests that are infeasible on every node. It does not report work that another
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
@@ -14,8 +13,9 @@ from msgspec import Struct
 
 from zray.protocol import peer_messages
 from zray.protocol.autoscaling import Shape
+from zray.protocol.device_packing import Budget, pack
 from zray.protocol.ids import node_of, object_id
-from zray.protocol.units import RESOURCE_UNITS
+from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..processes.jobs import job_of
 from ..processes.loop import SWEEP_S
@@ -35,6 +35,8 @@ class _QueuedWork(Struct, frozen=True, eq=False):
     work_id: bytes
     where: NodeConstraints = ANYWHERE
     count: int = 1
+    bundles: tuple[Mapping[str, int], ...] = ()
+    """The unplaced bundles of a placement group. `needs` is their sum, which may span nodes."""
 
     @property
     def key(self) -> Hashable:
@@ -81,6 +83,14 @@ class DeadlockMonitor:
             for worker_id, worker in node.scheduler.workers.items()
             if worker.grant is not None
         ]
+        holders += [
+            deadlock.ResourceHolder(
+                {name: units for name, units in held.grant.amounts.items() if name != CPU},
+                is_actor=False,
+                is_blocked=False,
+            )
+            for held in node.scheduler.exiting_workers.held.values()
+        ]
         return deadlock.eventually_free(node.resources.offered, holders)
 
     def _lacking(self, wait: _QueuedWork, available: Mapping[str, int]) -> list[str] | None:
@@ -90,11 +100,22 @@ class DeadlockMonitor:
         if node.autoscaler.is_adding_node([shape], node.loop.now):
             return None
         table = node.scheduler.spillback.table
-        if not wait.where.group and why_infeasible(wait.where.request(needs), table):
+        is_in_group = wait.where.group or wait.bundles
+        if not is_in_group and why_infeasible(wait.where.request(needs), table):
             return []
         if table.has_others():
             return None  # Only the other nodes know when their resources will be free.
-        return deadlock.lacking(needs, available) or None
+        return deadlock.lacking(needs, available) or self._fragmented(wait, available) or None
+
+    def _fragmented(self, wait: _QueuedWork, available: Mapping[str, int]) -> list[str]:
+        """Return the resources whose free units are split over devices, and will stay so."""
+        resources, requests = self._node.resources, wait.bundles or (dict(wait.needs),)
+        return [
+            name
+            for name, free in resources.offered_devices.items()
+            if available.get(name) == sum(free)
+            and pack(free, [each[name] for each in requests if each.get(name)], Budget()) is None
+        ]
 
     # -- queued work -----------------------------------------------------------------------------
 
@@ -137,13 +158,13 @@ class DeadlockMonitor:
         for job in groups.table.waiting:
             for spec, problem, others in groups.waiting(job):
                 placed = groups.table.placed(spec.group)
-                needs: Counter[str] = Counter()
-                for index, (amounts, _labels) in enumerate(spec.bundles):
-                    needs.update({} if index in placed else amounts)
+                unplaced = (each for at, each in enumerate(spec.bundles) if at not in placed)
+                bundles = tuple(amounts for amounts, _labels in unplaced)
+                needs = Shape.sum_of(bundles).amounts
                 if not problem:
                     name = f"placement group {spec.name or spec.group.hex()}"
                     yield _QueuedWork(
-                        job.hex(), name, tuple(sorted(needs.items())), b"", count=others + 1
+                        job.hex(), name, needs, b"", count=others + 1, bundles=bundles
                     )
 
     def _actors_hold(self, names: list[str]) -> bool:
@@ -176,7 +197,11 @@ class DeadlockMonitor:
     def _warn(self, wait: _QueuedWork, short: list[str]) -> None:
         node = self._node
         more = f" and {wait.count - 1} more like it" if wait.count > 1 else ""
-        reason, _next_steps = pending_reasons.lacking(node, dict(wait.needs), wait.where)
+        if wait.bundles:
+            reason, _next_steps = pending_reasons.local_shortage(node, dict(wait.needs))
+            reason += node.autoscaler.explain([*map(Shape.of, wait.bundles)], node.loop.now)
+        else:
+            reason, _next_steps = pending_reasons.lacking(node, dict(wait.needs), wait.where)
         if short:
             needed = " and ".join(
                 f"{units / RESOURCE_UNITS:g} {name}" for name, units in wait.needs if name in short

@@ -43,6 +43,7 @@ async def report(node: Node, arguments: dict[str, Any]) -> list[Any]:
         demands=[*_actors(node), *groups],
         needed_nodes=sorted(set(_needed_nodes(node))),
         observers=[key for key, each in node.processes.by_id.items() if each.role == "observer"],
+        devices=node.resources.offered_devices,
     )
     return [row]
 
@@ -94,8 +95,7 @@ def _mean_s(ranges: list[Range]) -> float:
     total_us, count = 0.0, 0
     for work in ranges:
         if (measured := work.task_class).is_measured:
-            # The moving average starts far below the duration of a long task.
-            total_us += (work.high - work.low) * max(measured.estimate_us, measured.min_us)
+            total_us += (work.high - work.low) * measured.estimate_us
             count += work.high - work.low
     return total_us / max(count, 1) / 1e6
 
@@ -121,8 +121,8 @@ def _groups(node: Node) -> Iterator[Demand]:
         bundles = [each for index, each in enumerate(spec.requests) if index not in placed]
         shapes = tuple(Shape.of(each.amounts, each.rules) for each in bundles)
         if spec.strategy == STRICT_PACK:
-            amounts = sum((Counter(each.amounts) for each in bundles), Counter[str]())
-            shapes = (Shape.of(amounts, (rule for each in bundles for rule in each.rules)),)
+            amounts = [each.amounts for each in bundles]
+            shapes = (Shape.sum_of(amounts, (rule for each in bundles for rule in each.rules)),)
         spread_from = tuple(placed.values()) if spec.strategy == STRICT_SPREAD else None
         if shapes:
             yield Demand(shapes, len(alike), spread_from)

@@ -255,10 +255,15 @@ def _sent(node: Node, object_id: bytes, about: Mapping[str, Any]) -> Row:
     behind = f", behind {_count(ahead, 'call')} of the same process" if ahead else ""
     process = node.processes.by_id.get(worker)
     kind = "worker" if process is None or process.role == "worker" else "program"
+    text = f"sent to {kind} {worker.hex()}, where its actor lives{behind}"
+    actor = node.actor_manager.actors.get(about["actor"])
+    if actor is not None and actor.state == STARTING:
+        start = "recovery" if actor.is_journaled and actor.incarnation else "__init__"
+        text = f"waits for its actor's {start} at {kind} {worker.hex()}{behind}"
     return row(
         "call",
         "SUBMITTED_TO_WORKER",
-        f"sent to {kind} {worker.hex()}, where its actor lives{behind}",
+        text,
         name=about.get("name", ""),
         next=[_next_step(worker, object_id)],
     )
@@ -409,7 +414,7 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
         idle = "it is idle: the work that was sent to it has not arrived or has finished"
         return row("worker", "IDLE", f"pid {pid}: {text or idle}", pid=pid)
     awaited = [each for run in relevant for each in run.get("waits_for", [])] or (
-        state.get("awaited", []) if any(run["since_s"] is None for run in relevant) else []
+        state.get("awaited", []) if any(run["task"] == run["actor"] for run in relevant) else []
     )
     first = relevant[0]
     runs_text = "; ".join(_run_text(run) for run in relevant[:_RUNS_SHOWN_MAX])

@@ -17,6 +17,7 @@ from zray.protocol.units import RESOURCE_UNITS
 
 from ..actor_manager.death_notices import describe_actor
 from ..resources.node_selection import why_infeasible, why_unreachable
+from ..scheduling.exiting_workers import EXIT_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -70,13 +71,21 @@ def _work(node: Node) -> Iterator[str]:
     counts = scheduler.statistics()
     # Waiting is no problem while the autoscaler adds nodes.
     is_stuck = not any(each.is_growing for each in node.autoscaler.types(node.loop.now))
-    if is_stuck and counts["queued_tasks"] and not counts["running_tasks"]:
+    makes_progress = counts["running_tasks"] or scheduler.exiting_workers.held
+    if is_stuck and counts["queued_tasks"] and not makes_progress:
         yield (
             f"{counts['queued_tasks']} tasks wait and none runs: actors or leases hold the"
             " resources they ask for"
         )
     if is_stuck:
         yield from _infeasible(node)
+    for worker_id, held in scheduler.exiting_workers.held.items():
+        if (waited_s := node.loop.now - held.since) > 2 * EXIT_TIMEOUT_S:
+            yield (
+                f"device {', '.join(held.grant.gpu_ids)} has waited {waited_s:.0f} s for the"
+                f" processes of worker {worker_id.hex()}, which SIGKILL does not end: check the"
+                " device's driver, and processes of other users"
+            )
     stopped = scheduler.oom_policy.kill_counts
     if stopped:
         names = ", ".join(f"{count} × {name}" for name, count in stopped.most_common(4))

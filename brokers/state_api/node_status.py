@@ -21,6 +21,7 @@ from ..processes.jobs import job_of
 from ..resources.bundles import outside_groups
 from ..resources.load_table import DEAD, NodeLoad
 from ..scheduling.types import Range
+from . import device_rows
 from .health import problems
 from .incremental import Steps, in_steps
 from .journal_backup import list_journals
@@ -67,6 +68,7 @@ def _status(node: Node, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
             "total": amounts(node.resources.total),
             "available": amounts(node.resources.available),
         },
+        "devices": device_rows.report(node),
         "scheduler": node.scheduler.statistics(),
         "actor_counts": actors,
         "object_counts": objects,
@@ -265,7 +267,11 @@ def _lost_nodes(node: Node) -> list[dict[str, Any]]:
 
 def _address_columns(address: str) -> dict[str, Any]:
     host, _colon, port = address.removeprefix("tcp://").rpartition(":")
-    return {"NodeManagerAddress": host.strip("[]"), "NodeManagerPort": int(port or 0)}
+    return {
+        "NodeManagerAddress": host.strip("[]"),
+        "NodeManagerPort": int(port or 0),
+        "MetricsExportPort": 0,  # A node has no such port: the dashboard serves all metrics.
+    }
 
 
 def _other_nodes(node: Node) -> list[dict[str, Any]]:

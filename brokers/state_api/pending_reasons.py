@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.autoscaling import Shape
+from zray.protocol.device_packing import lacking_devices
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
@@ -169,7 +170,7 @@ def _shortage(
         return f"it needs {requested or 'a node'} on another node; {remote}", next_steps
     if node.resources.fits(needs):
         return _startup_reason(node), []
-    local, next_steps = _local_shortage(node, needs)
+    local, next_steps = local_shortage(node, needs)
     if spillback.table.has_others():
         remote, others = _remote_options(node, needs, where)
         return f"{local}; {remote}", [*next_steps, *others]
@@ -180,7 +181,7 @@ def at_this_node(node: Node, needs: Mapping[str, int]) -> Row:
     """Explain why this node has not granted a worker with these units."""
     if node.resources.fits(needs):
         return row("node", "ROOM", f"what it needs is free here, {_startup_reason(node)}")
-    text, next_steps = _local_shortage(node, needs)
+    text, next_steps = local_shortage(node, needs)
     return row("node", "FULL", text, next=next_steps)
 
 
@@ -198,20 +199,29 @@ def _unplaced_group(node: Node, group: bytes) -> tuple[str, list[list[bytes]]] |
     free = node.resources.available
     bundles = [each["resources"] for each in rows[0]["bundles"] if not each["node"]]
     short = {name for each in bundles for name, units in each.items() if units > free.get(name, 0)}
+    devices = node.resources.offered_devices
+    short.update(name for each in bundles for name in lacking_devices(devices, each))
     holders, next_steps = _holders(node, sorted(short))
     held = f"; here {' and '.join(sorted(short))} is {holders}" if holders else ""
     total = len(rows[0]["bundles"])
     return f"{name}: there is no room yet for {len(bundles)} of {total} bundles{held}", next_steps
 
 
-def _local_shortage(node: Node, needs: Mapping[str, int]) -> tuple[str, list[list[bytes]]]:
+def local_shortage(node: Node, needs: Mapping[str, int]) -> tuple[str, list[list[bytes]]]:
     """Describe the resources that this node lacks, and their holders."""
     free, total = node.resources.offered, node.resources.offered_total
     requested = without_group(needs)
-    short = {name: units for name, units in needs.items() if units > free.get(name, 0)} or needs
+    short = {name: units for name, units in needs.items() if units > free.get(name, 0)}
+    devices = node.resources.offered_devices
+    split = {
+        name: f", split over single devices as {' + '.join(map(_amount, filter(None, each)))}"
+        for name, each in devices.items()
+        if not short and name in needs and any(units % RESOURCE_UNITS for units in each)
+    }
+    short = short or {name: needs[name] for name in split or needs}
     amounts = [
         f"{_amount(units)} {plain} of which {_amount(max(0, free.get(name, 0)))} of"
-        f" {_amount(total.get(name, 0))} are free"
+        f" {_amount(total.get(name, 0))} are free{split.get(name, '')}"
         for name, units in short.items()
         for plain in without_group({name: units})
     ]
@@ -261,7 +271,7 @@ def _startup_reason(node: Node) -> str:
     if any(setup_timeout_s(dict(env)) for env in scheduler.forking):
         return (
             f"{starting} workers are being started; they first install the packages of a"
-            " runtime_env"
+            " runtime_env, or run its py_executable"
         )
     modules = sorted({name for env in scheduler.forking for name in preload_of(dict(env))})
     if modules:
@@ -284,6 +294,9 @@ def _holders(node: Node, short: list[str]) -> tuple[str, list[list[bytes]]]:
             continue
         names[_holder_name(node, worker_id, worker)] += 1
         (blocked if worker.blocked else others).append([node.node_id, worker_id, b""])
+    for held in node.scheduler.exiting_workers.held.values():
+        if any(held.grant.amounts.get(name) for name in short if name != CPU):
+            names["an ended task or actor whose processes are still exiting"] += 1
     if groups := reserving_groups(node, short):
         names["a placement group"] = groups
     if not names:

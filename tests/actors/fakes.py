@@ -36,7 +36,7 @@ class FakeRuntime(AllParts):
         self.process, self.node = ME, NODE
         self.lock = threading.RLock()
         self.session = Session(ME, NODE, lambda what, reason: b"\x02" + what.encode())
-        self.welcome: dict[str, Any] = {"resources": {}}
+        self.welcome: dict[str, Any] = {"resources": {}, "device_variables": {}}
         self.transport = SimpleNamespace(backlog_bytes=0, send=self.send)
         self.hooks, self.job = Hooks(), JobState()
         self.flushed = 0

@@ -20,7 +20,9 @@ TASK, PLENTY = 5, 100
 class PlainValues:
     """A fake serializer whose results include their object's caller and number."""
 
-    def make_outcome(self, value: Any, client: bytes, number: int) -> bytes:
+    def make_outcome(
+        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+    ) -> bytes:
         return pickle.dumps((value, client, number))
 
 

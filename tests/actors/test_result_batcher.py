@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import ANY
 
 import msgpack
 import pytest
@@ -12,7 +13,7 @@ from zray.actors.result_batcher import ResultBatcher
 from zray.protocol import messages
 from zray.protocol.ids import node_of
 from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_US
-from zray.protocol.packing import pack_bytes
+from zray.session.outbox import RPC_STREAM
 
 ONE, TWO, BOOM = b"\x80one", b"\x80two", b"\x02boom"
 
@@ -61,7 +62,7 @@ def test_results_go_to_the_caller_and_a_report_to_the_node(runtime, outbound):
     outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.Results, [100, 3, 2, False, 50], (msgpack.packb([ONE, TWO]),)),
-        (NODE, messages.Finished, [[[CALLER, 100, 3, 5, 50, [], None]]], ()),
+        (RPC_STREAM, messages.Finished, [[[CALLER, 100, 3, 5, 50, [], None]], ANY, 0], ()),
     ]
 
 
@@ -73,7 +74,10 @@ def test_several_results_are_several_messages_and_one_report(runtime, outbound):
     assert [(peer, fields) for peer, _kind, fields, _payloads in left] == [
         (CALLER, [100, 0, 1, False, 1]),
         (OTHER, [200, 4, 1, True, 2]),
-        (NODE, [[[CALLER, 100, 0, 1, 1, [], None], [OTHER, 200, 4, 5, 2, [4], None]]]),
+        (
+            RPC_STREAM,
+            [[[CALLER, 100, 0, 1, 1, [], None], [OTHER, 200, 4, 5, 2, [4], None]], ANY, 0],
+        ),
     ]
 
 
@@ -126,15 +130,15 @@ def test_consecutive_steps_of_one_range_share_a_message(runtime, outbound):
         (CALLER, messages.Results, [100, 0, 3, True, 3], (msgpack.packb([ONE, TWO, BOOM]),)),
         (CALLER, messages.Results, [100, 4, 1, False, 4], (msgpack.packb([ONE]),)),
         (
-            NODE,
+            RPC_STREAM,
             messages.Finished,
-            [[[CALLER, 100, 0, 3, 3, [2], None], [CALLER, 100, 4, 5, 4, [], None]]],
+            [[[CALLER, 100, 0, 3, 3, [2], None], [CALLER, 100, 4, 5, 4, [], None]], ANY, 0],
             (),
         ),
     ]
 
 
-def test_large_results_are_separate_payloads_only_for_local_callers(runtime, outbound):
+def test_large_results_are_separate_payloads(runtime, outbound):
     outbound._node = node_of(NODE)
     near, far = NODE[:4] + b"call", b"far-call"
     array = b"\x01" * 40_000
@@ -144,12 +148,12 @@ def test_large_results_are_separate_payloads_only_for_local_callers(runtime, out
     outbound.move_to_outbox()
     assert [(peer, payloads) for peer, _kind, _fields, payloads in runtime.left()[:3]] == [
         (near, (array, TWO)),
-        (far, (pack_bytes([array, TWO]),)),
-        (near, (pack_bytes([array]),)),
+        (far, (array, TWO)),
+        (near, (array,)),
     ]
 
 
-def test_large_replies_are_separate_payloads_only_for_local_callers(runtime, outbound):
+def test_large_replies_are_separate_payloads(runtime, outbound):
     outbound._node = node_of(NODE)
     near, far = NODE[:4] + b"call", b"far-call"
     array = b"\x01" * 40_000
@@ -161,7 +165,7 @@ def test_large_replies_are_separate_payloads_only_for_local_callers(runtime, out
     outbound.move_to_outbox()
     assert runtime.left() == [
         (near, messages.Replies, [[1, 2], [], False], (array, TWO)),
-        (far, messages.Replies, [[1, 2], [array, TWO], False], ()),
+        (far, messages.Replies, [[1, 2], [], False], (array, TWO)),
         (near, messages.Replies, [[3], [], False], (array,)),
     ]
 
@@ -177,7 +181,7 @@ def test_a_reply_between_two_steps_keeps_the_steps_separate(runtime, outbound):
         (CALLER, messages.Results),
         (CALLER, messages.Results),
         (OTHER, messages.Replies),
-        (NODE, messages.Finished),
+        (RPC_STREAM, messages.Finished),
     ]
 
 
@@ -192,7 +196,7 @@ def test_map_results_are_sent_as_one_list(runtime, outbound):
     outbound.move_to_outbox()
     assert runtime.left() == [
         (CALLER, messages.MapResults, [100, 2, 3], (b"pickled list",)),
-        (NODE, messages.Finished, [[[CALLER, 100, 2, 5, 9, [], None]]], ()),
+        (RPC_STREAM, messages.Finished, [[[CALLER, 100, 2, 5, 9, [], None]], ANY, 0], ()),
     ]
 
 

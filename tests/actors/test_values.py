@@ -38,6 +38,7 @@ class NodeThatGrants(FakeRuntime):
         self.asked: list[list[bytes]] = []
         self.locate: Any = lambda _keys, _purpose: None
         self.await_keys: Any = None
+        self.read_in_background = self.read_pending = lambda: None
         value = lambda key, *_known, **_how: (key,)  # noqa: E731 - two names for one answer
         self.objects = SimpleNamespace(
             value=value,

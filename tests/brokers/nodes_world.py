@@ -134,16 +134,21 @@ class FakeStore:
 class Links:
     """The sending ends of one node's links."""
 
+    has_backlog = True
+
     def __init__(self, world: NodesWorld, own: bytes) -> None:
         self.world = world
         self.own = own
 
-    def send(self, link: bytes, header: bytes, payloads: Iterable[bytes] = (), _lane=0) -> bool:
+    def send(self, link: bytes, header: bytes, payloads: Iterable[bytes] = (), *_options) -> bool:
         self.world.links.setdefault((self.own, link), deque()).append((header, list(payloads)))
         return True
 
+    def round_trip_s(self, _link: bytes) -> float:
+        return 0.0
+
     def queued(self, _link: bytes, _lane=0) -> tuple[int, int]:
-        return 0, 1 << 30  # A full queue prevents inlining, so values are pulled.
+        return 0, 8 << 20  # A long queue prevents inlining, so values are pulled.
 
     def connect(self, _peer: bytes, _address: str) -> None:
         return

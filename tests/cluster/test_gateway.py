@@ -57,15 +57,14 @@ class Shop:
 shop = zray.remote(Shop).options(name="shop", max_concurrency=8).remote()
 zray.get(shop.quote.remote("tea"))
 print("open", flush=True)
-for line in sys.stdin:
-    if line != "open\\n":
-        zray.kill(shop)
-        zray.get(zray.watch(shop))  # A call that races with the kill may have started.
-    if line == "kill\\n":
-        print("dead", flush=True)
+actors = {"shop": shop}
+for command, name in map(str.split, sys.stdin):
+    if command == "open":
+        actors[name] = zray.remote(Shop).options(name=name).remote()
     else:
-        shop = zray.remote(Shop).options(name="shop").remote()
-        print("new", flush=True)
+        zray.kill(actors[name])
+        zray.get(zray.watch(actors[name]))  # A call that races with the kill may have started.
+    print("done", flush=True)
 """
 
 
@@ -98,7 +97,7 @@ class Client:
     def call(self, target: str, *arguments: Any, buffers: tuple[Any, ...] = ()) -> Any:
         identity = self.send(target, *arguments, buffers=buffers)
         answered, status, value, found = self.receive()
-        assert answered == identity
+        assert answered == identity, (status, value)
         if status == "error":
             raise RuntimeError(f"{value['type']}: {value['message']}")
         return (value, *found) if found else value
@@ -292,27 +291,34 @@ def test_a_generator_waits_for_its_reader(
 def test_the_gateway_finds_a_new_actor_with_the_same_name(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
-    _gateway, address = start_gateway(
-        place, "--bind", "tcp://127.0.0.1:0", "--export", "shop", "--export", "cellar"
-    )
+    exports = [f"--export={name}" for name in ("shop", "cellar", "attic")]
+    _gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", *exports)
     client = connect(address)
     assert client.call("shop.quote", "tea") == 3.5
     assert shop.stdin is not None
     assert shop.stdout is not None
-    shop.stdin.write("close\n")
-    shop.stdin.flush()
-    assert shop.stdout.readline() == "new\n"
+
+    def tell(command):
+        print(command, file=shop.stdin, flush=True)
+        assert shop.stdout.readline() == "done\n"
+
+    def kill_shop():
+        # The gateway learns of deaths in order, so the cellar's shows that it knows of the shop's.
+        tell("open cellar")
+        client.send("cellar.wait")
+        wait_until(lambda: client.call("cellar.waits"), what="the call")
+        tell("kill shop")
+        tell("kill cellar")
+        assert client.receive()[2]["type"] == "ActorDiedError"
+
+    kill_shop()
+    tell("open shop")
     assert client.call("shop.quote", "tea") == 3.5
-    shop.stdin.write("kill\n")
-    shop.stdin.flush()
-    assert shop.stdout.readline() == "dead\n"
-    with pytest.raises(RuntimeError, match="ActorNotFoundError"):
-        client.call("cellar.quote")  # The node answers this lookup after its notice of the death.
+    kill_shop()
     early = client.send("shop.quote", "tea")
     with pytest.raises(RuntimeError, match="ActorNotFoundError"):
-        client.call("cellar.quote")  # The gateway has handled the earlier call by now.
-    shop.stdin.write("open\n")
-    shop.stdin.flush()
+        client.call("attic.quote")  # This lookup follows the shop's, which has found nothing.
+    tell("open shop")
     assert client.receive()[:3] == (early, "ok", 3.5)
 
 

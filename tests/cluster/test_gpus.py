@@ -5,11 +5,13 @@ CUDA enumerates GPUs only once per process. The tests declare GPUs and need no h
 
 import atexit
 import os
+import subprocess
 import time
 
 import pytest
 
 import zray
+from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 pytestmark = [pytest.mark.node(num_cpus=2, num_gpus=2), pytest.mark.usefixtures("node")]
 
@@ -51,3 +53,46 @@ def test_a_gpu_is_released_only_after_its_process_has_exited():
         pid, still_there = zray.get(others.remote(before), timeout=20)
         assert still_there == []
         before.append(pid)
+
+
+def start_daemon():
+    """Start an orphan that ignores SIGTERM, without the worker's group, variables or pipes."""
+    script = "trap '' TERM; /bin/sleep 60 >/dev/null 2>&1 & echo $!"
+    return int(subprocess.check_output(["/bin/sh", "-c", script], env={}, start_new_session=True))
+
+
+@zray.remote(num_gpus=2)
+class Holder:
+    def run(self, function, *arguments):
+        return function(*arguments)
+
+
+def test_a_gpu_is_released_only_after_the_daemons_of_its_holder():
+    def assert_ended(pid):
+        probe = Holder.options(num_gpus=2).remote()
+        assert not zray.get(probe.run.remote(os.path.exists, f"/proc/{pid}"), timeout=20)
+
+    assert_ended(zray.get(zray.remote(num_gpus=0.5)(start_daemon).remote(), timeout=20))
+    pid = zray.get(zray.remote(num_gpus=2, max_calls=0)(start_daemon).remote(), timeout=20)
+    assert zray.get(others.remote([pid]), timeout=20)[1] == []
+    assert_ended(zray.get(Holder.remote().run.remote(start_daemon), timeout=20))
+
+    holder = Holder.options(max_restarts=1, max_task_retries=-1).remote()
+    pid = zray.get(holder.run.remote(start_daemon), timeout=20)
+    os.kill(zray.get(holder.run.remote(os.getpid)), 9)
+    assert not zray.get(holder.run.remote(os.path.exists, f"/proc/{pid}"), timeout=20)
+    pid = zray.get(holder.run.remote(start_daemon), timeout=20)
+    zray.kill(holder)
+    assert_ended(pid)
+
+    group = zray.util.placement_group([{"CPU": 1, "GPU": 2}])
+    holder = Holder.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group)).remote()
+    pid = zray.get(holder.run.remote(start_daemon), timeout=20)
+    zray.util.remove_placement_group(group)
+    assert_ended(pid)
+
+
+def test_a_task_may_return_the_ref_of_a_task_that_needs_its_gpu():
+    outer = zray.remote(num_gpus=2)(lambda: others.remote([start_daemon()]))
+    _pid, still_there = zray.get(zray.get(outer.remote(), timeout=20), timeout=20)
+    assert still_there == []

@@ -147,6 +147,31 @@ def test_the_import_sees_the_runtime_env(place: Place) -> None:
     )
 
 
+@pytest.mark.parametrize(
+    "read",
+    [
+        "os.environ[NAME]",
+        "c.CFUNCTYPE(c.c_char_p)(('getenv', c.CDLL(None)))(NAME.encode()).decode()",
+    ],
+)
+def test_an_import_never_sees_the_devices_or_the_rank_of_another_worker(place, read) -> None:
+    program = """
+        zray.init(num_cpus=1, num_gpus=2, preload=["my_sim"])
+        def ranks(**variables):
+            envs = [{"env_vars": {"RANK": rank, **variables}} for rank in "01"]
+            actors = [Probe.options(num_gpus=1, runtime_env=env).remote() for env in envs]
+            seen = lambda sim: (sim.READ, os.environ[sim.NAME], os.environ["RANK"], sim.IMPORTER)
+            rows = zray.get([each.run.remote(seen) for each in actors], timeout=40)
+            read, actual, rank, importers = zip(*rows)
+            assert (read, rank) == (actual, ("0", "1")), rows
+            return len(set(importers))
+        assert ranks() == 1
+        assert ranks(SETTING="RANK") == ranks(SETTING="CUDA_VISIBLE_DEVICES") == 2
+    """
+    err = drive(place, program, f"{SIM}import ctypes as c; NAME = SETTING or 'PATH'; READ = {read}")
+    assert err.count("the import of my_sim reads CUDA_VISIBLE_DEVICES") == 1
+
+
 def test_a_template_ends_with_its_job(place: Place) -> None:
     place.start()
     (place.folder / "zray.toml").write_text('preload = ["my_sim"]')
@@ -198,6 +223,7 @@ def test_the_driver_suggests_preload_once(place: Place) -> None:
     program = """
         zray.init(num_cpus=1)
         in_new_actors(lambda sim: None, 1)
+        in_new_actors(lambda sim: None, 1, runtime_env={"env_vars": {"OWN_TEMPLATE": "1"}})
         print("one worker", file=sys.stderr, flush=True)
         in_new_actors(lambda sim: None)
     """

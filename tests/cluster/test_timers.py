@@ -60,6 +60,9 @@ class Clock:
     def set(self, value, target=None, **options):
         self.timers[str(value)] = (target or me()).add.options(**options).remote(value)
 
+    def set_for_new(self, cls, **options):
+        me().add.options(**options).remote(cls())
+
     def cancel(self, value):
         zray.cancel(self.timers[value])
         return self.seen.count(value)
@@ -229,6 +232,26 @@ def test_the_timers_of_a_journaled_actor_survive_its_crashes(options):
     assert sorted(others(), key=str) == sorted(["hourly", *range(30)], key=str)
     assert seen(clock).count("tick") == count
     assert zray.get([clock.result.remote(str(n)) for n in range(30)]) == [*range(30)]
+
+
+def crash_once(flag):
+    if not flag.exists():
+        flag.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return "hourly"
+
+
+@pytest.mark.parametrize("recovery", ["replay", "state"])
+def test_a_crash_during_a_tick_does_not_bring_the_next_tick_forward(recovery, tmp_path):
+    class CrashesWhenLoaded:
+        def __reduce__(self):
+            return crash_once, (tmp_path / "crashed",)
+
+    clock = Clock.options(recovery=recovery).remote()
+    zray.get(clock.set_for_new.remote(CrashesWhenLoaded, every=3600, after=0))
+    wait_until(lambda: seen(clock))
+    pass_time()
+    assert seen(clock) == ["hourly"]
 
 
 @pytest.mark.parametrize("options", [{}, *JOURNALED])

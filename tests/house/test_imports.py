@@ -16,7 +16,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 
 # The layers, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS: tuple[tuple[str, ...], ...] = (
-    ("zray.host.syscalls", "zray.host.stdlib_patches"),
+    ("zray.host.syscalls", "zray.host.operating_system", "zray.host.stdlib_patches"),
     (
         "zray.errors",
         "zray.serialization.exception_fields",
@@ -61,8 +61,8 @@ BROKERS_ALLOWED = (
     *("zray.store", "zray.host"),
 )
 # These run actor calls outside a worker: served objects, and the replay command. The state command
-# reads the rows that actors store.
-RUN_CALLS = ("zray.embedding", "zray.cli.replay", "zray.cli.state")
+# reads the rows that actors store. A driver gets its packages and files as a worker does.
+RUN_CALLS = ("zray.embedding", "zray.cli.replay", "zray.cli.state", "zray.jobs.driver_env")
 # The creator of an actor needs its class.
 SHARD_CLASS = ("zray.keyed_actors", "zray.actors.keyed.shard")
 ACTORS_FORBIDDEN = ("zray.brokers", "zray.cli", "zray.launch.nodes", "zray.testing")

@@ -49,6 +49,8 @@ def _mentions(folder: str) -> set[str]:
                 used.add(node.attr)
             elif isinstance(node, ast.Name):
                 used.add(node.id)
+    if used & {"pack_forwards", "open_forward"}:  # These handle a FORWARD without its class.
+        used.add("Forward")
     return used & names
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import zray
 from zray.testing import Cluster
+from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 LARGE = b"x" * 60_000
 """An argument near the limit for inlining in a call."""
@@ -74,3 +75,29 @@ def test_concurrent_replies_from_many_remote_actors_all_arrive(two_nodes: Cluste
     assert {len(reply) for reply in zray.get(refs, timeout=60)} == {50_000}
     for actor in actors:
         zray.kill(actor)
+
+
+@zray.remote
+class Delegate:
+    def ask(self, other: Any, cpus: float, node: str) -> int:
+        return zray.get(other.run_task.remote(cpus, node))
+
+    def run_task(self, cpus: float, node: str) -> int:
+        task = zray.remote(num_cpus=cpus, scheduling_strategy=on_node(node))(lambda: 7)
+        return zray.get(task.remote())
+
+
+def on_node(node: str) -> NodeAffinitySchedulingStrategy:
+    return NodeAffinitySchedulingStrategy(node, soft=False)
+
+
+def test_an_actor_that_waits_for_a_remote_actor_releases_its_cpu(two_nodes: Cluster) -> None:
+    (far,) = [each for each in zray.nodes() if "far" in each["Resources"]]
+    node, cpus = far["NodeID"], far["Resources"]["CPU"]
+    here = on_node(zray.get_runtime_context().get_node_id())
+    near = Delegate.options(num_cpus=0, scheduling_strategy=here).remote()
+    caller = Delegate.options(num_cpus=cpus, scheduling_strategy=on_node(node)).remote()
+    for _ in range(2):  # The second call knows the actor's node from the start.
+        assert zray.get(caller.ask.remote(near, cpus, node), timeout=30) == 7
+    for each in (near, caller):
+        zray.kill(each)

@@ -13,6 +13,7 @@ import pytest
 
 import zray
 from tests.cluster.nodes import COMMAND
+from tests.compat.test_runtime_env import make_wheel
 from tests.waiting import wait_until
 from zray.util import state
 
@@ -100,6 +101,32 @@ def test_cancel_ends_the_driver_and_its_children_on_a_standalone_node(place):
     place.start()
     assert listed(place) == {job: ("stopped", 143), interrupted: ("failed", None)}
     assert "child" in place.run("logs", "--job", job).stdout
+
+
+def test_the_driver_and_its_tasks_get_the_runtime_env_attached_and_detached(place):
+    place.env["XDG_CACHE_HOME"] = str(place.folder / "cache")
+    place.start()
+    text = """
+    import os, zray
+    def read():
+        import helper, packaged
+        return os.environ["A"], os.environ["B"], helper.VALUE, packaged.VALUE, open("data").read()
+    zray.init(runtime_env={"env_vars": {"B": "init"}})
+    print(*read(), "|", *zray.get(zray.remote(read).remote()))
+    """
+    place.program(text, "main.py", "project")
+    place.program("payload", "data", "project")
+    place.program("VALUE = 2", "helper.py", "modules")
+    wheel = Path(make_wheel(place.folder, "packaged")).name
+    pip = {"packages": [f"./{wheel}"], "pip_install_options": ["--no-index"]}
+    env = {"env_vars": {"A": "json", "B": "json"}, "py_modules": ["modules/helper.py"], "pip": pip}
+    options = ["--runtime-env", json.dumps(env), "--env", "A=flag", "--working-dir", "project"]
+    expected = "flag json 2 1 payload | flag init 2 1 payload"
+    done = place.run("run", *options, "main.py", timeout_s=WAIT_S)
+    assert expected in done.stdout, done.stderr
+    done = place.run("run", "--detach", *options, "main.py", timeout_s=WAIT_S)
+    assert done.returncode == 0, done.stderr
+    assert expected in place.run("logs", "--job", done.stdout.strip(), "--follow").stdout
 
 
 TRAINING = """

@@ -73,8 +73,10 @@ def test_a_released_object_is_lost(where, value):
 
 @NODES
 def test_a_released_actor_is_dead(where):
-    data = pickle.dumps(Gate.remote())
-    pickle.dumps(zray.put(0))  # This flushes the release.
+    gate = Gate.remote()
+    data, end = pickle.dumps(gate), zray.watch(gate)
+    del gate
+    assert zray.get(end, timeout=60).reason == "unreferenced"
     assert zray.get(read.options(**where).remote(data), timeout=60) is errors.ActorDiedError
     assert _read(data) is errors.ActorDiedError
 

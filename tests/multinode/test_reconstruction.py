@@ -225,3 +225,27 @@ def test_reconstruction_waits_for_a_node_that_can_run_it(cluster):
         assert "its reconstruction waits for 1 argument" in str(state.why(ref))
         cluster.add_node(**spot)
         assert set(future.result(20).tolist()) == {3}
+
+
+def test_a_successor_stores_the_eager_results_that_a_dead_owner_had_shared(
+    cluster: Cluster,
+) -> None:
+    @zray.remote(num_cpus=0)
+    class Collector:
+        def make(self, value):
+            return np.full(MB, value, np.uint8)
+
+        def collect(self, source):
+            zray.get(source.make.remote(0))
+            refs = [source.make.remote(value) for value in (1, 2)]
+            zray.get(refs)
+            return refs
+
+    head, other = cluster.add_node(), cluster.add_node()
+    with zray.init(cluster.address):
+        source, owner = on(Collector, head).remote(), on(Collector, other).remote()
+        refs = zray.get(owner.collect.remote(source))
+        wait_until(lambda: not large(head), what="the release of the first result")
+        cluster.kill_node(other)
+        assert [array[0] for array in zray.get(refs, timeout=30)] == [1, 2]
+        assert large(head) == 2

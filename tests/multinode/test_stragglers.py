@@ -38,6 +38,7 @@ def work(marker: str, size: int) -> tuple[str, Any]:
 
 @pytest.mark.parametrize("size", [1, 3_000_000], ids=["small", "large"])
 def test_a_straggler_finishes_on_another_node(cluster: Cluster, tmp_path: Path, size: int) -> None:
+    cluster.add_node(num_cpus=0)  # A stopped local worker would free its CPU for the attempt.
     cluster.add_node(num_cpus=1)
     cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):

@@ -10,6 +10,20 @@ _MEMBERS = "tests/brokers/peers/test_membership.py::"
 
 HOMES = (
     Fault(
+        "a new GCS leader ignores the read leases of its predecessor",
+        "brokers/gcs/read_leases.py",
+        "_Grant(-1, now + TOPIC_READ_LEASE_S)",
+        "_Grant(-1, now)",
+        "tests/brokers/gcs/test_read_leases.py",
+    ),
+    Fault(
+        "a replica that has missed a subscription takes a read lease",
+        "brokers/gcs_client/topic_replica.py",
+        "if self._revision() >= revision:",
+        "if True:",
+        "tests/brokers/gcs/test_read_leases.py",
+    ),
+    Fault(
         "a successor does not wait until the old incarnation is fenced",
         "brokers/actor_manager/manager.py",
         "            self.fenced.setdefault(dead_node, []).append(actor.actor)\n",

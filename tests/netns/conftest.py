@@ -144,8 +144,14 @@ class Fleet:
 
 
 @pytest.fixture
-def fleet(namespaces: None, run_folder: Path, no_leaks: Snapshot) -> Iterator[Fleet]:
-    yield from _made(run_folder)
+def lease_s() -> int:
+    """Return the lease of `fleet`. A test overrides it with a parameter of this name."""
+    return 2
+
+
+@pytest.fixture
+def fleet(namespaces: None, run_folder: Path, no_leaks: Snapshot, lease_s: int) -> Iterator[Fleet]:
+    yield from _made(run_folder, lease_s=lease_s)
 
 
 @pytest.fixture
@@ -153,13 +159,13 @@ def voters(namespaces: None, run_folder: Path, no_leaks: Snapshot) -> Iterator[F
     yield from _made(run_folder, "--voter")
 
 
-def _made(run_folder: Path, *options: str) -> Iterator[Fleet]:
+def _made(run_folder: Path, *options: str, lease_s: int = 2) -> Iterator[Fleet]:
     place = Place(Path(tempfile.mkdtemp(prefix="n", dir=run_folder)))
     place.env["HOME"] = str(place.folder)
     network = Network()
     made = Fleet(place, network)
     try:
-        made.start("--head", "--lease-s", "2", "--num-cpus", "1")
+        made.start("--head", "--lease-s", str(lease_s), "--num-cpus", "1")
         for _ in range(2):
             made.start("--num-cpus", "2", "--resources", '{"far": 2}', *options)
         made.await_all()

@@ -6,12 +6,12 @@ import re
 import pytest
 
 TRAIN = """
-import signal, zray
+import os, signal, zray
 from zray.util import kv
 zray.init()
 run = len(kv.keys("run")) + 1
 kv.put(f"run{run}", b"")
-print("run", run, zray.get(zray.remote(lambda: open("data").read()).remote()))
+print("run", run, zray.get(zray.remote(lambda: open(os.environ["FILE"]).read()).remote()))
 signal.pause()
 """
 
@@ -23,7 +23,7 @@ def test_failovers_and_reboots_of_the_cluster_draw_on_the_same_retries(hosts):
     worker.join(head)
     worker.write("train.py", TRAIN)
     worker.write("data", "uploaded")
-    job = worker.run("zray-node run --detach --retries 2 train.py")
+    job = worker.run("zray-node run --detach --retries 2 --env FILE=data train.py")
     laptop = hosts.add("laptop")
     laptop.connect(head)
     logs = laptop.spawn(f"zray-node logs --job {job} --follow")

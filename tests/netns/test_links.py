@@ -75,7 +75,8 @@ def test_resets_and_a_closed_transfer_port_only_delay_calls_and_objects(hosts):
     assert "is gone" not in head.node_log() + worker.node_log()
 
     def status():
-        return " ".join(head.run("zray-node status").split())
+        print(report := head.run("zray-node status"))
+        return " ".join(report.split())
 
     wait_until(lambda: "(head) cannot connect to the transfer port of" in status(), 30)
     assert f"(worker) at {worker.address}:{BULK_PORT}" in status()

@@ -110,7 +110,7 @@ class ReferencesMachine(RuleBasedStateMachine):
         elif kind == messages.Register:
             client.extents.remove(message.offset)
             self.extents.add(message.offset)
-            self.directory.register(client.process, *astuple(message))
+            self.directory.register(client.process, *astuple(message)[:5])
         elif kind == messages.AddRef:
             self.directory.add_refs(client.process, message.objects)
         elif kind == messages.TransferRefs:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from zray.brokers.gcs.load_reports import spacing_s
+from zray.brokers.gcs.load_reports import spacing_s, sustained_spacing_s
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.load_table import NodeLoad
 from zray.brokers.resources.node_resources import ResourceSet
@@ -232,6 +232,7 @@ class ClusterNode:
             scheduler.declare(self.id, number, spec)
             declared = scheduler.classes[(self.id, number)]
             declared.estimate_us, declared.is_measured = self.cluster.load.task_us[number], True
+            declared._average_us = declared.estimate_us
         scheduler.state.now = self.cluster.now
         scheduler.submit(self.id, [Batch(number, first, count, 0, count, 0, 3)], [b""])
         self.settle()
@@ -478,7 +479,9 @@ class Cluster:
             if self._batches:
                 node.settle()
         count = len(self.nodes)
-        self.after(spacing_s(count, count * ROW_BYTES), self.publish)
+        self.after(
+            max(spacing_s(count, count * ROW_BYTES), sustained_spacing_s(count)), self.publish
+        )
 
     # -- submitting ------------------------------------------------------------------------------
 

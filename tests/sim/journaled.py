@@ -180,7 +180,9 @@ class _Values:
         del writable
         return tuple(unpack(data)), {}
 
-    def make_outcome(self, value: Any, _client: bytes, _number: int) -> bytes:
+    def make_outcome(
+        self, value: Any, _client: bytes, _number: int, _method="", **_options
+    ) -> bytes:
         return blob.to_bytes(blob.encode(value))
 
     def make_error(self, error: BaseException, _where: str) -> bytes:

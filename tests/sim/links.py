@@ -89,6 +89,8 @@ class Link:
 class SimLinks:
     """The send-only links to other nodes, by peer. Simulates zray/net/peer_links.py."""
 
+    has_backlog = True
+
     def __init__(self, node: SimMember) -> None:
         self.node = node
         self.world = node.world
@@ -122,15 +124,26 @@ class SimLinks:
     def probe(self, _peer: bytes) -> None:
         return  # A simulated link notices a dead peer by itself.
 
+    def round_trip_s(self, _link: bytes) -> float:
+        return 0.0
+
     def peer_of(self, _peer: bytes) -> bytes:
         return b""  # A simulated node has only one address.
+
+    def set_headroom(self, _peer: bytes, _nbytes: int) -> None:
+        """Do nothing, because a simulated backlog has no size."""
 
     def queued(self, peer: bytes, _lane: int = 0) -> tuple[int, int]:
         link = self.by_peer.get(peer)
         return (0, 0) if link is None else (len(link.backlog), 0)
 
     def send(
-        self, peer: bytes, header: bytes, payloads: Sequence[Any] = (), _lane: int = 0
+        self,
+        peer: bytes,
+        header: bytes,
+        payloads: Sequence[Any] = (),
+        _lane: int = 0,
+        _flush_by: float = 0.0,
     ) -> bool:
         link = self.by_peer.get(peer)
         if link is None:
@@ -152,6 +165,12 @@ class SimLinks:
         """Queue a state change of a link."""
         self._events.append((link, state))
         self.node.wake_soon()
+
+    def flush(self) -> None:
+        return  # The network's random delays stand for the time in a batch.
+
+    def read(self) -> bool:
+        return self.readable
 
     def events(self) -> list[LinkEvent]:
         events: list[LinkEvent] = []
@@ -266,6 +285,13 @@ class SimLinkInbox:
     @property
     def has_pending(self) -> bool:
         return bool(self._ended or self.departed)
+
+    @property
+    def has_departures(self) -> bool:
+        return bool(self._ended)
+
+    def is_drained(self) -> bool:
+        return not (self._queue or self.has_pending)
 
     def receive_data(self) -> tuple[Sender, bytes, list[Any]] | None:
         while self._queue:

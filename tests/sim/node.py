@@ -76,6 +76,8 @@ class Stream:
         received = [self.inbound.popleft() for _ in range(min(count, len(self.inbound)))]
         return received, self.open or bool(self.inbound)
 
+    drain_buffers = drain
+
     def queue(self, packed: bytes, _descriptors: tuple[int, ...] = ()) -> None:
         """Write from the node's end. The process receives the data after a delay, in order."""
         arrival = max(self._last, self.world.now + self.world.rng.expovariate(1 / 0.0001))
@@ -244,6 +246,12 @@ class SimWorkers:
         victim = self.world.processes.get(process)
         if victim is not None:
             victim.crash("killed by the node")
+
+    def has_subprocesses(self, _process: bytes) -> bool:
+        return False
+
+    def has_processes(self, process: bytes) -> bool:
+        return process in self.by_process
 
     def read_output(self) -> None:
         return None
@@ -552,7 +560,7 @@ class SimNode(Node):
         mail, self._mail = self._mail, []
         received = [(each.sender, each.header, list(each.payloads)) for each in mail]
         ready = self.loop.poll(0)
-        if received or self.loop.now >= self._due_at or not self._try_relay_only(ready):
+        if received or self.loop.now >= self._due_at or not (ready and self._try_relay_only(ready)):
             self._run_iteration(self.loop.poll(0), received)
             self._due_at = self.loop.now + self._timeout_s(self.loop.now)
         self._wakes += 1

@@ -33,6 +33,7 @@ from zray.protocol.limits import (
 )
 from zray.protocol.purposes import Purpose
 from zray.serialization.exceptions import decode_exception
+from zray.session.outbox import RPC_STREAM
 from zray.session.reference_counter import Key
 from zray.session.session import Session
 from zray.store.started_calls import StartedCalls
@@ -171,7 +172,10 @@ class SimProcess:
         for call in calls:
             self.calls.write(call)
         for peer, header, payloads in queued:
-            self.peers.send(peer, header, payloads)
+            if peer == RPC_STREAM:
+                self.forwarded.append(header)
+            else:
+                self.peers.send(peer, header, payloads)
         self.send_forwarded()
         self._reschedule()
 

@@ -1,6 +1,6 @@
 """Tests load balancing in simulated clusters of up to 30 nodes.
 
-All times are virtual. One test is a small version of the figure in docs/explanation/scaling.md.
+All times are virtual.
 """
 
 from __future__ import annotations

@@ -495,10 +495,10 @@ class SimWorker(SimRuntime):
         if known is not None:
             references.add(key)
         else:
-            ((_identity, place),) = yield from self.request(messages.AddRef([identity], True))
+            ((_identity, place),) = yield from self.request(messages.AddRef([identity], True, True))
             if place is None:
                 raise self.error(identity, self.own_node.objects.lost_outcome)
-            references.ref_granted(key, place)
+            references.ref_granted(key, place, for_task=True)
         try:
             while self.results[key][0] == outcome.REMOTE:
                 yield from self.await_keys([key], purpose=Purpose.ARGUMENT)

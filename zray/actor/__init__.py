@@ -36,7 +36,7 @@ from zray.client.name_lookup import is_ordered
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
-from zray.options.table import JOURNALED, ActorOptions, MethodOptions
+from zray.options.table import JOURNALED, ActorOptions, MethodOptions, holds_devices
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import ActorSpec, MethodSpec, RestartSpec
 from zray.remote_function import (
@@ -338,7 +338,10 @@ class ActorClass(CalledWithOptions):
             is_async=facts.asynchronous and options.recovery not in JOURNALED,  # It stays serial.
             namespace=runtime.job.namespace,
             env=env_vars_for(
-                runtime, options.runtime_env, gpus=options.num_gpus, outlives_job=detached
+                runtime,
+                options.runtime_env,
+                has_devices=holds_devices(options),
+                outlives_job=detached,
             ),
             where=where,
         )

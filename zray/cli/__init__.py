@@ -1,10 +1,10 @@
 """The `zray-node` command line, which also runs as `python -m zray.cli`.
 
-Processes that run tasks never import this package. commands.py declares the commands, and imports
+Workers do not need this package. commands.py declares the commands, and imports
 most implementations only when they run.
 
     __main__.py        The entry point for `python -m zray.cli`.
-    alias.py           `alias`: installs and removes the package `ray`.
+    alias.py           `alias`: installs and removes the package and the command `ray`.
     autoscale.py       `autoscale`.
     backup.py          `gcs backup` and `gcs recover`.
     bench.py           `bench`.
@@ -21,6 +21,7 @@ most implementations only when they run.
     gcs.py             `gcs`: shows and changes the voters.
     help_format.py     The layout of --help.
     target.py          Finds the node for --dir or --address.
+    job_env.py         Builds a job's runtime_env from the options of `run`.
     jobs.py            `run --detach`, `logs --job`, `wait` and `cancel`.
     join.py            `keygen`, and the cluster settings of `start`.
     journal_copies.py  Makes `drain` and `stop` wait for the replication of journals.
@@ -43,4 +44,9 @@ most implementations only when they run.
     status.py          `status` and `why`.
 """
 
-from zray.cli.commands import main as main
+from zray.host.operating_system import UnsupportedSystemError
+
+try:
+    from zray.cli.commands import main as main
+except UnsupportedSystemError as error:
+    raise SystemExit(f"error: {error}") from None

@@ -6,6 +6,7 @@ completion fast.
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import Annotated, Any
 
@@ -27,6 +28,7 @@ from zray.cli.options import (
     BulkPort,
     Dir,
     DrainS,
+    Env,
     Ephemeral,
     GraceS,
     Head,
@@ -46,8 +48,10 @@ from zray.cli.options import (
     Preload,
     Resources,
     Restore,
+    RuntimeEnv,
     SpillDirectory,
     Voter,
+    WorkingDir,
 )
 from zray.cli.target import Target
 from zray.protocol.state_schema import STATE_TABLES
@@ -613,13 +617,14 @@ def keygen(
 
 
 @app.command(
-    context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
+    context_settings={"allow_interspersed_args": False},
     epilog="""Examples:
 
     zray-node run train.py --epochs 3
     zray-node run --embedded train.py
     zray-node run --address zray://10.0.0.7:6380 train.py
     zray-node run --detach --retries 2 train.py
+    zray-node run --env SEED=1 --runtime-env '{"pip": ["tqdm"]}' train.py
     zray-node run --as-ray written_for_ray.py
     zray-node run -m package.module --verbose
 """,
@@ -656,6 +661,9 @@ def run(
         int,
         typer.Option(min=0, max=10**6, help="With --detach: restarts after the loss of its node."),
     ] = 0,
+    env: Env = None,
+    runtime_env: RuntimeEnv = None,
+    working_dir: WorkingDir = None,
     preload: Preload = None,
     directory: Dir = None,
     address: Address = None,
@@ -666,11 +674,15 @@ def run(
     The program replaces this command's process, so it receives signals directly and sets the exit
     code. With --detach it outlives this command: see `logs --job`, `wait` and `cancel`.
     """
+    from zray.cli import job_env
+
     how: dict[str, Any] = {"module": module, "as_ray": as_ray, "preload": preload or ()}
     if retries and not detach:
         raise errors.OptionError("--retries needs --detach", option="retries")
     if embedded and detach:
         raise errors.OptionError("--embedded and --detach exclude each other", option="detach")
+    how["runtime_env"] = job_env.from_options(runtime_env, working_dir, env or ())
+    program = nodes.find_program(program, how["runtime_env"].get("working_dir"), module=module)
     if not detach:
         how |= {"embedded": embedded, "directory": directory, "address": address, "keys": keys}
         nodes.run(program, arguments or [], **how)
@@ -727,7 +739,7 @@ def cancel(
     """
     from zray.cli import jobs
 
-    jobs.cancel(Target(directory, address, keys), job, as_json=as_json)
+    jobs.report(jobs.cancel(Target(directory, address, keys), job), as_json=as_json)
 
 
 @app.command(
@@ -772,7 +784,8 @@ def logs(
             raise errors.OptionError("--job excludes --node and --on", option="job")
         from zray.cli import jobs
 
-        jobs.logs(Target(directory, address, keys), job, lines, follow=follow)
+        with contextlib.suppress(KeyboardInterrupt):
+            jobs.logs(Target(directory, address, keys), job, lines, follow=follow)
         return
     if address is not None or keys is not None:
         raise errors.OptionError("--address and --keys need --job", option="address")

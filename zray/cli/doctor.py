@@ -27,6 +27,7 @@ from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
 from zray.cli.status import format_size
 from zray.host import node_directory, resources
+from zray.host.operating_system import needs_linux
 from zray.host.syscalls import MFD_CLOEXEC, memfd_create
 from zray.launch import config, node_address
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
@@ -106,9 +107,7 @@ def _show(findings: list[Finding], removed: list[str]) -> None:
 def _python() -> Iterator[Finding]:
     detail = f"{platform.python_version()}, {sys.executable}"
     if sys.platform != "linux":
-        yield Finding(
-            "python", WARNING, f"{detail} on {sys.platform}", "zray is tested only on Linux"
-        )
+        yield Finding("python", FAILURE, f"{detail} on {sys.platform}", needs_linux())
     else:
         yield Finding("python", OK, detail)
 

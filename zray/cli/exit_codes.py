@@ -16,7 +16,7 @@ _UsageError: Any = typer.BadParameter.__base__
 """click's UsageError. Some releases of typer bundle their own copy of click."""
 
 
-def run_guarded(command: Callable[[], Any], *, as_json: bool) -> int:
+def run_guarded(command: Callable[[], Any], *, as_json: bool, program: str = "zray-node") -> int:
     """Run a command and return its exit code. Only zray's own errors lose their traceback."""
     try:
         status = command()
@@ -30,7 +30,7 @@ def run_guarded(command: Callable[[], Any], *, as_json: bool) -> int:
         if as_json:
             _print_json_error(str(error), type(error).__name__)
         else:
-            typer.echo(f"zray-node: {error}", err=True)
+            typer.echo(f"{program}: {error}", err=True)
         if isinstance(error, nodes.NoNodeError):
             return 3
         return 2 if isinstance(error, errors.OptionError) else 1

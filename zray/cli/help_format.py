@@ -1,10 +1,12 @@
-"""The layout of `zray-node --help`: command groups, one example per line, and bare flags."""
+"""The layout of `zray-node --help`, and the hints for users who type Ray's commands."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
+
+from zray import errors
 
 PANELS = {
     "Nodes and clusters": ("start", "stop", "drain", "autoscale", "launch", "gcs", "delete-state"),
@@ -14,6 +16,18 @@ PANELS = {
     "Security": ("keygen", "keys"),
 }
 """The headings of `zray-node --help` and their commands, in display order."""
+_JOB_HINT = (
+    "use `zray-node run --detach`, and then `logs --job`, `wait`, `cancel` or `list jobs`."
+    " `zray-node alias install` provides `ray job` itself"
+)
+_START_FLAG_OF = {
+    "--address": "--join HOST:PORT",
+    "--node-ip-address": "--host IP",
+    "--object-manager-port": "--bulk-port PORT",
+    "--object-spilling-directory": "--spill-directory DIR",
+    "--temp-dir": "--dir DIR",
+}
+"""Flags of `ray start`, for which the most similar name would be a wrong suggestion."""
 
 
 class Command(TyperCommand):
@@ -24,6 +38,13 @@ class Command(TyperCommand):
         if self.epilog:
             title, *examples = (line.strip() for line in self.epilog.splitlines() if line.strip())
             self.epilog = "\n\n".join([title, *(f"- `{example}`" for example in examples)])
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        for flag in (word.partition("=")[0] for word in args):
+            if self.name == "start" and flag in _START_FLAG_OF:
+                text = f"`start` has no option {flag}: use {_START_FLAG_OF[flag]}"
+                raise errors.OptionError(text, option=flag)
+        return super().parse_args(ctx, args)
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _without_flag_placeholders(super().get_params(ctx))
@@ -47,6 +68,11 @@ class RootGroup(Group):
                 ordered[name] = self.commands[name]
                 ordered[name].rich_help_panel = panel
         self.commands = {**ordered, **self.commands}
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] in ("job", "jobs", "submit") and not ctx.resilient_parsing:
+            raise errors.OptionError(f"there is no command {args[0]}: {_JOB_HINT}", option=args[0])
+        return super().resolve_command(ctx, args)
 
 
 def _without_flag_placeholders(params: list[Any]) -> list[Any]:

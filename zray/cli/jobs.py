@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import json
 import math
@@ -11,18 +10,18 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from zray import errors
 from zray.cli.logs import last_lines
 from zray.cli.status import format_duration, format_size
 from zray.cli.target import Target
 from zray.host import archives
-from zray.host.paths import printable
-from zray.jobs.table import JobTable
+from zray.jobs.table import JobTable, new_job_id
 from zray.launch import config
 from zray.launch.admin_client import AdminClient
-from zray.protocol.detached_jobs import DetachedJob
+from zray.protocol.detached_jobs import DetachedJob, JobSpec
 
 TIMEOUT_CODE = 124
 _POLL_S = 0.2
@@ -43,6 +42,7 @@ def submit(
     module: bool,
     as_ray: bool,
     preload: Sequence[str],
+    runtime_env: Mapping[str, Any],
     retries: int,
 ) -> None:
     """Start a detached job, and print its id."""
@@ -52,31 +52,32 @@ def submit(
     if preload:
         config.resolve({"preload": ",".join(preload)}, called="zray-node run")
         options += ["--preload", ",".join(preload)]
-    command = [program if module else _uploaded_path(program), *arguments]
-    entrypoint = printable(shlex.join(["-m"] * module + command)[:500])
+    runtime_env = {"working_dir": os.getcwd(), **runtime_env}
+    command = [program if module else _uploaded_path(program, runtime_env), *arguments]
+    job_id, entrypoint = new_job_id(), shlex.join(["-m"] * module + command)
+    spec = JobSpec(job_id, entrypoint, [*options, "--", *command], retries=retries)
     with target.node() as directory:
-        job_id = submission.submit(directory, entrypoint, [*options, "--", *command], retries)
+        submission.submit(directory, spec.with_runtime_env(runtime_env))
         print(job_id, flush=True)
     if sys.stderr.isatty():
         print(f"Follow it with: zray-node logs --job {job_id} --follow", file=sys.stderr)
 
 
-def _uploaded_path(script: str) -> str:
+def _uploaded_path(script: str, runtime_env: Mapping[str, Any]) -> str:
     """Return a script's path in the uploaded directory, or raise OptionError if it is left out."""
-    if not os.path.isfile(script):
-        raise errors.OptionError(f"there is no script {shlex.quote(script)}", option="program")
-    uploaded = {entry.name for entry in archives.list_entries(".")}
+    root, excludes = runtime_env["working_dir"], tuple(runtime_env.get("excludes", ()))
+    uploaded = {entry.name for entry in archives.list_entries(root, excludes=excludes)}
     for path in (script, os.path.realpath(script)):
-        if (relative := os.path.relpath(path)) in uploaded:
+        if (relative := os.path.relpath(path, root)) in uploaded:
             return relative
     raise errors.OptionError(
-        f"--detach uploads the current directory, and {shlex.quote(script)} is outside it, or is"
+        f"--detach uploads the directory {root}, and {shlex.quote(script)} is outside it, or is"
         " excluded by .gitignore or .rayignore: run the command in the program's directory",
         option="program",
     )
 
 
-def logs(target: Target, prefix: str, lines: int | None, *, follow: bool) -> None:
+def logs(target: Target, prefix: str, lines: int | None, *, follow: bool) -> DetachedJob:
     """Print a job's output, or its last lines. With `follow`, go on until the job has ended."""
     offset = 0
 
@@ -91,26 +92,25 @@ def logs(target: Target, prefix: str, lines: int | None, *, follow: bool) -> Non
         sys.stdout.flush()
         offset = job.log_bytes
 
-    with contextlib.suppress(KeyboardInterrupt):
-        _follow(target, prefix, math.inf if follow else 0.0, show)
+    return _follow(target, prefix, math.inf if follow else 0.0, show)
 
 
 def wait(target: Target, prefix: str, timeout_s: float | None, *, as_json: bool) -> int:
     """Wait for a job, and return its exit code. That is 0 only if the job has succeeded."""
     job = _follow(target, prefix, math.inf if timeout_s is None else timeout_s)
-    _report(job, as_json=as_json)
+    report(job, as_json=as_json)
     codes = {"succeeded": 0, "failed": 1, "stopped": 128 + signal.SIGTERM, "running": TIMEOUT_CODE}
     return job.exit_code or codes[job.state]
 
 
-def cancel(target: Target, prefix: str, *, as_json: bool) -> None:
-    """Stop a job, and wait for its end. A job that has ended keeps its state."""
+def cancel(target: Target, prefix: str, *, wait: bool = True) -> DetachedJob:
+    """Stop a job, and return its last record. A job that has ended keeps its state."""
 
     def request(table: JobTable, job: DetachedJob) -> None:
         if not table.is_cancelled(job.job_id):
             table.cancel(job.job_id)
 
-    _report(_follow(target, prefix, math.inf, request), as_json=as_json)
+    return _follow(target, prefix, math.inf if wait else 0.0, request)
 
 
 def _follow(
@@ -149,7 +149,7 @@ def _follow(
             time.sleep(_RECONNECT_S)
 
 
-def _report(job: DetachedJob, *, as_json: bool) -> None:
+def report(job: DetachedJob, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(job._asdict()))
     elif job.state == "running":

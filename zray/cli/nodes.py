@@ -23,6 +23,7 @@ from zray.cli.cleanup import node_directories
 from zray.host import node_directory, state_directory
 from zray.host.node_release import other_release
 from zray.host.paths import to_portable
+from zray.jobs import driver_env
 from zray.launch import config, discovery, node_address
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.limits import SHUTDOWN_GRACE_S
@@ -148,6 +149,8 @@ def start(
         new_cluster.run("restore", path, os.path.abspath(restore))
     from zray.launch import nodes
 
+    with contextlib.suppress(FileNotFoundError):
+        os.environ["PWD"] = os.getcwd()  # A job without a working directory runs here.
     process = nodes.launch_node(path, settings)
     node_address.register(path)
     if block:
@@ -388,6 +391,19 @@ def _is_alive(process: Any) -> bool:
 # -- run ---------------------------------------------------------------------------------------
 
 
+def find_program(program: str, working_dir: str | None, *, module: bool) -> str:
+    """Look for a script in the job's working directory, then in the current one."""
+    if working_dir is not None and not os.path.isdir(working_dir):
+        text = f"the working directory {working_dir} must be a directory: unpack it first"
+        raise errors.OptionError(text, option="working_dir")
+    if module:
+        return program
+    for base in (working_dir, os.getcwd()) if working_dir else ("",):
+        if os.path.isfile(path := os.path.join(base, program)):
+            return path
+    raise errors.OptionError(f"there is no script {shlex.quote(program)}", option="program")
+
+
 def run(
     program: str,
     arguments: list[str],
@@ -399,18 +415,17 @@ def run(
     keys: str | None = None,
     as_ray: bool = False,
     preload: Sequence[str] = (),
+    runtime_env: Mapping[str, Any],
 ) -> NoReturn:
     """Replace this process with a Python process that runs ``program``.
 
-    Raises OptionError if the script does not exist, and NoNodeError if --dir has no node.
+    Raises NoNodeError if --dir has no node.
     """
     options = {"--embedded": embedded, "--dir": directory, "--address": address}
     used = [option for option, value in options.items() if value]
     if len(used) > 1:
         raise errors.OptionError(f"{' and '.join(used)} exclude each other", option="dir")
-    if not module and not os.path.isfile(program):
-        raise errors.OptionError(f"there is no script {shlex.quote(program)}", option="program")
-    environment = dict(os.environ)
+    environment = os.environ
     if preload:
         environment["ZRAY_PRELOAD"] = modules = ",".join(preload)
         config.resolve({"preload": modules}, called="zray-node run")  # This validates the names.
@@ -419,15 +434,16 @@ def run(
     if embedded:
         environment["ZRAY_ADDRESS"] = "local"
     elif address is not None:
-        node_address.cluster_endpoints(address)  # Validate the address before the program starts.
-        environment["ZRAY_ADDRESS"] = address
+        is_path = not node_address.cluster_endpoints(address) and address not in ("auto", "local")
+        environment["ZRAY_ADDRESS"] = os.path.abspath(address) if is_path else address
     elif directory is not None:
         environment["ZRAY_ADDRESS"] = running_directory(directory)
     elif not as_ray and "address" not in config.resolve({}).values:
         # Under the alias, init() chooses: libraries pass it num_cpus, or set RAY_ADDRESS.
         environment["ZRAY_ADDRESS"] = next(iter(node_address.running_nodes()), "local")
+    python = driver_env.enter(runtime_env) if runtime_env else sys.executable
     if as_ray:
         add_to_python_path(environment)
-    command = [sys.executable, *(["-m"] if module else []), program, *arguments]
+    command = [python, *(["-m"] if module else []), program, *arguments]
     sys.stdout.flush()
-    os.execve(sys.executable, command, environment)
+    os.execv(python, command)

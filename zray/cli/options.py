@@ -185,6 +185,26 @@ Memory = Annotated[str | None, typer.Option(metavar="BYTES", help="Memory to off
 Resources = Annotated[
     str | None, typer.Option(metavar="JSON", help="""Custom resources, such as '{"license": 2}'.""")
 ]
+Env = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=VALUE",
+        help="A variable of the program and its workers. NAME alone copies yours. Repeatable.",
+    ),
+]
+RuntimeEnv = Annotated[
+    str | None,
+    typer.Option(
+        "--runtime-env",
+        "--runtime-env-json",
+        metavar="JSON|FILE",
+        help="The runtime_env of the program and its workers: JSON, or a JSON or YAML file.",
+    ),
+]
+WorkingDir = Annotated[
+    str | None,
+    typer.Option(metavar="DIR", help="The directory to run in, of which workers get a copy."),
+]
 JobId = Annotated[
     str, typer.Argument(metavar="ID", help="The id of a detached job, or a prefix of it.")
 ]

@@ -12,7 +12,7 @@ from zray.protocol.autoscaling import EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_L
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.limits import QUERY_ROWS_MAX
 from zray.protocol.units import MEMORY, STORE
-from zray.util.explanations import Why
+from zray.util.explanations import Why, describe_bundles
 
 
 def why(directory: str, target: str, *, as_json: bool) -> int:
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 PROBLEMS_CODE = 4
 _ROWS_MAX = 20
+_DEVICE_ROWS_MAX = 64
 _HIDDEN_LABELS = (NODE_ID_LABEL, EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL)
 _SHARD_COUNTS = {"keys": "keys", "active keys": "active_keys", "timers": "timers"}
 _QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects")
@@ -48,13 +49,17 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
         cluster_status = client.query("cluster_status")
         shards = client.query("shards")
         jobs = client.query("state", of="jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
+        groups = _rows(client, "placement_groups", ["state", "!=", "REMOVED"])
         if _is_remote(replies["status"]):
             actors = client.query("state", of="actors", limit=QUERY_ROWS_MAX, detail=True)["rows"]
             replies["actors"] = [_actor(row) for row in actors]
+        _add_init_times(client, replies["actors"])
     report = {
         **replies.pop("status"),
         **replies,
         "jobs": [_job(row) for row in jobs],
+        "devices": cluster_status["devices"],
+        "placement_groups": groups,
         "shards": shards["rows"],
         "shards_are_complete": not shards["missing"],
         "problems": cluster_status["problems"],
@@ -68,6 +73,23 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
     else:
         _show(report)
     return PROBLEMS_CODE if check and report["problems"] else 0
+
+
+def _rows(client: AdminClient, table: str, *filters: list[str]) -> list[dict[str, Any]]:
+    reply = client.query("state", of=table, filters=[*filters], limit=QUERY_ROWS_MAX, detail=True)
+    rows: list[dict[str, Any]] = reply["rows"]
+    return rows
+
+
+def _add_init_times(client: AdminClient, actors: list[dict[str, Any]]) -> None:
+    """Set "init_s" of each actor to the time for which its __init__ has run, or to None."""
+    since_ms = {}
+    if any(actor["state"] not in ("ALIVE", "DEAD") for actor in actors):
+        calls = _rows(client, "tasks", ["state", "=", "RUNNING"], ["type", "=", "ACTOR_TASK"])
+        since_ms = {row["task_id"]: row["since_ms"] for row in calls}
+    for actor in actors:
+        started_ms = since_ms.get(actor["actor_id"])  # An __init__ has the id of its actor.
+        actor["init_s"] = started_ms and max(0.0, time.time() - started_ms / 1000)
 
 
 def _is_remote(status: dict[str, Any]) -> bool:
@@ -151,6 +173,8 @@ def _show(report: dict[str, Any]) -> None:
         _show_resources(console, report)
         _show_load(console, report)
     _show_usage(console, list(report["status_of"].values()) or [report])
+    _show_devices(console, report["devices"])
+    _show_groups(console, report["placement_groups"])
     _show_actors(console, report["actors"])
     _show_shards(console, report["shards"], is_complete=report["shards_are_complete"])
     _show_jobs(console, report["jobs"])
@@ -305,6 +329,39 @@ def _show_usage(console: Console, statuses: list[dict[str, Any]]) -> None:
         console.print(table)
 
 
+def _show_devices(console: Console, devices: list[dict[str, Any]]) -> None:
+    from rich.markup import escape
+
+    if not devices:
+        return
+    table = _table("Devices", "node", "device", "free", "held by")
+    table.columns[0].no_wrap = True
+    if len(devices) > _DEVICE_ROWS_MAX:
+        devices = sorted(devices, key=lambda row: not row["holders"])
+    for row in devices[:_DEVICE_ROWS_MAX]:
+        holders = escape("\n".join(each["text"] for each in row["holders"]))
+        table.add_row(row["node_id"], f"{row['resource']} {row['id']}", f"{row['free']:g}", holders)
+    _note_truncation(table, len(devices))
+    console.print(table)
+
+
+def _show_groups(console: Console, groups: list[dict[str, Any]]) -> None:
+    from rich.markup import escape
+
+    if not groups:
+        return
+    table = _table("Placement groups", "name or id", "state", "strategy", "bundles")
+    for row in sorted(groups, key=lambda row: row["state"] == "CREATED")[:_ROWS_MAX]:
+        table.add_row(
+            escape(row["name"] or row["placement_group_id"]),
+            row["state"].lower(),
+            row["strategy"],
+            escape("\n".join(describe_bundles(row))),
+        )
+    _note_truncation(table, len(groups))
+    console.print(table)
+
+
 def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
     alive = [actor for actor in actors if actor["state"] != "DEAD"]
     if not alive:
@@ -312,13 +369,16 @@ def _show_actors(console: Console, actors: list[dict[str, Any]]) -> None:
     table = _table("Actors", "name", "class", "state", "namespace", "id")
     # List named actors first, because users look for those.
     for actor in sorted(alive, key=lambda row: (not row["name"], row["name"]))[:_ROWS_MAX]:
+        init_s = actor["init_s"]
         kind = " (detached)" if actor["detached"] else ""
         if actor["served_by_pid"]:
             kind = f" (served by pid {actor['served_by_pid']})"
         table.add_row(
             actor["name"] + kind,
             actor["class_name"],
-            actor["state"].lower(),
+            actor["state"].lower()
+            if init_s is None
+            else f"in __init__ for {format_duration(init_s)}",
             actor["namespace"] if actor["name"] else "",
             actor["actor_id"],
         )
@@ -369,5 +429,5 @@ def _show_jobs(console: Console, jobs: list[dict[str, Any]]) -> None:
 
 
 def _note_truncation(table: Table, count: int) -> None:
-    if count > _ROWS_MAX:
-        table.caption = f"and {count - _ROWS_MAX} more: see --json"
+    if count > table.row_count:
+        table.caption = f"and {count - table.row_count} more: see --json"

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
 from zray import errors
-from zray.client.arguments import Arguments, encode_arguments, plain_arguments
+from zray.client.arguments import Arguments, encode_arguments, plain_arguments, reference_arguments
 from zray.client.deadlines import Deadlines
 from zray.client.lineage_reporter import LineageReporter
 from zray.client.name_lookup import NameResolver
@@ -18,8 +18,8 @@ from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.deadlines import Deadline
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.ids import object_id
-from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.ids import node_of, object_id
+from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob, earlier_run
@@ -266,20 +266,31 @@ class ActorClient:
         data = plain_arguments(args, kwargs, INLINE_BYTES_MAX)
         if data is not None:
             return self.call_encoded(route, method, returns, data, keepalive, retries, deadline)
-        if self._connection.closed:
-            self._connection.check_usable()  # Large arguments would need the store.
-        call = encode_arguments(self._client, args, kwargs)
-        # A journal keeps the arguments of its calls, and would pin a whole slab for each.
-        record = call.place(self._client, None if route.is_journaled else self._slab)
-        if call.keepalive:
-            keepalive = keepalive, call.keepalive
-            if self._hooks.before_passing is not None:
-                self._hooks.before_passing(call.keepalive)
-        dependencies = [*call.ref_args]
-        if call.encoded.refs:
-            dependencies += [ref.key for ref in call.encoded.refs]
+        is_simple = not kwargs and self._hooks.before_passing is None
+        if is_simple and (encoded := reference_arguments(self._client, args)):
+            record, ref_args = encoded
+            keepalive, dependencies = (keepalive, *args), [*ref_args]
+        else:
+            if self._connection.closed:
+                self._connection.check_usable()  # Large arguments would need the store.
+            process = route.process
+            is_remote = process is not None and node_of(process) != self._connection.node
+            # Each checkpoint of a journaled caller would copy the arguments of such pending calls.
+            is_checkpointed = route.is_journaled and self._hooks.recorder is not None
+            limit = EAGER_BYTES_MAX if is_remote and not is_checkpointed else 0
+            call = encode_arguments(self._client, args, kwargs, eager_bytes_max=limit)
+            # A journal keeps the arguments of its calls, and would pin a whole slab for each.
+            slab = None if route.is_journaled else self._slab
+            record = call.place(self._client, slab, eager_bytes_max=limit)
+            if call.keepalive:
+                keepalive = keepalive, call.keepalive
+                if self._hooks.before_passing is not None:
+                    self._hooks.before_passing(call.keepalive)
+            ref_args, dependencies = call.ref_args, [*call.ref_args]
+            if call.encoded.refs:
+                dependencies += [ref.key for ref in call.encoded.refs]
         number = self.call_encoded(
-            route, method, returns, record, keepalive, retries, deadline, call.ref_args
+            route, method, returns, record, keepalive, retries, deadline, ref_args
         )
         if dependencies and not self._lineage.drop_if_full():
             self._lineage.record_call(number, (route.actor, method), dependencies)
@@ -355,10 +366,12 @@ class ActorClient:
                     reserved = session.tasks.take_numbers()
                     if returns == STREAMING:
                         session.streams.start(reserved)
-                    data: bytes | None = None
+                    data: bytes | None
                     if isinstance(arguments, bytes):
                         data = arguments
-                    elif not ref_args or resolver.resolve_now(arguments, ref_args, route.actor):
+                    elif ref_args:
+                        data = resolver.pack_actor_call(arguments, ref_args, route.actor)
+                    else:
                         data = arguments.pack()
                     call = ActorCall(reserved, method, returns, data, keepalive, retries, deadline)
                     if held is not None:

@@ -4,17 +4,26 @@ Encoding depends on each argument's type. It may run user code, so it takes no l
 depends on the size of each encoded part: it goes into the message, into a slab that several calls
 share, or into an object of its own. After placement the record is a snapshot: it no longer
 refers to the caller's memory.
+
+Medium arguments for another node go into the message too, because the receiver would need a round
+trip to fetch an object. The caller keeps such eager arguments on its heap until the call has
+finished, so they have a budget.
 """
 
 from __future__ import annotations
 
 import pickle
+import weakref
 from typing import TYPE_CHECKING, Any
 
 from zray.client.slab import Slab, share_extent
 from zray.errors import SerializationError
-from zray.protocol.arguments import ArgumentRecord, Entry, Position, StoredValues
-from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MIN
+from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, StoredValues
+from zray.protocol.limits import (
+    EAGER_ARGUMENTS_BYTES_MAX,
+    INLINE_BYTES_MAX,
+    SLAB_PART_BYTES_MIN,
+)
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
@@ -26,8 +35,40 @@ if TYPE_CHECKING:
 
 _dumps = pickle.dumps
 _new = tuple.__new__
+_FIRST: list[Position] = [0]
 _ARRAY_ENTRIES_MAX = 4
 """More arrays than this are pickled together, so that they need only one object."""
+
+
+class Charge:
+    """A part of an EagerBudget, which is free again after this object has been dropped."""
+
+
+class _ChargedRefs(list[Any]):
+    """The references that a call keeps alive, together with the charge for its arguments."""
+
+    def __init__(self, refs: list[Any], charge: Charge) -> None:
+        super().__init__(refs)
+        self.charge = charge
+
+    def __bool__(self) -> bool:
+        return True  # A call does not keep an empty list.
+
+
+class EagerBudget:
+    """The size of the eager arguments of one process's pending calls."""
+
+    def __init__(self) -> None:
+        self._charges: dict[weakref.ref[Charge], int] = {}
+
+    def charge(self, nbytes: int) -> Charge | None:
+        """Return a charge for the call to keep, or None if its arguments must be stored."""
+        charges = self._charges
+        if nbytes > EAGER_ARGUMENTS_BYTES_MAX - sum(charges.values()):
+            return None
+        charge = Charge()
+        charges[weakref.ref(charge, charges.pop)] = nbytes
+        return charge
 
 
 class Arguments:
@@ -66,7 +107,13 @@ class Arguments:
         return self
 
     def place(
-        self, client: CoreWorker, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
+        self,
+        client: CoreWorker,
+        slab: Slab | None = None,
+        *,
+        is_task: bool = False,
+        eager_bytes_max: int = 0,
+        name: str = "",
     ) -> ArgumentRecord:
         """Put each part inline, in the slab or in its own object, and return the record."""
         encoded, session = self.encoded, client.session
@@ -83,7 +130,12 @@ class Arguments:
         entries: dict[Position, Entry] = {}
         for position, array in self.arrays.items():
             entries[position] = None, self._write(array, client, slab, slab_bytes_min)
-        values = self._write(encoded, client, slab, slab_bytes_min)
+        is_medium = INLINE_BYTES_MAX < encoded.nbytes <= eager_bytes_max
+        values: bytes | StoredValues
+        if is_medium and (charge := client.eager_budget.charge(encoded.nbytes)):
+            values, self.keepalive = blob.to_bytes(encoded), _ChargedRefs(self.keepalive, charge)
+        else:
+            values = self._write(encoded, client, slab, slab_bytes_min)
         return _new(ArgumentRecord, (values, entries, nested, name, None))
 
     def _write(
@@ -109,14 +161,39 @@ def plain_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], bytes_max: in
     return data if len(data) <= bytes_max else None
 
 
+def reference_arguments(
+    client: CoreWorker, args: tuple[Any, ...]
+) -> tuple[ArgumentRecord, RefArgs] | None:
+    """Return the record and the references of small, plain arguments and refs; None for others.
+
+    This fast path for pipelines gives the same result as encode_arguments() and place().
+    """
+    if len(args) == 1 and type(ref := args[0]) is ObjectRef and ref.client is client:
+        return _new(ArgumentRecord, (SOLE_ENTRY, {}, {}, "", None)), {ref.key: _FIRST}
+    ref_args: RefArgs = {}
+    values = [*args]
+    for position, value in enumerate(args):
+        if type(value) is ObjectRef and value.client is client and value.key not in ref_args:
+            ref_args[value.key] = [position]
+            values[position] = None
+        elif type(value) not in PLAIN:
+            return None
+    if not ref_args or len(data := _dumps(tuple(values), 5)) > INLINE_BYTES_MAX:
+        return None
+    return _new(ArgumentRecord, (data, {}, {}, "", None)), ref_args
+
+
 def encode_arguments(
     client: CoreWorker,
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
     *,
     pickle_arrays: bool = False,
+    eager_bytes_max: int = 0,
 ) -> Arguments:
     """Encode the arguments of a call; with `pickle_arrays`, no array gets an entry.
+
+    Arrays within `eager_bytes_max` get no entries either, because packing copies each entry.
 
     Raises:
         SerializationError: an argument cannot be pickled.
@@ -145,6 +222,7 @@ def encode_arguments(
             return value
         else:
             needs_pickler = True
+    pickle_arrays = pickle_arrays or array_bytes <= eager_bytes_max
     # Arrays stay in the pickle if they are small, or if another argument might contain one.
     if array_bytes >= INBAND_BUFFER_BYTES_MAX and not (needs_pickler or pickle_arrays):
         arguments.arrays = _encode_arrays(array_args)

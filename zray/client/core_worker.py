@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.client.actor_client import ActorClient
+from zray.client.arguments import EagerBudget
 from zray.client.connection import Connection
 from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
@@ -37,7 +38,7 @@ from zray.client.timers import Timers
 from zray.client.unhandled_errors import UnhandledErrorLog
 from zray.host.malloc_tuning import retain_freed_memory
 from zray.net.retry import retry_on_resource_error, start_thread
-from zray.protocol.limits import LEASED_IN_CLUSTER_US
+from zray.protocol.limits import EAGER_RESULTS_BYTES_MAX, LEASED_IN_CLUSTER_US
 from zray.store.client_locks import lock_as_client
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ class CoreWorker:
         # Submission. These parts take the whole CoreWorker, because each ObjectRef refers to it.
         self.deferred = DeferredCalls(self)
         self.slab = None if connection.welcome["in_cluster"] else Slab(self)
+        self.eager_budget = EagerBudget()
         self.tasks = TaskClient(self, self.slab, self.deferred, self.deadlines)
         self.actors = self.actors_type(self, self.slab, self.lineage, self.job, self.deadlines)
 
@@ -134,6 +136,7 @@ class CoreWorker:
                 sender=self.sender,
                 rpc=self.rpc,
                 waiter=self.waiter,
+                hooks=self.hooks,
             )
             opened.callback(objects.close)
             retry_on_resource_error(
@@ -146,6 +149,9 @@ class CoreWorker:
         session, is_driver = self.session, self.connection.role == "driver"
         in_cluster = self.connection.welcome["in_cluster"]
         retain_freed_memory(self.objects.capacity_bytes // _HEAP_SHARE if is_driver else 0)
+        if self.connection.welcome["role"] != "gateway":  # A gateway may not send RESULT_CREDIT.
+            budget_bytes = min(EAGER_RESULTS_BYTES_MAX, self.objects.capacity_bytes // 4)
+            session.references.eager.budget_bytes = budget_bytes
         session.resolver.clock = time.monotonic
         session.tasks.leases.record_lineage = self.lineage.record_leased_batch
         if is_driver:

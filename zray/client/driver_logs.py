@@ -22,15 +22,16 @@ class _PreloadAdvice:
     """Suggests `preload` once, when a second worker reports the same slow import."""
 
     def __init__(self) -> None:
-        self._modules: set[str] = set()
+        self._reports: set[str] = set()
         self._is_given = False
 
-    def on_slow_import(self, module: str) -> list[tuple[str, bool, str]]:
-        """Return the lines to print. A worker reports a module only once."""
-        if self._is_given or module not in self._modules:
-            self._modules.add(module)
+    def on_slow_import(self, report: str) -> list[tuple[str, bool, str]]:
+        """Return the lines to print for "MODULE TEMPLATE". A worker reports a module only once."""
+        if self._is_given or report not in self._reports:
+            self._reports.add(report)
             return []
         self._is_given = True
+        module, _space, _template = report.partition(" ")
         text = (
             f"several workers have each spent more than a second importing {module}. To import it"
             f' once for each node, name it in zray.init(preload=["{module}"]).'
@@ -44,9 +45,9 @@ def _print_lines(advice: _PreloadAdvice, message: messages.Log) -> None:
         if text.startswith(PROGRESS_PREFIX):
             bars.on_line(text)
         elif SLOW_IMPORT_PREFIX in text:  # It may follow an unfinished line of the worker.
-            text, _prefix, module = text.partition(SLOW_IMPORT_PREFIX)
+            text, _prefix, report = text.partition(SLOW_IMPORT_PREFIX)
             rows += [(label, is_err, text)] if text else []
-            rows += advice.on_slow_import(module)
+            rows += advice.on_slow_import(report)
         else:
             rows.append((label, is_err, text))
     for is_stderr in (False, True):

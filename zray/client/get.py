@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from zray import errors
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import outcome
+from zray.protocol.purposes import Purpose
 from zray.serialization import blob
 from zray.session.reference_counter import Key
 from zray.session.unhandled_errors import FirstErrorWaiter
@@ -304,8 +305,19 @@ class Getter:
                         )
                     if error_waiter.has_failed():
                         self._raise_first_item(batches, items)
+                if self._connection.welcome["in_cluster"]:
+                    self._fetch_items(batch, batches)
                 self._extend(values, batch, writable)
         return values
+
+    def _fetch_items(self, batch: TaskBatch, batches: list[TaskBatch]) -> None:
+        """If a batch has remote values that were not requested, request all that its map has."""
+        locating, is_ready = self._session.references.locating, self._waiter.is_ready
+        numbers = (batch.first + item for item in _separate_items(batch))
+        if not all(is_ready(number) or number in locating for number in numbers):
+            later = [each for each in batches if each.first >= batch.first and 1 in each.done]
+            keys = [each.first + item for each in later for item in _separate_items(each)]
+            self._waiter.locate(keys, Purpose.GET)
 
     @contextmanager
     def watch_map(self, batches: list[TaskBatch]) -> Generator[Callable[[], bool]]:

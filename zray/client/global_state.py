@@ -162,12 +162,10 @@ def connect(
     from zray.host.node_directory import new_process_id, read_report
     from zray.host.node_release import refuse_other_release
     from zray.host.paths import import_paths, printable
-    from zray.launch.preflight import require_gil
     from zray.protocol.limits import HELLO_BYTES_MAX
     from zray.protocol.sizes import check_size
     from zray.serialization import sys_path
 
-    require_gil()
     refuse_other_release(directory)
     process = new_process_id(directory)
     if read_report(directory).get("role") == "gateway":
@@ -456,18 +454,17 @@ def _init(
         log.setLevel(level)
     if logging_config is not None:
         job_env = {**job_env, LOGGING: logging_config.apply()}
-    if modules := [*settings.values.get(PRELOAD, ()), *job_env.get(PRELOAD, ())]:
-        job_env = {**job_env, PRELOAD: list(dict.fromkeys(modules))}
     _forked = None
-    options = _SessionOptions(
-        settings, node_settings | {"_temp_dir": temp_dir}, job_env, has_thread
-    )
-    choice = discovery.choose_node(settings, options.explicit)
+    explicit = node_settings | {"_temp_dir": temp_dir}
+    choice = discovery.choose_node(settings, explicit)
     # Frameworks set the root logger to INFO, which is no request for zray's messages.
     log.log(logging.INFO if log.level else logging.DEBUG, "this driver uses %s", choice.reason)
     directory = choice.directory
-    if (job := _detached_job(directory)) is not None:
-        job_env.setdefault("working_dir", job.working_dir)
+    is_embedded = directory is None and "cluster" not in choice.settings
+    job_env = config.inherit_job_env(job_env, directory, os.environ, is_embedded=is_embedded)
+    if modules := [*settings.values.get(PRELOAD, ()), *job_env.get(PRELOAD, ())]:
+        job_env = {**job_env, PRELOAD: list(dict.fromkeys(modules))}
+    options = _SessionOptions(settings, explicit, job_env, has_thread)
     try:
         if directory is None:
             _node = nodes.OwnNode(choice.settings, temp_dir)

@@ -193,11 +193,12 @@ class Worker(ABC):
         """Cancel a call to an actor of this process. Return True if the call will never start."""
 
     @abstractmethod
-    def blocked_after_s(self, is_queued: bool, /) -> float | None:
+    def blocked_after_s(self, is_queued: bool, is_remote_call: bool = False, /) -> float | None:
         """Return how long a wait lasts before on_blocked() is called, or None for never.
 
         Args:
             is_queued: whether the awaited task is still queued at the node.
+            is_remote_call: whether the thread waits for an actor on another node.
         """
 
     # An implementation may ignore the following events.

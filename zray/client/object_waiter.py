@@ -10,6 +10,7 @@ from zray.interrupts.locks import interrupt_safe
 from zray.protocol import outcome
 from zray.protocol.ids import return_number
 from zray.protocol.purposes import Purpose
+from zray.session.wait_set import WaitSet
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -64,24 +65,33 @@ class ObjectWaiter:
         self.locate(keys, purpose)
         position = 0
         count = len(keys)
+        fetches: WaitSet | None = None
 
         def ready() -> bool:
-            nonlocal position
+            nonlocal position, fetches
             while position < count:
                 result = results.get(keys[position])
                 if result is None:
                     return error_waiter is not None and error_waiter.has_failed()
                 if result[0] == _REMOTE:
+                    if fetches is None and purpose == Purpose.GET and position + 1 < count:
+                        fetches = WaitSet()  # It fetches each value as soon as that exists.
+                        with self._lock:
+                            self._session.add_to_wait_set(fetches, keys[position:])
                     self.locate(keys[position : position + 1], purpose)
                     self._sender.flush()
                     return error_waiter is not None and error_waiter.has_failed()
                 position += 1
             return True
 
-        if not ready() and not self._receiver.wait_until(
-            ready, timeout_s, first=keys[position], keys=keys
-        ):
-            raise self.timeout_error(keys, timeout_s)
+        try:
+            if not ready() and not self._receiver.wait_until(
+                ready, timeout_s, first=keys[position], keys=keys
+            ):
+                raise self.timeout_error(keys, timeout_s)
+        finally:
+            if fetches is not None:
+                fetches.closed = True
 
     def timeout_error(self, keys: list[Key], timeout_s: float | None) -> errors.GetTimeoutError:
         """Return the error for a wait for these keys that has timed out."""

@@ -18,7 +18,7 @@ from zray import errors
 from zray.interrupts.reentrancy import REENTRANT
 from zray.protocol import messages
 from zray.protocol.codec import Decoder, kinds_of, name_of
-from zray.protocol.ids import task_number_of
+from zray.protocol.ids import node_of, task_number_of
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -138,8 +138,14 @@ class Receiver:
                 return ready()
         if (worker := self._hooks.worker) is None:
             return self._wait(ready, deadline, only)
-        is_queued = isinstance(first, int) and self._session.tasks.is_queued(task_number_of(first))
-        delay_s = worker.blocked_after_s(is_queued)
+        is_queued = is_remote_call = False
+        if isinstance(first, int):
+            session, number = self._session, task_number_of(first)
+            if (route := session.actors.by_number.get(number)) is None:
+                is_queued = session.tasks.is_queued(number)
+            elif (process := route.process) is not None:
+                is_remote_call = node_of(process) != session.node
+        delay_s = worker.blocked_after_s(is_queued, is_remote_call)
         if delay_s is None or (timeout_s is not None and timeout_s <= delay_s):
             return self._wait(ready, deadline, only)
         if delay_s > 0:

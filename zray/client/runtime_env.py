@@ -18,6 +18,8 @@ from zray.protocol.runtime_env import (
     GPU_VARIABLE,
     PRELOAD,
     PRELOAD_PATH,
+    PY_EXECUTABLE,
+    PY_EXECUTABLE_CWD,
     merge_runtime_env,
     parts_of,
 )
@@ -29,7 +31,7 @@ def env_vars_for(
     runtime: CoreWorker,
     runtime_env: Mapping[str, Any] | None,
     *,
-    gpus: float = 0,
+    has_devices: bool = False,
     outlives_job: bool = False,
 ) -> dict[str, str]:
     """Merge a runtime_env into the job's, and return the worker's environment variables.
@@ -52,10 +54,12 @@ def env_vars_for(
         if PRELOAD in parts:
             # A node learns the job's details only after a fork.
             parts[PRELOAD_PATH] = import_paths() | {"script_modules": runtime.job.script_modules}
+        if PY_EXECUTABLE in parts:
+            parts[PY_EXECUTABLE_CWD] = import_paths()["cwd"]
         variables = merge_runtime_env(runtime.job.env_vars, parts)
     # GPU and non-GPU tasks must not share workers: CUDA reads the visible devices only once.
     variables.pop(GPU_VARIABLE, None)
-    if gpus:
+    if has_devices:
         variables[GPU_VARIABLE] = "1"
     if outlives_job and ENVIRONMENT_VARIABLE in variables:
         from zray.client.runtime_env_upload import persist

@@ -77,7 +77,7 @@ def upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any
         ]
     for installer in INSTALLERS:
         if installer in result:
-            result[installer] = _upload_requirements(runtime, result[installer], excludes)
+            result[installer] = resolve_requirements(runtime, result[installer], excludes)
     if callable(result.get(HOOK)):
         result[HOOK] = _upload_hook(runtime, result[HOOK])
     return result
@@ -97,10 +97,13 @@ def _upload_hook(runtime: CoreWorker, hook: Any) -> str:
     return function_id.hex()
 
 
-def _upload_requirements(
-    runtime: CoreWorker, spec: Mapping[str, Any], excludes: tuple[str, ...]
+def resolve_requirements(
+    runtime: CoreWorker | None, spec: Mapping[str, Any], excludes: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Return the `pip` or `uv` part of a runtime_env with the files that it refers to."""
+    """Return the `pip` or `uv` part of a runtime_env with the files that it refers to.
+
+    Without a runtime, this function uploads nothing, and the result is valid only on this machine.
+    """
     part = dict(spec)
     if "included" in part or "local" in part:
         return part  # An earlier call has rewritten it.
@@ -121,7 +124,7 @@ def _upload_requirements(
     return part
 
 
-def _upload_local(runtime: CoreWorker, local: LocalPath) -> LocalFiles:
+def _upload_local(runtime: CoreWorker | None, local: LocalPath) -> LocalFiles:
     is_file = not os.path.isdir(local.path)
     record = partial(LocalFiles, local.path, is_file, local.is_links, local.excludes)
     try:
@@ -129,7 +132,8 @@ def _upload_local(runtime: CoreWorker, local: LocalPath) -> LocalFiles:
     except RuntimeEnvSetupError as error:
         # A large directory on a shared file system needs no copy. A node without it reports why.
         return record(str(os.stat(local.path).st_mtime_ns), "", str(error))
-    return record(local.fingerprint(), _upload_contents(runtime, local.path, contents), "")
+    archive = "" if runtime is None else _upload_contents(runtime, local.path, contents)
+    return record(local.fingerprint(), archive, "")
 
 
 def _upload_path(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from zray.interrupts.atomic import called, run_all
 from zray.protocol import messages, relay
-from zray.protocol.codec import encode
+from zray.session.outbox import RPC_STREAM
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -23,9 +23,13 @@ if TYPE_CHECKING:
     from zray.client.requests import RequestQueue
     from zray.client.timers import Timers
     from zray.client.unhandled_errors import UnhandledErrorLog
+    from zray.protocol.buffers import BufferChain
     from zray.session.batches import TaskBatch
     from zray.session.generators import Stream
     from zray.session.routes import ActorRoute
+
+_RELEASE_BATCH_S = 0.02
+"""Flushes within this time of a release may leave dropped references to a later flush."""
 
 
 class Sender:
@@ -47,10 +51,12 @@ class Sender:
         self._hooks = hooks
         self._error_log = error_log
         self._unhandled = session.references.unhandled_errors.to_log
+        self._released_at = 0.0
         self.is_synchronous = False
         """A thread has waited for a single result, so it will probably wait for the next too."""
-        self.forwarded: list[bytes] = []
-        """The FORWARD messages of the current flush, for processes on other nodes."""
+        self.forwarded: list[bytes | BufferChain] = []
+        """The FORWARD messages of the current flush, for remote processes, and the reports after
+        them."""
         # Finalizers append to these two, because they must not take a lock.
         self.dropped_generators: deque[Stream] = deque()
         self.dropped_maps: deque[tuple[list[TaskBatch], frozenset[int]]] = deque()
@@ -187,10 +193,11 @@ class Sender:
                 self._hooks.before_send()
             for _ in range(count):
                 peer, header, payloads = queued[0]
+                if peer == RPC_STREAM:
+                    run_all(map(called, (self.forwarded.append, queued.pop), (header, 0)))
+                    continue
                 if self.forwarded and peer == session.node:
-                    # Results must leave before the node learns that their tasks have finished.
-                    # It would otherwise deny knowing the task, and the submitter would retry it.
-                    self.send_forwarded()
+                    self.send_forwarded()  # The node relies on the order of the outbox.
                 connection.transport.send(peer, header, payloads, queued.pop)
             if self.forwarded:
                 self.send_forwarded()
@@ -222,6 +229,10 @@ class Sender:
         lock = self._connection.lock
         lock.acquire()
         try:
+            now = time.monotonic()
+            if now < self._released_at + _RELEASE_BATCH_S and self._session.may_delay_releases:
+                return
+            self._released_at = now
             self._session.references.collect()
             calls = len(self._session.outbox.calls)
         except BaseException:
@@ -254,8 +265,7 @@ class Sender:
 
     def _forward(self, peer: bytes, parts: list[bytes], then: Callable[[int], object]) -> bool:
         """Queue a message for a remote process until the flush ends, so the node wakes once."""
-        envelopes = relay.seal(peer, self._connection.process, parts)
-        packed = [encode(messages.Forward(envelope)) for envelope in envelopes]
+        packed = relay.pack_forwards(peer, self._connection.process, parts)
         run_all(map(called, (self.forwarded.extend, then), (packed, 0)))
         return True
 

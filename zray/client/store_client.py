@@ -26,6 +26,7 @@ from zray.serialization.exceptions import decode_exception
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
+    from zray.client.hooks import Hooks
     from zray.client.object_waiter import ObjectWaiter
     from zray.client.sender import Sender
     from zray.session.reference_counter import Key
@@ -49,10 +50,13 @@ class StoreClient:
         sender: Sender,
         rpc: RpcClient,
         waiter: ObjectWaiter,
+        hooks: Hooks,
     ) -> None:
         self._connection = connection
         self._sender = sender
         self._waiter = waiter
+        self._hooks = hooks
+        self._unread = connection.session.references.eager.unread
         self._disk_path: str = connection.welcome["disk_extents"]
         self.capacity_bytes: int = connection.welcome["capacity"]
         self._descriptors = descriptors
@@ -207,6 +211,7 @@ class StoreClient:
         result_id: ObjectId,
         holder: ProcessId,
         contained: list[ObjectId],
+        push: bool = False,
     ) -> bytes:
         """Write and register a result that another process owns, and return its outcome.
 
@@ -218,7 +223,8 @@ class StoreClient:
             self.before_result(result_id)
         with connection.lock:
             connection.session.outbox.call(
-                messages.Register(result_id, offset, encoded.nbytes, contained, holder), then=assign
+                messages.Register(result_id, offset, encoded.nbytes, contained, holder, push),
+                then=assign,
             )
         if node_of(holder) != connection.node:
             return outcome.REMOTE_OUTCOME  # The holder's node will locate it.
@@ -238,6 +244,8 @@ class StoreClient:
         if tag == _STORED or tag == outcome.REMOTE:
             return self._read(key, result, writable)
         if tag == outcome.PICKLE or tag == outcome.BLOB:
+            if key in self._unread:
+                self._record_read(key, result)
             return blob.decode(result, writable=writable)
         if tag == outcome.ERROR:
             raise self.error(key, result)
@@ -269,7 +277,25 @@ class StoreClient:
         result, unpin = self._pin(key, result)
         if unpin is None:
             return self.value(key, result, writable=writable)
-        return blob.decode(self._view(result, unpin), writable=writable)
+        view = self._view(result, unpin)
+        if key in self._unread:
+            self._record_read(key, result)
+        return blob.decode(view, writable=writable)
+
+    def _record_read(self, key: Key, result: bytes) -> None:
+        """Record the first read of a result from another node, so that the next come sooner."""
+        connection, session = self._connection, self._connection.session
+        # A journal would copy each eager result that its actor reads, and only names an object.
+        if connection.closed or self._hooks.recorder is not None:
+            return
+        is_stored = result[0] == _STORED
+        nbytes = _stored_location(result)[1] if is_stored else len(result)
+        with connection.lock:
+            session.references.eager.read(key, nbytes)
+            if is_stored and isinstance(key, int):
+                session.streams.read_ahead(key, nbytes)
+        if session.outbox:
+            self._sender.flush_soon()
 
     def _view(self, result: bytes, unpin: Callable[[], None]) -> memoryview:
         offset, nbytes = _stored_location(result)

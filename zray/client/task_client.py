@@ -20,7 +20,7 @@ from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.deadlines import Deadline
 from zray.protocol.ids import number_of, owner_of, task_number_of
-from zray.protocol.limits import SLAB_PART_BYTES_MIN
+from zray.protocol.limits import EAGER_TASK_BYTES_MAX, SLAB_PART_BYTES_MIN
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence, drop_returns
 from zray.serialization.exceptions import encode_exception
 from zray.session.batches import TaskBatch, TaskClass
@@ -88,8 +88,13 @@ class TaskClient:
             call: _Call | None
             call = None if name else plain_arguments(args, kwargs, SLAB_PART_BYTES_MIN)
             if call is None:
-                arguments = encode_arguments(self._client, args, kwargs)
-                call = arguments, arguments.place(self._client, self._slab, is_task=True, name=name)
+                client = self._client
+                limit = EAGER_TASK_BYTES_MAX if task_class.runs_remotely else 0
+                arguments = encode_arguments(client, args, kwargs, eager_bytes_max=limit)
+                record = arguments.place(
+                    client, self._slab, is_task=True, eager_bytes_max=limit, name=name
+                )
+                call = arguments, record
             if deadline is not None:
                 call = _with_deadline(call, deadline)
             lock.acquire()  # Cheaper than "with".

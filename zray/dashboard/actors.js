@@ -15,7 +15,10 @@ async function query(path, parameters) {
 
 const stateText = (states) =>
   Object.entries(states).map(([name, count]) => `${amount(count)} ${name}`).join(", ");
-const actorState = (name) => state(name, ["ALIVE"], ["DEAD"]);
+function actorState(actor) {
+  const since = actor.state !== "DEAD" && shown.initializing?.[actor.actor_id];
+  return state(since ? `in __init__ for ${duration(Math.max(0, current() - since))}` : actor.state, ["ALIVE"], ["DEAD"]);
+}
 const shortId = (id) => `${id.slice(0, 8)}…${id.slice(-6)}`;
 
 // -- actors by class ----------------------------------------------------------------------------
@@ -32,7 +35,7 @@ function actorTable({ rows, is_cut: isCut, error }) {
     { href: `?actor=${row.actor_id}`, class: "id", title: row.actor_id, "data-key": row.actor_id },
     shortId(row.actor_id));
   const body = table(["id", "name", "state", ">-restarts", ">-pid"], rows.map((row) =>
-    [link(row), row.name, actorState(row.state), row.num_restarts || "", row.pid || ""]));
+    [link(row), row.name, actorState(row), row.num_restarts || "", row.pid || ""]));
   return make("div", {}, body, isCut ? make("p", { class: "note" }, "More are not shown: search for one.") : null);
 }
 
@@ -137,8 +140,11 @@ function showFacts({ actor }) {
   const durable = journal?.durable === true ? ", durable" : journal?.durable ? `, in ${journal.durable}` : "";
   const isShort = journal && journal.copies.length < (journal.survives === "node" ? 2 : 1);
   const copies = journal && (journal.copies.map(nodeName).join(", ") || "none reachable");
+  const held = (shown.devices || []).flatMap((row) => row.holders
+    .filter((each) => each.actor_id === actor.actor_id)
+    .map((each) => deviceName(row) + (each.share < 1 ? ` (share ${each.share})` : "")));
   const facts = [
-    ["state", actorState(actor.state)],
+    ["state", actorState(actor)],
     ["next restart", actor.restart_in_s && `in ${duration(actor.restart_in_s)}`],
     ["ended", actor.end_reason && [actor.end_reason, actor.death_cause].filter(Boolean).join(": ")],
     ["namespace", actor.name && actor.ray_namespace],
@@ -147,6 +153,7 @@ function showFacts({ actor }) {
     ["process", isRunning && `pid ${actor.pid}${{ shared: ", shared", service: ", served" }[actor.isolation] || ""}`],
     ["CPU", isRunning && worker && worker.cpu !== null && percent(worker.cpu)],
     ["memory", isRunning && worker?.memory && bytes(worker.memory)],
+    ["devices", held.join(", ")],
     ["journal", actor.state !== "DEAD" && (journal ? `recovery="${journal.recovery}"${durable}` : "none")],
     ["shard", shardOf(actor) && keyCounts(shardOf(actor))],
     ["copies", journal && make("span", { class: isShort ? "state odd" : null }, copies)],
@@ -241,7 +248,7 @@ function navigate(url) {
 }
 
 // The token is kept in this tab, so a link opens here.
-for (const id of ["actors", "shards"]) $(id).addEventListener("click", (event) => {
+for (const id of ["actors", "shards", "devices"]) $(id).addEventListener("click", (event) => {
   const link = event.target.closest("a");
   if (!link) return;
   event.preventDefault();

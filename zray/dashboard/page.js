@@ -423,6 +423,42 @@ function showNodes() {
   ], "");
 }
 
+const DEVICES_MAX = 256;
+const deviceName = (row) => `${row.resource} ${row.id}`;
+const stacked = (items) => make("div", {}, ...items.map((item) => make("div", {}, item)));
+
+// Returns a text such as "1.5 of 4 GPU held" for each kind of device.
+function deviceTotals() {
+  return [...new Set(shown.devices.map((row) => row.resource))].map((resource) => {
+    const rows = shown.devices.filter((row) => row.resource === resource);
+    const held = rows.reduce((sum, row) => sum + 1 - row.free, 0);
+    return `${+held.toFixed(4)} of ${rows.length} ${resource} held`;
+  });
+}
+
+function showDevices() {
+  const rows = shown.devices.filter((row) =>
+    matches(deviceName(row), nodeName(row.node_id), ...row.holders.flatMap((each) => [each.text, each.actor_id])));
+  $("devices-card").hidden = !shown.devices.length;
+  $("devices-hint").textContent = deviceTotals().join(", ")
+    + (rows.length > DEVICES_MAX ? `; the first ${DEVICES_MAX} are shown` : "");
+  const holder = ({ actor_id: id, text }) => (id ? make("a", { href: `?actor=${id}`, "data-key": id }, text) : text);
+  fill("devices", rows.length ? [table(["device", "-node", "held", "by"], rows.slice(0, DEVICES_MAX).map((row) => [
+    deviceName(row), nodeName(row.node_id), meter(1 - row.free, percent(1 - row.free)),
+    stacked(row.holders.map(holder)),
+  ]))] : [], orNoMatch(""));
+}
+
+function showGroups() {
+  const { rows: all, is_cut: isCut } = shown.groups;
+  const rows = all.filter((row) => matches(row.name, row.placement_group_id, row.state, ...row.bundles));
+  $("groups-card").hidden = !all.length;
+  $("groups-hint").textContent = isCut ? `the first ${all.length}` : "";
+  fill("groups", rows.length ? [table(["name or id", "state", "-strategy", "bundles"], rows.map((row) => [
+    row.name || row.placement_group_id, state(row.state, ["CREATED"], []), row.strategy, stacked(row.bundles),
+  ]))] : [], orNoMatch(""));
+}
+
 function showObjects() {
   const rows = shown.objects.rows.filter((row) => matches(row.object_id, row.state));
   const most = Math.max(1, ...rows.map((row) => row.size_bytes));
@@ -448,7 +484,7 @@ function showAll() {
   const cpus = alive.reduce((sum, node) => sum + node.cpus, 0);
   const problems = shown.problems;
   $("where").textContent = `${plural(alive.length, "node")} · ${plural(cpus, "CPU")} · ${
-    plural(shown.workers.count, "worker")}`;
+    [plural(shown.workers.count, "worker"), ...deviceTotals()].join(" · ")}`;
   $("notice").hidden = !problems.length;
   $("notice").textContent = problems.slice(0, 6).join("\n")
     + (problems.length > 6 ? `\n… and ${problems.length - 6} more: zray-node status` : "");
@@ -459,6 +495,8 @@ function showAll() {
   showActors();
   showShards();
   showNodes();
+  showDevices();
+  showGroups();
   showObjects();
   showJobs();
   $("foot").textContent = `Polling takes ${shown.cost_ms} ms per second, and stops when no dashboard is open. `

@@ -20,6 +20,7 @@ EVENTS_MAX = 2000
 """The limit on the events of all nodes in one round. The newest are kept."""
 _SLOW_ROUNDS = 5
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
+_NOT_REMOVED = [["state", "!=", "REMOVED"]]
 _RUNNING = [["state", "=", "RUNNING"]]
 
 Results = dict[str, Any]
@@ -48,6 +49,7 @@ class Poller:
                 "actors": self._rows("actors", filters=[["state", "!=", "DEAD"]], detail=True),
                 "actor_counts": self.query("summary", of="actors")["counts"],
                 "objects": self._rows("objects", limit=OBJECTS_MAX, largest=True),
+                "groups": self._rows("placement_groups", filters=_NOT_REMOVED, detail=True),
                 "shards": self.query("shards"),
                 "jobs": self._jobs(),
             }

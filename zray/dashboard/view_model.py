@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from zray.util.explanations import Why
+from zray.util.explanations import Why, describe_bundles
 
 from .spans import Spans
 
@@ -139,6 +139,13 @@ class ViewModel:
                 "is_cut": results["errors"]["is_truncated"],
             },
             "actors": _actors(results),
+            "devices": results["status"]["devices"],
+            "groups": _groups(results["groups"]),
+            "initializing": {
+                row["task_id"]: row["since_ms"] / 1000
+                for row in results["running"]["rows"]
+                if row["since_ms"] and row["name"].endswith(".__init__")
+            },
             "shards": _shards(results["shards"]),
             "objects": {
                 "rows": results["objects"]["rows"],
@@ -240,6 +247,11 @@ def _reason(steps: list[Section]) -> str:
         return "it has started in the meantime"
     if Why(steps).is_deadlock:
         return "a deadlock: it waits for something that waits for it"
+    if steps[0]["kind"] == "call" and len(steps) > 1 and steps[1]["kind"] == "worker":
+        # Only the worker's step shows this for an actor that another node manages.
+        running = str(steps[1].get("name"))
+        if running.endswith(".__init__"):
+            return f"it waits for {running}"
     text = str(steps[0]["text"])
     location, _colon, cause = text.partition(": ")
     return cause if cause and location.startswith(("queued at node", "its caller waits")) else text
@@ -269,6 +281,15 @@ def _overuse(status: Results) -> list[Section]:
         use for node_status in status["status_of"].values() for use in node_status.get("uses", ())
     ]
     return list({use["name"]: use for use in reported}.values())[:USES_MAX]
+
+
+def _groups(reply: Results) -> Section:
+    """Return the placement groups, the waiting ones first."""
+    rows = sorted(reply["rows"], key=lambda row: row["state"] == "CREATED")
+    return {
+        "rows": [{**row, "bundles": describe_bundles(row)} for row in rows],
+        "is_cut": reply["is_truncated"],
+    }
 
 
 def _shards(reply: Results) -> Section:

@@ -21,7 +21,7 @@ _NOT_HERE = {
         ),
         "zray has no device-to-device transport: pass tensors as arguments and results",
     ),
-    "channel": "zray has no compiled graphs",
+    **dict.fromkeys(("channel", "compiled_dag_ref"), "zray has no compiled graphs"),
 }
 
 

@@ -66,10 +66,17 @@ class _CallArguments(Arguments):
         self.ref_args = {key: [*positions] for key, positions in source.ref_args.items()}
 
     def place(
-        self, client: CoreWorker, slab: Slab | None = None, *, is_task: bool = False, name: str = ""
+        self,
+        client: CoreWorker,
+        slab: Slab | None = None,
+        *,
+        is_task: bool = False,
+        eager_bytes_max: int = 0,
+        name: str = "",
     ) -> ArgumentRecord:
         shared = self._shared
         if shared.record is None:
+            # An object crosses the network once for all members on a node, so none is eager.
             shared.record = shared.arguments.place(client)
         return shared.record._replace(entries={**shared.record.entries})
 

@@ -2,6 +2,7 @@
 
 archives.py           Packs directories and modules into reproducible zip files.
 backup_file.py        The file format of a GCS backup.
+descendants.py        Traces processes to the worker that has started them.
 durable_directory.py  The permissions, file names and locks of a `durable=` directory.
 durable_files.py      Verifies the files of a durable actor, and opens its journal.
 durable_manifest.py   The manifest of a `durable=` directory.
@@ -15,11 +16,14 @@ malloc_tuning.py      Makes malloc retain freed memory for reuse.
 node_directory.py     The ownership, lock and stale files of a node's directory.
 node_port.py          Remembers a node's port across restarts.
 node_release.py       Detects a running node of an incompatible release.
+operating_system.py   Explains on other systems that zray needs Linux.
 paths.py              Names that are not UTF-8, the limit of socket paths, the place of journals.
 requirements.py       Rewrites pip requirements so that they mean the same on every node.
+accelerators.py       Detects a node's devices by the vendor table.
 resources.py          Detects the CPUs, memory and GPUs that this process may use.
 script_folder.py      Finds the running script's folder, and the source files below it.
 seed_addresses.py     Caches the addresses of a cluster's voters.
+slurm_allocation.py   Reads the resources that Slurm has allocated to the current job.
 state_directory.py    The persistent directory of a node that has no --dir.
 stdlib_patches.py     The parts of the standard library that workers replace.
 syscalls.py           System calls that a Python build may lack.

@@ -95,6 +95,11 @@ PATCHES = (
         "a template, while it imports the modules of `preload`",
         "Each worker reseeds the unseeded generators that those modules have created.",
     ),
+    Patch(
+        tuple(f"os.{env}.{way}codekey" for env in ("environ", "environb") for way in ("en", "de")),
+        "a template, while it imports the modules of `preload`",
+        "Workers share no import that has used their device list or their rank.",
+    ),
 )
 _NAMES = frozenset(name for each in PATCHES for name in each.names)
 

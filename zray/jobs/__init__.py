@@ -6,6 +6,7 @@ output are in the GCS, where they outlive the node. If no live node knows the ac
 after a reboot, a new supervisor is created from the record (brokers/failover/lost_jobs.py).
 
     __main__.py    Restarts lost jobs for a node.
+    driver_env.py  Applies a job's runtime_env to its driver, detached or not.
     submission.py  Uploads the working directory and creates the supervisor.
     supervisor.py  The actor that runs the driver.
     table.py       Reads and writes the records and the output.

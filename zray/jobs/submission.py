@@ -11,31 +11,37 @@ import zray
 from zray import errors
 from zray.client import global_state
 from zray.client.runtime_env_upload import persist, upload
+from zray.host.paths import printable
 from zray.jobs.supervisor import JobSupervisor
 from zray.jobs.table import JobTable
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.detached_jobs import NAMESPACE, JobSpec
-from zray.protocol.runtime_env import files_name, parse_files_name
+from zray.protocol.runtime_env import (
+    HOOK,
+    PRELOAD,
+    PY_EXECUTABLE,
+    files_name,
+    merge_runtime_env,
+    parse_files_name,
+    setup_timeout_s,
+)
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 _RESTART_TIMEOUT_S = 300.0
 """The time for a new supervisor to fetch the job's files, which a power cut may have lost."""
 
 
-def submit(directory: str, entrypoint: str, arguments: list[str], retries: int) -> str:
-    """Start a job through the node in `directory`. Return its id once the GCS has its record.
-
-    Args:
-        entrypoint: the program's command line, for display.
-        arguments: the arguments of `zray-node run`, valid in a copy of the current directory.
-    """
-    job_id = os.urandom(8).hex()
-    runtime = global_state.connect(directory, log_to_driver=False, details={"parent_job": job_id})
+def submit(directory: str, spec: JobSpec) -> None:
+    """Upload a job's files, start it through the node in `directory`, and wait for its record."""
+    details = {"parent_job": spec.job_id}
+    runtime = global_state.connect(directory, log_to_driver=False, details=details)
     global_state.set_runtime(runtime)
     try:
-        files = upload(runtime, {"working_dir": "."})["working_dir"]
-        spec = JobSpec(job_id, entrypoint, arguments, files, retries)
-        strategy = NodeAffinitySchedulingStrategy(_choose_node(), soft=True)
+        spec = spec.with_runtime_env(upload(runtime, spec.runtime_env))
+        spec = spec._replace(entrypoint=printable(spec.entrypoint[:500]))
+        # Ray runs an entrypoint on the head, and scripts refer to the files there.
+        node = _choose_node(prefers_head=bool(spec.shell_command))
+        strategy = NodeAffinitySchedulingStrategy(node, soft=True)
         # A task creates the actor, so that the chosen node also owns it.
         task: Any = zray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(_start_job)
         zray.get(task.remote(spec))
@@ -43,7 +49,6 @@ def submit(directory: str, entrypoint: str, arguments: list[str], retries: int) 
         raise errors.ClusterError(f"the job did not start: {error.cause}") from None
     finally:
         zray.shutdown()
-    return job_id
 
 
 def restart(directory: str, job_id: str) -> None:
@@ -63,8 +68,9 @@ def restart(directory: str, job_id: str) -> None:
             table.set_retries(spec, 0)
             return
         retries = spec.retries - 1
+        timeout_s = _RESTART_TIMEOUT_S + setup_timeout_s(merge_runtime_env({}, spec.runtime_env))
         try:
-            _create_supervisor(spec._replace(retries=retries), _RESTART_TIMEOUT_S)
+            _create_supervisor(spec._replace(retries=retries), timeout_s)
         except errors.NameTakenError:
             return
         except (errors.ActorDiedError, errors.RuntimeEnvSetupError) as error:
@@ -79,12 +85,14 @@ def restart(directory: str, job_id: str) -> None:
         zray.shutdown()
 
 
-def _choose_node() -> str:
+def _choose_node(*, prefers_head: bool) -> str:
     """Prefer the local node, and then a node that no autoscaler or time limit will remove."""
     local = global_state.runtime().connection.node.hex()
     nodes = [row for row in zray.nodes() if row["State"] == "ALIVE"]
     if not nodes:
         raise errors.ClusterError("all nodes are draining: add one, or try again later")
+    if prefers_head:
+        nodes = [row for row in nodes if "node:__internal_head__" in row["Resources"]] or nodes
     random.shuffle(nodes)
     best = min(nodes, key=lambda row: (row["NodeID"] != local, EPHEMERAL_LABEL in row["Labels"]))
     return str(best["NodeID"])
@@ -94,14 +102,23 @@ def _start_job(spec: JobSpec) -> None:
     runtime = global_state.runtime()
     table = JobTable(runtime.rpc.request)
     table.prune()
-    stored = persist(runtime, {"working_dir": spec.working_dir})["working_dir"]
-    # A node has one copy for each hash. The id in its place gives each job a copy of its own.
-    files = files_name(spec.job_id, parse_files_name(stored)[1])
+    taken = errors.OptionError(f"a job {spec.job_id} already exists: use another id", option="job")
+    if table.find(spec.job_id) is not None:
+        raise taken
+    spec = spec.with_runtime_env(persist(runtime, spec.runtime_env))
+    if spec.working_dir:
+        # A node has one copy for each hash. A random one gives each job a copy of its own.
+        _digest, location = parse_files_name(spec.working_dir)
+        spec = spec._replace(working_dir=files_name(os.urandom(8).hex(), location))
     try:
-        _create_supervisor(spec._replace(working_dir=files))
+        _create_supervisor(spec)
+    except errors.NameTakenError:
+        raise taken from None
     except errors.ActorError:
         if table.find(spec.job_id) is None:  # Otherwise the job has run, and is over already.
             raise
+    if (stored := table.find_spec(spec.job_id)) and stored.pack() != spec.pack():
+        raise taken  # Another job of this id has started and ended since the first check.
 
 
 def _create_supervisor(spec: JobSpec, timeout_s: float | None = None) -> None:
@@ -114,7 +131,8 @@ def _create_supervisor(spec: JobSpec, timeout_s: float | None = None) -> None:
         lifetime="detached",
         num_cpus=0,
         max_restarts=spec.retries,
-        runtime_env={"working_dir": spec.working_dir},
+        # The supervisor's worker fetches the files and installs the packages for the driver.
+        runtime_env=spec.runtime_env | dict.fromkeys((HOOK, PRELOAD, PY_EXECUTABLE)),
         scheduling_strategy=NodeAffinitySchedulingStrategy(
             runtime.connection.node.hex(), soft=True
         ),

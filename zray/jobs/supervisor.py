@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 import traceback
@@ -19,13 +20,15 @@ import psutil
 
 import zray
 from zray import errors
+from zray.alias import activation
 from zray.client import global_state
 from zray.host.node_directory import read_report
+from zray.jobs.driver_env import driver_variables, unpacked_paths
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.net.poller import is_readable
 from zray.protocol.detached_jobs import CONTEXT_VARIABLE, DetachedJob, JobContext, JobSpec
 from zray.protocol.end_reasons import shell_exit_code
-from zray.protocol.ids import WORKER_VARIABLE
+from zray.protocol.ids import NODE_VARIABLE, WORKER_VARIABLE
 from zray.protocol.limits import JOB_CANCEL_GRACE_S
 from zray.util import state
 
@@ -36,7 +39,7 @@ _BATCH_BYTES = 32 * CHUNK_BYTES
 
 
 class JobSupervisor:
-    """One attempt of a job. The worker's directory is the job's copy of the working directory."""
+    """One attempt of a job. If the job has a working directory, the worker runs in its copy."""
 
     def __init__(self, spec: JobSpec) -> None:
         self._spec, self._runtime = spec, global_state.runtime()
@@ -46,6 +49,7 @@ class JobSupervisor:
         self._job = stored or DetachedJob(spec.job_id, spec.entrypoint, now, now)
         if stored is None:  # Without retries: the submitter waits, and must hear of a full disk.
             table = JobTable(self._runtime.rpc.request)
+            table.put_spec(spec)
             table.set_retries(spec, spec.retries)
             table.put(self._job)
         self._is_retry = stored is not None
@@ -95,7 +99,7 @@ class JobSupervisor:
             self._table.set_retries(self._spec, self._retries_left())
         attempt = self._job.attempts + 1
         note = f"zray: attempt {attempt} starts on node {node}\n" if attempt > 1 else ""
-        uploaded = _modification_times()
+        uploaded = self._modification_times()
         driver = self._start_driver()
         self._save(note.encode(), attempts=attempt, node_id=node, driver_pid=driver.pid)
         was_cancelled = self._follow(driver)
@@ -110,14 +114,28 @@ class JobSupervisor:
     def _start_driver(self) -> subprocess.Popen[bytes]:
         spec, directory = self._spec, self._runtime.connection.directory
         # The driver gets the node's environment, because a worker's limits its threads and GPUs.
-        environment = psutil.Process(read_report(directory)["pid"]).environ() | {
-            CONTEXT_VARIABLE: json.dumps(JobContext(spec.job_id, directory, spec.working_dir)),
+        inherited = psutil.Process(read_report(directory)["pid"]).environ()
+        started_in = inherited.get("PWD", "")
+        cwd = started_in if not spec.working_dir and os.path.isdir(started_in) else os.getcwd()
+        archives = list(spec.other_env.get("py_modules", ()))
+        if spec.shell_command and spec.working_dir:
+            archives.insert(0, spec.working_dir)
+        module_path = unpacked_paths(directory, archives)
+        environment = driver_variables(inherited, spec.runtime_env, module_path) | {
+            CONTEXT_VARIABLE: json.dumps(JobContext(spec.job_id, directory)),
+            NODE_VARIABLE: directory,
             WORKER_VARIABLE: os.environ[WORKER_VARIABLE],  # The driver ends with this worker.
             "PYTHONUNBUFFERED": "1",
-            "PWD": os.getcwd(),
+            "PWD": cwd,
         }
+        if spec.shell_command:
+            _add_shell_variables(environment, directory)
+            command = [shutil.which("bash") or "/bin/sh", "-c", spec.shell_command]
+        else:
+            command = [sys.executable, "-P", "-m", "zray.cli", "run", "--dir", directory]
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", "zray.cli", "run", "--dir", directory, *spec.arguments],
+            [*command, *spec.arguments],
+            cwd=cwd,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -129,7 +147,10 @@ class JobSupervisor:
         """Store the driver's output until it exits, and return whether it was cancelled."""
         assert driver.stdout is not None
         kill_at: float | None = None
-        while driver.poll() is None:
+        # A shell exits on SIGTERM at once, but its children also get the grace period.
+        while driver.poll() is None or (
+            kill_at is not None and time.monotonic() < kill_at and _has_live_group(driver)
+        ):
             if kill_at is None and self._table.is_cancelled(self._spec.job_id):
                 kill_at = time.monotonic() + JOB_CANCEL_GRACE_S
                 _signal_group(driver, signal.SIGTERM)
@@ -144,7 +165,9 @@ class JobSupervisor:
 
     def _keep_new_files(self, uploaded: dict[Path, int]) -> bytes:
         """Move the job's files out of the copy, which is about to be deleted. Return a log line."""
-        written = [path for path, at in _modification_times().items() if uploaded.get(path) != at]
+        written = [
+            path for path, at in self._modification_times().items() if uploaded.get(path) != at
+        ]
         target = Path(self._runtime.connection.directory, "jobs", self._spec.job_id)
         for path in written:
             (target / path).parent.mkdir(parents=True, exist_ok=True)
@@ -152,12 +175,32 @@ class JobSupervisor:
         line = f"zray: the files that this job has written are in {os.uname().nodename}:{target}\n"
         return os.fsencode(line) if written else b""
 
+    def _modification_times(self) -> dict[Path, int]:
+        """List the job's copy. Without a copy, the current directory belongs to the user."""
+        times = {}
+        for path in Path().rglob("*") if self._spec.working_dir else ():
+            with contextlib.suppress(FileNotFoundError):  # A child of the driver may still run.
+                if "__pycache__" not in path.parts and not path.is_dir():
+                    times[path] = path.lstat().st_mtime_ns
+        return times
+
     def _save(self, output: bytes = b"", **changes: Any) -> None:
         job = self._table.append_log(self._job, output)
         self._job = job._replace(updated_at=time.time(), **changes)
         self._table.put(self._job)
         if self._job.state != "running":
             self._table.set_retries(self._spec, 0)
+
+
+def _add_shell_variables(environment: dict[str, str], directory: str) -> None:
+    """Make `python` in a shell the job's Python, with the alias and with this node's address."""
+    environment["ZRAY_ADDRESS"] = environment["RAY_ADDRESS"] = directory
+    scripts, path = os.path.dirname(sys.executable), os.get_exec_path(environment)
+    if scripts not in path:
+        environment["PATH"] = os.pathsep.join([scripts, *path])
+    # An installed alias keeps precedence, because it may report another version.
+    if not activation.is_alias(activation.find_ray([sysconfig.get_path("purelib")])):
+        activation.add_to_python_path(environment)
 
 
 def _read(pipe: int) -> bytes:
@@ -178,10 +221,9 @@ def _signal_group(driver: subprocess.Popen[bytes], number: int) -> None:
         os.killpg(driver.pid, number)
 
 
-def _modification_times() -> dict[Path, int]:
-    times = {}
-    for path in Path().rglob("*"):
-        with contextlib.suppress(FileNotFoundError):  # A child of the driver may still be running.
-            if "__pycache__" not in path.parts and not path.is_dir():
-                times[path] = path.lstat().st_mtime_ns
-    return times
+def _has_live_group(driver: subprocess.Popen[bytes]) -> bool:
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError, psutil.Error):  # The process may just have exited.
+            if os.getpgid(pid) == driver.pid and psutil.Process(pid).status() != "zombie":
+                return True
+    return False

@@ -6,6 +6,8 @@ record is written after the chunks, and says how many bytes are valid.
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +19,7 @@ from zray.protocol.detached_jobs import (
     NAMESPACE,
     RECORD_PREFIX,
     RETRY_PREFIX,
+    SPEC_PREFIX,
     DetachedJob,
     JobSpec,
 )
@@ -24,6 +27,17 @@ from zray.protocol.limits import DETACHED_JOBS_KEPT, JOB_LOG_BYTES_MAX
 
 CHUNK_BYTES = 32 * 1024
 _CHUNKS_KEPT = JOB_LOG_BYTES_MAX // CHUNK_BYTES + 1
+
+
+def new_job_id(chosen: str | None = None) -> str:
+    """Return a random id, or validate the user's. An id is a part of keys and of file names."""
+    if chosen and not re.fullmatch(r"\w[\w.:+=@-]{0,199}", chosen, re.ASCII):
+        raise errors.OptionError(
+            f"the job id {chosen!r} must be up to 200 letters, digits and characters of _.:+=@-,"
+            " and begin with a letter or a digit",
+            option="submission_id",
+        )
+    return chosen or os.urandom(8).hex()
 
 
 class JobTable:
@@ -48,7 +62,9 @@ class JobTable:
 
     def resolve(self, prefix: str) -> str:
         """Return the id of the one job that begins with a prefix, or raise OptionError."""
-        matches = [each for each in self._ids() if prefix and each.startswith(prefix.lower())]
+        if prefix in (job_ids := self._ids()):
+            return prefix
+        matches = [each for each in job_ids if prefix and each.lower().startswith(prefix.lower())]
         if len(matches) > 1:
             text = f"{prefix!r} is ambiguous: it matches the jobs {', '.join(matches)}"
             raise errors.OptionError(text, option="job")
@@ -67,8 +83,22 @@ class JobTable:
             raise _unknown(job_id)
         return job
 
+    def jobs(self) -> list[DetachedJob]:
+        """Return the current state of all jobs, oldest first."""
+        job_ids, active = self._ids(), self._active()
+        found = (self.find(job_id, is_active=job_id in active) for job_id in job_ids)
+        return sorted(filter(None, found), key=lambda job: job.started_at)
+
     def put(self, job: DetachedJob) -> None:
         self._kv("put", RECORD_PREFIX + job.job_id.encode(), job.pack(), True)
+
+    def put_spec(self, spec: JobSpec) -> None:
+        self._kv("put", SPEC_PREFIX + spec.job_id.encode(), spec.pack(), True)
+
+    def find_spec(self, job_id: str) -> JobSpec | None:
+        """Return a job's spec as it was submitted. The jobs of release 0.2 have none."""
+        packed = self._kv("get", SPEC_PREFIX + job_id.encode())
+        return None if packed is None else JobSpec.unpack(packed)
 
     def find_retry(self, job_id: str) -> JobSpec | None:
         """Return the spec of a job that has a retry left."""
@@ -96,10 +126,15 @@ class JobTable:
         if len(ended) <= DETACHED_JOBS_KEPT:
             return
         jobs = sorted(filter(None, map(self.find, ended)), key=lambda job: job.updated_at)
-        for job_id in (job.job_id.encode() for job in jobs[:-DETACHED_JOBS_KEPT]):
-            chunks = self._kv("keys", LOG_PREFIX + job_id)
-            for key in (*chunks, CANCEL_PREFIX + job_id, RECORD_PREFIX + job_id):
-                self._kv("delete", key)
+        for job in jobs[:-DETACHED_JOBS_KEPT]:
+            self.delete(job.job_id)
+
+    def delete(self, job_id: str) -> None:
+        """Delete a job that has ended. The record goes last, so that a retry finds the rest."""
+        name = job_id.encode()
+        chunks = self._kv("keys", LOG_PREFIX + name + b"/")
+        for key in (*chunks, CANCEL_PREFIX + name, SPEC_PREFIX + name, RECORD_PREFIX + name):
+            self._kv("delete", key)
 
     # -- output ----------------------------------------------------------------------------------
 
@@ -135,7 +170,7 @@ def _chunk_key(job: DetachedJob, index: int) -> bytes:
 
 def _unknown(job_id: str) -> errors.OptionError:
     return errors.OptionError(
-        f"there is no detached job {job_id!r}: use an id that `zray-node run --detach` has printed."
+        f"there is no detached job {job_id!r}: use an id that its submission has printed."
         f" A cluster keeps the last {DETACHED_JOBS_KEPT} that have ended",
         option="job",
     )

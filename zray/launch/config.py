@@ -18,6 +18,7 @@ from typing import Any, Literal, NoReturn
 
 from zray import errors
 from zray.alias import variables as ray_variables
+from zray.alias.activation import is_active as is_alias_active
 from zray.host.text_files import decode_text
 from zray.job_config import JobConfig
 from zray.options.timeout import seconds_between
@@ -30,9 +31,16 @@ from zray.options.validators import (
     integer_from,
     text,
 )
-from zray.protocol.detached_jobs import CONTEXT_VARIABLE
-from zray.protocol.ids import CODE_VARIABLE, JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE
+from zray.protocol.detached_jobs import CONTEXT_VARIABLE, JobContext
+from zray.protocol.ids import (
+    CODE_VARIABLE,
+    JOB_VARIABLE,
+    NODE_VARIABLE,
+    OWNER_VARIABLE,
+    WORKER_VARIABLE,
+)
 from zray.protocol.limits import NODE_LEASE_S_MIN
+from zray.protocol.runtime_env import INSTALLERS, JOB_ENV_VARIABLE, has_reference
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
 _BYTES_MAX = RESOURCE_UNITS_MAX // RESOURCE_UNITS
@@ -46,7 +54,7 @@ _ADVERTISED = re.compile(
 )
 _FILES = ("zray.toml", "pyproject.toml")
 _OTHER_VARIABLES = {
-    *("ZRAY_CONFIG", "ZRAY_TMPDIR", "ZRAY_PYTHON"),
+    *("ZRAY_CONFIG", "ZRAY_TMPDIR", "ZRAY_PYTHON", NODE_VARIABLE, JOB_ENV_VARIABLE),
     *(JOB_VARIABLE, OWNER_VARIABLE, WORKER_VARIABLE, CONTEXT_VARIABLE, CODE_VARIABLE),
 }
 """ZRAY_* variables that are not settings."""
@@ -585,10 +593,44 @@ def session_env(runtime_env: Any) -> dict[str, Any]:
         raise env_options.setup_error(description, error) from None
 
 
+def inherit_job_env(
+    own: dict[str, Any],
+    directory: str | None,
+    environ: Mapping[str, str],
+    *,
+    is_embedded: bool = False,
+) -> dict[str, Any]:
+    """Merge the runtime_env of init() into that of `zray-node run`, as a task's is into its job's.
+
+    Args:
+        directory: the node that the driver connects to, or None if it starts one.
+        is_embedded: the workers inherit `environ`, in which the job's variables are expanded.
+    """
+    job = JobContext.of(environ)
+    inherited: dict[str, Any] = {}
+    if job is None or job.directory == directory:  # A job's files exist only in its own cluster.
+        inherited = json.loads(environ.get(JOB_ENV_VARIABLE, "{}"))
+    for name, value in inherited.get("env_vars", {}).items():
+        if is_embedded and has_reference(value):  # A worker would extend "${A}:x" a second time.
+            inherited["env_vars"][name] = environ.get(name, value)
+    if own.keys() & INSTALLERS:
+        inherited = {part: value for part, value in inherited.items() if part not in INSTALLERS}
+    # Programs pass all of os.environ as env_vars, but some variables describe only the driver.
+    variables = {
+        name: value
+        for name, value in (inherited.get("env_vars", {}) | own.get("env_vars", {})).items()
+        if name not in (JOB_ENV_VARIABLE, CONTEXT_VARIABLE, WORKER_VARIABLE, NODE_VARIABLE)
+        and not (name in ("ZRAY_ADDRESS", "RAY_ADDRESS") and value == directory)
+    }
+    merged = inherited | own
+    return merged | {"env_vars": variables} if "env_vars" in merged else merged
+
+
 def refuse_node_settings(explicit: Mapping[str, Any], location: str) -> None:
     """Raise OptionError if node settings were given for a node that is already running."""
     for name, value in explicit.items():
-        if value is not None:
+        # Ray ignores _temp_dir for a running node, and libraries pass it in either case.
+        if value is not None and not (name == "_temp_dir" and is_alias_active()):
             raise errors.OptionError(
                 f"zray.init({name}={value!r}) connects to the node at {location}, which has"
                 " its settings already: pass this one to `zray-node start`, or pass"

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray import errors
+from zray.alias.activation import is_active as is_alias_active
 from zray.alias.variables import warn_if_address_is_ignored
 from zray.host import node_directory, seed_addresses
 from zray.launch import node_address
 from zray.launch.config import Resolved, refuse_node_settings
 from zray.net.curve import ClusterKeys, default_directory
-from zray.protocol.detached_jobs import JobContext
 from zray.protocol.roles import Role
 
 NO_KEYS = "none"
@@ -65,12 +65,11 @@ def choose_node(settings: Resolved, explicit: Mapping[str, Any]) -> NodeChoice:
     """
     address = settings.values.get("address")
     warn_if_address_is_ignored(address)
-    if address == "auto" and (job := JobContext.of(os.environ)) is not None:
-        address = job.directory
     if address is None:
         return _recent_or_embedded(settings, explicit)
     if address == "local":
         return NodeChoice(None, settings.node(), "a node of its own: address='local'")
+    address = resolve_localhost(address)
     joins = None if address == "auto" else node_address.cluster_endpoints(address)
     if joins is not None:
         joins = list(dict.fromkeys((*joins, *_cached_voters(joins, settings.values.get("keys")))))
@@ -144,6 +143,24 @@ def _recent_or_embedded(settings: Resolved, explicit: Mapping[str, Any]) -> Node
 
 
 # -- finding a local node of the cluster ---------------------------------------------------------
+
+
+def resolve_localhost(address: str) -> str:
+    """Under the alias, replace localhost:PORT with the address of the local node on that port.
+
+    Ray replaces localhost with the machine's address, and a zray node may listen only on that.
+    """
+    host, _colon, port = address.rpartition(":")
+    if host not in ("localhost", "127.0.0.1") or not is_alias_active():
+        return address
+    from zray.net.addresses import is_local
+
+    for directory in node_address.running_nodes():
+        with contextlib.suppress(errors.NodeStartError):  # The node may be starting or exiting.
+            endpoint: str = node_directory.read_report(directory).get("address") or ""
+            if endpoint.endswith(f":{port}") and is_local(endpoint):
+                return endpoint.removeprefix("tcp://")
+    return address
 
 
 def local_member(joins: list[str]) -> str | None:

@@ -17,6 +17,7 @@ from zray.host import node_directory
 from zray.host.fsync import write_atomically
 from zray.launch.config import SETTINGS
 from zray.options.validators import WrongValueError
+from zray.protocol.ids import NODE_VARIABLE
 
 process_local_nodes: list[str] = []
 """The directories of nodes that "auto" finds in this process only."""
@@ -106,13 +107,16 @@ def resolve_address(address: str | None) -> str | None:
     """Return the directory of the node to connect to, or None for an embedded node.
 
     Args:
-        address: None or "local" for an embedded node, "auto" for the most recently started node
-            that still runs, or a directory.
+        address: None or "local" for an embedded node, a directory, or "auto". That is the node
+            that this process runs under, or else the most recently started node that still runs.
 
     Raises NodeStartError if there is no such node, or its directory is not private.
     """
     if address is None or address == "local":
         return None
+    if address == "auto" and not process_local_nodes:
+        # The newest node may belong to another cluster, so it is no fallback for a dead parent.
+        address = os.environ.get(NODE_VARIABLE) or address
     if address == "auto":
         last = last_started()
         if last is None:

@@ -23,7 +23,7 @@ from zray import errors
 from zray.alias import variables as ray_variables
 from zray.host.node_directory import running_pid
 from zray.host.paths import fits_sockets, is_utf8, printable, temporary_directories
-from zray.launch.preflight import explain_os_errors, open_standard_streams, require_gil
+from zray.launch.preflight import explain_os_errors, open_standard_streams, require_platform
 from zray.net.poller import is_readable
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
 
@@ -112,7 +112,7 @@ def launch_node(
 
     Raises NodeStartError, with the node's output, if the node fails to start or to join.
     """
-    require_gil()
+    require_platform()
     open_standard_streams()
     if not sys.executable:
         raise errors.NodeStartError(

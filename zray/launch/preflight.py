@@ -13,6 +13,7 @@ import sys
 from collections.abc import Generator
 
 from zray import errors
+from zray.host.operating_system import needs_linux
 
 _ADVICE = {
     errno.EMFILE: "raise the limit (ulimit -n), or close files",
@@ -32,6 +33,7 @@ def prepare(*, threads: bool = True) -> None:
     Args:
         threads: whether the session will use threads.
     """
+    require_platform()
     if threads:
         refuse_green_threads()
     open_standard_streams()
@@ -109,11 +111,13 @@ def require_free_descriptors() -> None:
         )
 
 
-def require_gil() -> None:
-    """Refuse a free-threaded Python, unless it and its child processes run with the GIL.
+def require_platform() -> None:
+    """Refuse other systems than Linux, and a Python whose processes may run without the GIL.
 
     Submission, reference counting and the class cache rely on steps that the GIL makes atomic.
     """
+    if sys.platform != "linux":
+        raise errors.NodeStartError(needs_linux())
     if "t" in sys.abiflags and not (
         os.environ.get("PYTHON_GIL") == "1" and getattr(sys, "_is_gil_enabled", bool)()
     ):

@@ -14,6 +14,7 @@ from functools import partial
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically, called, run_all
+from zray.protocol.buffers import LONG_BYTES, Buffer
 from zray.protocol.limits import DIRECT_MESSAGE_BYTES_MAX
 
 from .retry import is_transient
@@ -26,7 +27,7 @@ _READY_BYTES_MAX = 512
 _FRAMES_MAX = 1024
 """The limit on the frames of one message."""
 
-MessageBuilder = Callable[["DirectChannel", list[bytes], bytes], Message | None]
+MessageBuilder = Callable[["DirectChannel", list[bytes], Buffer], Message | None]
 """Builds a message from its leading frames and its last frame, or returns None to drop it."""
 
 
@@ -127,7 +128,7 @@ class DirectChannel:
         run_all(map(called, (arrived.append, received.pop), (message, 0)))
         return None
 
-    def peek_single_message(self, first: bytes) -> bytes | None:
+    def peek_single_message(self, first: bytes) -> Buffer | None:
         """Return the last frame if the input is exactly one message, without consuming it.
 
         Args:
@@ -142,7 +143,7 @@ class DirectChannel:
         if left > 2 and data[at] == 0 and data[at + 1] == left - 2:
             return data[at + 2 :]
         if left > 9 and data[at] == LONG and LENGTH.unpack_from(data, at + 1)[0] == left - 9:
-            return data[at + 9 :]
+            return memoryview(data)[at + 9 :]
         return None
 
     def greeting(self) -> bytes | None:
@@ -208,14 +209,14 @@ class DirectChannel:
                         return
                     break
                 at = start + length
-                body = data[start:at]
                 if flags & MORE:
                     if len(frames) >= _FRAMES_MAX:
                         raise RemoteProtocolError(f"a message of more than {_FRAMES_MAX} frames")
                     if frames is inbound.frames:
                         frames = [*frames]  # The original must stay unchanged until the commit.
-                    frames.append(body)
+                    frames.append(data[start:at])
                 elif not flags & COMMAND:
+                    body = data[start:at] if length < LONG_BYTES else memoryview(data)[start:at]
                     message = deliver(self, frames, body)
                     if message is not None:
                         messages.append(message)
@@ -235,9 +236,9 @@ class DirectChannel:
         assert inbound.large is not None
         if sum(inbound.counts) < len(inbound.large):
             return
-        body = bytes(inbound.large)
+        body = memoryview(inbound.large)
         if inbound.flags & MORE:
-            self._commit(arrived, [], Inbound([], [*inbound.frames, body]))
+            self._commit(arrived, [], Inbound([], [*inbound.frames, bytes(body)]))
             return
         message = deliver(self, inbound.frames, body)
         self._commit(arrived, [] if message is None else [message], Inbound([], []))

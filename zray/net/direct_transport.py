@@ -30,6 +30,7 @@ from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically, called, move, run_all
 from zray.interrupts.locks import OwnedRLock
 from zray.protocol import messages
+from zray.protocol.buffers import Buffer
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES
 from zray.protocol.limits import HELLO_TIMEOUT_S, UNNAMED_CONNECTIONS_MAX
@@ -40,16 +41,13 @@ from .direct_channel import DirectChannel, RouterChannel
 from .endpoints import listener_path
 from .poller import READABLE, WRITABLE, new_poller
 from .retry import is_resource_error, is_transient
-from .send_buffer import READ_BYTES
+from .send_buffer import READ_BYTES, SEND_BYTES
 from .spin import spinning
 from .unix_stream import Listener, same_user
 from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, parse_ready, ready
 
 _ACCEPTS_MAX = 64
-_SEND_BYTES = 512 * 1024
-"""SO_SNDBUF. The kernel doubles it if net.core.wmem_max allows, which fits a dozen results of 40
-kB. Any excess waits for the next poll, and threads that run user code poll rarely."""
-_DRAIN_ROUNDS = 2 + 2 * _SEND_BYTES // READ_BYTES
+_DRAIN_ROUNDS = 2 + 2 * SEND_BYTES // READ_BYTES
 """Enough poll rounds to drain a channel, including one to accept it and one for its greeting."""
 _IN, _OUT = READABLE, WRITABLE
 _FORWARDED = encode(messages.Forwarded())
@@ -263,11 +261,12 @@ class DirectTransport:
         return True
 
     def _build_message(
-        self, channel: DirectChannel, first: list[bytes], last: bytes
+        self, channel: DirectChannel, first: list[bytes], last: Buffer
     ) -> Message | None:
         """Build a message from its frames, or return None if there is nothing to deliver."""
         assert channel.peer is not None
         if channel.peer != self._node or channel.is_node_socket:
+            last = last if type(last) is bytes else bytes(last)
             return (
                 (channel.peer, first[0], [*first[1:], last]) if first else (channel.peer, last, [])
             )
@@ -352,7 +351,7 @@ class DirectTransport:
 
     def _register(self, channel: DirectChannel) -> None:
         """Add a channel to the poll set, and send this process's greeting."""
-        channel.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
+        channel.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BYTES)
         with self._lock:
             with contextlib.suppress(FileExistsError):  # An earlier attempt was interrupted.
                 self._epoll.register(channel.descriptor, _IN)

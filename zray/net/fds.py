@@ -73,6 +73,7 @@ def release_in_child(descriptors: Iterable[int]) -> None:
     """
     files = {_file_id(descriptor) for descriptor in descriptors} - {None}
     devnull = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    files.discard(_file_id(devnull))  # After a double fork, the parent has released them already.
     for name in os.listdir("/dev/fd"):
         if _file_id(int(name)) in files:
             os.dup2(devnull, int(name), inheritable=False)

@@ -17,7 +17,8 @@ up the key's role in its own list.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from zray.errors import RemoteProtocolError, SecurityError
 from zray.protocol import link_packets as packets
@@ -35,7 +36,7 @@ _FORWARD = bytes((packets.MARKER, packets.FORWARD))
 _FORWARDED = bytes((packets.MARKER, packets.FORWARDED))
 
 
-class Route(NamedTuple):
+class Route(Struct, frozen=True, gc=False):
     """The way to a peer.
 
     Args:
@@ -78,7 +79,7 @@ class Routes:
 
     def send(self, route: Route, header: bytes, payloads: Sequence[Payload] = ()) -> None:
         """Send a packet, or drop it if the connection is down or full."""
-        connection, is_dialled, hop = route
+        connection, is_dialled, hop = route.connection, route.is_dialled, route.hop
         if hop:
             header, payloads = _FORWARD + hop, (header, *payloads)
         if is_dialled:
@@ -164,7 +165,8 @@ class Routes:
             return None
         hop, key, address = origin
         sender = self.router.holder_of(key, header[packets.SOURCE_AT], address)
-        return None if sender is None else (route._replace(hop=hop), sender, header, frames[1:])
+        back = Route(route.connection, route.is_dialled, hop)
+        return None if sender is None else (back, sender, header, frames[1:])
 
 
 _NOBODY = Sender(b"", Role.CALLER, b"", "", b"")

@@ -24,6 +24,9 @@ from .zmtp import Message as Message
 # Call pyzmq's C layer directly: its Python layer adds 0.15 us per call and 3 us per Again.
 _send = _Backend.send
 _recv = _Backend.recv
+_get = _Backend.get
+_EVENTS = int(zmq.EVENTS)
+_POLLIN = 1
 _SNDMORE = 2
 _DONTWAIT = 1
 
@@ -52,6 +55,7 @@ class NodeRouter:
         admit_same_user(self.socket)
         self.socket.bind(endpoint)
         self.descriptor = int(self.socket.get(zmq.FD))
+        self._burst_length = 0
 
     def receive(self, blocking: bool = False) -> Message | None:
         """Return the next message as (sender, header, payloads), or None if there is none.
@@ -60,10 +64,15 @@ class NodeRouter:
         the socket's RCVTIMEO.
         """
         socket = self.socket
+        burst_length, self._burst_length = self._burst_length, 0
+        # Messages usually arrive singly, and this check costs much less than the exception.
+        if burst_length == 1 and not blocking and not int(_get(socket, _EVENTS)) & _POLLIN:
+            return None
         try:
             sender = _recv(socket, 0 if blocking else _DONTWAIT)
         except Again:
             return None
+        self._burst_length = burst_length + 1
         payloads: list[bytes] = []
         # Frame.more takes 0.4 us, and RCVMORE 1.3 us. Trusting the header's payload count instead
         # would let a malicious peer shift the framing of all later messages.

@@ -45,6 +45,10 @@ LINK_BACKLOG_BYTES_MAX = 128 * 1024 * 1024
 LINK_BACKLOG_MESSAGES_MAX = 100_000
 """The limit on the messages buffered for one peer."""
 
+LINK_ZERO_COPY_BYTES_MIN = 256 * 1024
+"""pyzmq releases a zero-copy frame in another thread, which costs more than a copy of a shorter one
+(scripts/bench/forwarding.py)."""
+
 _SHORT_CONNECTION_S = 1.0
 _SHORT_CONNECTIONS_MAX = 3
 """A link gives up after this many short-lived connections in a row without a reply, because
@@ -129,6 +133,7 @@ class _Link:
         self.short_connections = 0
         self.socket: zmq.Socket[bytes] | None = None
         self.monitor: zmq.Socket[bytes] | None = None
+        self.monitor_descriptor = -1
         self.clear_backlog()
 
     def clear_backlog(self) -> None:
@@ -156,6 +161,7 @@ class PeerDealers:
         role: the role whose key is presented.
         backlog_bytes_max: the buffer limit for each peer.
         ipv6_names: whether to prefer the IPv6 address of a host name.
+        zero_copy_bytes_min: libzmq takes a copy of a shorter payload, which queued() then omits.
     """
 
     def __init__(
@@ -167,11 +173,13 @@ class PeerDealers:
         *,
         backlog_bytes_max: int = LINK_BACKLOG_BYTES_MAX,
         ipv6_names: bool = False,
+        zero_copy_bytes_min: int = ZERO_COPY_BYTES_MIN,
     ) -> None:
         self._context = context
         self._own_name = own_name
         self._keys = keys
         self._role = role
+        self._zero_copy_bytes_min = zero_copy_bytes_min
         self._backlog_bytes_max = backlog_bytes_max
         self._links: dict[bytes, _Link] = {}
         self._by_descriptor: dict[int, _Link] = {}
@@ -244,6 +252,8 @@ class PeerDealers:
     def tick(self) -> None:
         """Follow changed addresses and revoked keys. Call it several times a second."""
         self._dial_waiting(self._pending_events)
+        if self._pending_events:
+            self.wake()
         keys = self._keys
         if keys is None or keys.revision == self._revision:
             return
@@ -282,8 +292,8 @@ class PeerDealers:
     def send(self, peer: bytes, header: bytes, payloads: Sequence[Payload] = ()) -> bool:
         """Send a message, or buffer it until the peer is ready.
 
-        An accepted message either arrives or is followed by a DISCONNECTED event. Payloads of 64
-        KiB or more are not copied, so the caller must not modify them.
+        An accepted message either arrives or is followed by a DISCONNECTED event. Long payloads
+        are not copied, so the caller must not modify them.
 
         Returns False if the peer is unknown, has rejected this node, or has a full backlog. Raises
         LocalProtocolError if the message is too large.
@@ -343,7 +353,7 @@ class PeerDealers:
                 remaining -= 1
                 flags = _MORE if remaining else _DONTWAIT
                 size = len(payload)
-                if size < ZERO_COPY_BYTES_MIN:
+                if size < self._zero_copy_bytes_min:
                     _send(socket, payload, flags)
                     continue
                 tracker = _send(socket, payload, flags, False, True)
@@ -371,13 +381,20 @@ class PeerDealers:
         """Return the events since the last call, read replies, and flush the backlogs."""
         events_out, self._pending_events = self._pending_events, []
         ready, self._unread = self._unread, set()
-        for descriptor, _events in self._poller.poll(0):
+        signalled = dict(self._poller.poll(0))
+        for descriptor in signalled:
             if descriptor in self._by_descriptor:
                 ready.add(self._by_descriptor[descriptor])
             else:
                 self._wakeup.clear()
         for link in ready:
-            self._handle_monitor_events(link, events_out)
+            socket = link.socket
+            if link.monitor_descriptor in signalled or not link.is_up:
+                self._handle_monitor_events(link, events_out)
+            if link.socket is socket and socket is not None:
+                if link.is_up:
+                    self._flush(link)
+                self._read_replies(link, _REPLIES_MAX)
         if self._has_answers:
             self._has_answers = False
             self._dial_waiting(events_out)
@@ -423,10 +440,6 @@ class PeerDealers:
                 self._on_handshake_failed(link, events_out)
             else:
                 link.denied = _DENIED[kind]
-        if link.socket is socket and socket is not None:
-            if link.is_up:
-                self._flush(link)
-            self._read_replies(link, _REPLIES_MAX)
 
     def _on_disconnected(self, link: _Link, events_out: list[LinkEvent]) -> None:
         self._read_replies(link, LINK_QUEUE_MESSAGES_MAX)
@@ -521,6 +534,7 @@ class PeerDealers:
             descriptor = int(each.get(zmq.FD))
             self._by_descriptor[descriptor] = link
             self._poller.register(descriptor, READABLE)
+        link.monitor_descriptor = int(link.monitor.get(zmq.FD))
         socket.connect(link.resolved)
 
     def _disconnect(self, link: _Link) -> None:
@@ -556,12 +570,10 @@ class PeerDealers:
         self._wakeup.close()
 
 
-def check_size(
-    header: bytes, payloads: Sequence[Payload], size: int, *, margin_bytes: int = 0
-) -> None:
-    """Raise LocalProtocolError if a message, with a margin for a prefix, exceeds a limit."""
+def check_size(header: bytes, payloads: Sequence[Payload], size: int) -> None:
+    """Raise LocalProtocolError if a message exceeds a limit."""
     largest = max(len(header), *map(len, payloads)) if payloads else len(header)
-    if size > LINK_MESSAGE_BYTES_MAX or largest + margin_bytes > LINK_FRAME_BYTES_MAX:
+    if size > LINK_MESSAGE_BYTES_MAX or largest > LINK_FRAME_BYTES_MAX:
         raise LocalProtocolError(
             f"a message of {size} bytes with a frame of {largest} bytes exceeds a link's"
             f" limits of {LINK_MESSAGE_BYTES_MAX} and {LINK_FRAME_BYTES_MAX}; send objects"

@@ -10,10 +10,14 @@ from __future__ import annotations
 import time
 from collections import Counter, OrderedDict, deque
 
+from zray.errors import RemoteProtocolError
 from zray.protocol import link_packets as packets
 from zray.protocol.ids import NodeId
+from zray.protocol.link_batches import unpack_batch
+from zray.protocol.link_fragments import Reassembler
 from zray.protocol.link_packets import MARKER, PREFIX
 from zray.protocol.link_streams import OVERHEAD_BYTES, ReceiveStream
+from zray.protocol.roles import Role
 
 from .link_routes import Route, Routes
 from .peer_links import TICK_S_MAX, PeerLinks, ReturnPath
@@ -34,6 +38,7 @@ class _Incoming:
     def __init__(self, sender: Sender, route: Route) -> None:
         self.sender = sender
         self.stream = ReceiveStream()
+        self.fragments = Reassembler()
         self.path = ReturnPath(route)
         self.epoch = 0
         self.silent_s = 0.0
@@ -57,6 +62,8 @@ class PeerInbox:
         self.descriptors = routes.router.descriptors
         self.departed: deque[Sender] = deque()
         """The senders of ended streams and of closed connections. The caller removes them."""
+        self._batch: deque[LinkMessage] = deque()
+        """The messages of the last packet that receive() has not returned yet."""
         self._streams: dict[bytes, _Incoming] = {}
         self._by_peer: dict[NodeId, list[_Incoming]] = {}
         self._ended: OrderedDict[bytes, Route] = OrderedDict()
@@ -77,8 +84,21 @@ class PeerInbox:
     def has_pending(self) -> bool:
         """Whether receive() has work that no descriptor signals."""
         routes = self._routes
-        is_queued = bool(routes.dealers.replies or self.departed)
+        is_queued = bool(self._batch or routes.dealers.replies or self.departed)
         return is_queued or routes.has_unread or self._router.has_departures
+
+    def is_drained(self) -> bool:
+        """Return whether the caller may poll again without another receive(), handshakes aside."""
+        routes = self._routes
+        if self._batch or routes.dealers.replies or self.departed or not self._router.is_drained():
+            return False
+        routes.has_unread = False
+        return True
+
+    @property
+    def has_departures(self) -> bool:
+        """Whether a connection has closed, which only receive() with handshakes reports."""
+        return self._router.has_departures
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -89,6 +109,9 @@ class PeerInbox:
             serves_handshakes: False is faster, for a caller that has seen only the first descriptor
                 become readable.
         """
+        batch = self._batch
+        if batch:
+            return batch.popleft()
         for _ in range(_SKIPPED_MAX):
             arrival = self._routes.receive(serves_handshakes=serves_handshakes)
             if arrival is None:
@@ -98,9 +121,11 @@ class PeerInbox:
                 return None
             route, sender, header, payloads = arrival
             if packets.is_packet(header):
-                message = self._on_packet(route, sender, header, payloads)
-                if message is not None:
-                    return message
+                self._on_packet(route, sender, header, payloads)
+                if batch:
+                    return batch.popleft()
+                if not serves_handshakes and self.is_drained():
+                    return None
             elif header and not (route.is_dialled or header.startswith(packets.OWN_VERSION_NOTICE)):
                 return sender, header, payloads
         self._routes.has_unread = True
@@ -109,7 +134,7 @@ class PeerInbox:
 
     def _on_packet(
         self, route: Route, sender: Sender, packet: bytes, payloads: list[Payload]
-    ) -> LinkMessage | None:
+    ) -> None:
         _, kind, source, destination, stream_id, epoch, number = PREFIX.unpack_from(packet)
         if kind >= packets.ACK:
             self._links.on_reply(route, packet)
@@ -130,26 +155,49 @@ class PeerInbox:
         header = packet[_PREFIX_BYTES:]
         if kind == packets.DATAGRAM:
             incoming.path.control = route
-            if not header:
+            if header:
+                self._batch.append((incoming.sender, header, payloads))
+            else:
                 self._links.on_keepalive(incoming.sender.peer)
-            return (incoming.sender, header, payloads) if header else None
+            return
         if epoch >= incoming.epoch:  # Otherwise the packet is a straggler on an abandoned route.
             incoming.epoch = epoch
             if route != incoming.path.route:
                 incoming.path = ReturnPath(route)
                 self._links.set_return_path(incoming.sender.peer, incoming.path)
-        stream, is_next = incoming.stream, False
+        stream = incoming.stream
         if kind == packets.DATA:
-            nbytes = OVERHEAD_BYTES + len(header) + sum(map(len, payloads))
-            is_next, reply = stream.on_data(epoch, number, nbytes)
+            try:
+                reply = self._on_data(incoming, epoch, number, header, payloads)
+            except RemoteProtocolError:
+                self.refuse(incoming.sender, "malformed packet")
+                return
         elif kind == packets.PROBE:
             reply = stream.on_probe(number)
         else:
             self._close(incoming)
             reply = packets.RESET
         if reply is not None:
-            self._reply(route, reply, stream_id, epoch, stream.received)
-        return (incoming.sender, header, payloads) if is_next else None
+            echo = header[: packets.TIMESTAMP.size] if kind == packets.PROBE else b""
+            self._routes.send(route, self._prefix(reply, stream_id, epoch, stream.received) + echo)
+
+    def _on_data(
+        self, incoming: _Incoming, epoch: int, number: int, body: bytes, following: list[Payload]
+    ) -> int | None:
+        """Accept the new messages of a batch, and return the reply, if one is due."""
+        last_reply = None
+        for frames in unpack_batch(body, following):
+            nbytes = OVERHEAD_BYTES + sum(map(len, frames))
+            is_next, reply = incoming.stream.on_data(epoch, number, nbytes)
+            # A gateway's messages are small, and its key must not claim the memory for fragments.
+            if is_next and not frames[0] and incoming.sender.role is not Role.GATEWAY:
+                if whole := incoming.fragments.add(frames[1:]):
+                    self._batch.append((incoming.sender, bytes(whole[0]), whole[1:]))
+            elif is_next:
+                self._batch.append((incoming.sender, bytes(frames[0]), frames[1:]))
+            last_reply = reply or last_reply
+            number += 1
+        return last_reply
 
     def _reply(
         self, route: Route, kind: int, stream_id: bytes, epoch: int = 0, number: int = 0
@@ -187,6 +235,8 @@ class PeerInbox:
     def _close(self, incoming: _Incoming) -> None:
         sender = incoming.sender
         del self._streams[sender.stream]
+        if self._batch and self._batch[0][0].stream == sender.stream:
+            self._batch.clear()
         self._ended[sender.stream] = incoming.path.route
         if len(self._ended) > _ENDED_MAX:
             self._ended.popitem(last=False)

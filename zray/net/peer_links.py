@@ -17,6 +17,7 @@ it follow its own routes backwards.
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -26,12 +27,14 @@ from msgspec import Struct
 from zray.errors import SecurityError
 from zray.protocol import link_packets as packets
 from zray.protocol.ids import NodeId
-from zray.protocol.link_packets import MARKER, PREFIX, Lane
-from zray.protocol.link_streams import OVERHEAD_BYTES, Message, SendStream
+from zray.protocol.link_batches import BATCH_BYTES, pack_batch
+from zray.protocol.link_fragments import split_message
+from zray.protocol.link_packets import MARKER, PREFIX, TIMESTAMP, Lane
+from zray.protocol.link_streams import OVERHEAD_BYTES, Message, RoundTrip, SendStream
 
 from .link_routes import CONTROL, Route, Routes
-from .peer_dealers import LINK_BACKLOG_BYTES_MAX, LinkEvent, LinkState, check_size
-from .peer_router import ZERO_COPY_BYTES_MIN, Payload
+from .peer_dealers import LINK_BACKLOG_BYTES_MAX, LinkEvent, LinkState
+from .peer_router import LINK_FRAME_BYTES_MAX, Payload
 from .poller import is_readable
 from .tcp_probe import Prober
 
@@ -43,6 +46,8 @@ TICK_S_MAX = 1.0
 _KEEPALIVE_S = 1.0
 _FORWARDER_SILENT_S = 3.0
 """A link tries another forwarding node after this much silence."""
+_SAMPLE_S = 0.2
+"""The interval between probes while a caller keeps reading the round trip."""
 _END_LINGER_MS = 200
 _CLOSE_POLL_S = 0.001
 _WORK, _LEASE = Lane.WORK, Lane.LEASE
@@ -69,16 +74,22 @@ class _Link:
         """The only node that may receive the stream, once it is known."""
         self.id = os.urandom(packets.STREAM_ID_BYTES)
         self.stream = SendStream(limit)
+        self.batch: list[Message] = []
+        """The messages in the window that wait for flush()."""
+        self.batch_start = self.batch_bytes = 0
         self.route: Route | None = None
         self.silent_s = 0.0
         self.route_age_s = 0.0
+        self.round_trip = RoundTrip()
+        self.probed_at = 0.0
 
 
 class PeerLinks:
     """The outgoing links of one node, by name.
 
-    Poll ``descriptor`` for reading, and call events() when it is readable. Call tick() a few times
-    a second. PeerInbox passes the receivers' replies to this class.
+    Poll ``descriptor`` for reading, and call read() when it is readable. Call flush() before
+    each poll, and tick() a few times a second. PeerInbox passes the receivers' replies to this
+    class.
 
     Args:
         backlog_bytes_max: the limit on the messages that wait in one lane of one link.
@@ -97,6 +108,8 @@ class PeerLinks:
         self._has_transfer_connection = has_transfer_connection
         self._port_closed: set[_Link] = set()
         self.own = own
+        self.has_backlog = False
+        """Whether messages may be waiting for the window of any link."""
         self.timeout_s = LINK_TIMEOUT_S_MIN
         self.dealers = routes.dealers
         self.descriptor = routes.dealers.descriptor
@@ -104,6 +117,8 @@ class PeerLinks:
         self._backlog_bytes_max = backlog_bytes_max
         self._links: dict[bytes, _Link] = {}
         self._by_stream: dict[bytes, _Link] = {}
+        self._flush_at: dict[_Link, float] = {}
+        """The time by which each open batch must leave."""
         self._return_paths: dict[str, ReturnPath] = {}
         self._events: list[LinkEvent] = []
         self._prober = Prober(self.dealers.wake)
@@ -221,17 +236,42 @@ class PeerLinks:
         link = self._links.get(name)
         return (0, 0) if link is None else link.stream.queued(lane)
 
+    def set_headroom(self, name: bytes, nbytes: int) -> None:
+        """Let a link's backlog exceed its limit by the last messages of paused senders."""
+        if (link := self._links.get(name)) is not None:
+            link.stream.headroom_bytes = nbytes
+
+    def round_trip_s(self, name: bytes) -> float:
+        """Return a link's recent minimum round trip, or 0 before the first sample.
+
+        An idle link sends no probes, so this call sends one if the last sample is old.
+        """
+        link = self._links.get(name)
+        if link is None:
+            return 0.0
+        if time.monotonic() - link.probed_at > _SAMPLE_S:
+            self._signal(link, packets.PROBE)
+        return link.round_trip.seconds
+
     # -- sending ---------------------------------------------------------------------------------
 
     def send(
-        self, name: bytes, header: bytes, payloads: Sequence[Payload] = (), lane: Lane = _WORK
+        self,
+        name: bytes,
+        header: bytes,
+        payloads: Sequence[Payload] = (),
+        lane: Lane = _WORK,
+        flush_by: float = 0.0,
     ) -> bool:
-        """Send a message, or buffer it. The caller must not modify the payloads afterwards.
+        """Queue a message for flush(). The caller must not modify the payloads afterwards.
 
         Outside Lane.LEASE, an accepted message either arrives or is followed by DISCONNECTED.
 
-        Returns False if the link is unknown or the lane is full. Raises LocalProtocolError if the
-        message is too large.
+        Args:
+            flush_by: the monotonic time until which the message may wait for others (corking). A
+                later message that is due earlier takes it along.
+
+        Returns False if the link is unknown or the lane is full. A large message is fragmented.
         """
         link = self._links.get(name)
         if link is None:
@@ -239,28 +279,64 @@ class PeerLinks:
         if lane is _LEASE and self._send_datagram(link, header, payloads):
             return True
         nbytes = OVERHEAD_BYTES + len(header) + sum(map(len, payloads))
-        if nbytes >= ZERO_COPY_BYTES_MIN:
-            check_size(header, payloads, nbytes, margin_bytes=OVERHEAD_BYTES)
+        if nbytes > LINK_FRAME_BYTES_MAX:
+            self.has_backlog = True
+            is_queued = link.stream.enqueue_fragments(
+                split_message((header, *payloads), lane), lane
+            )
+            self._transmit(link, link.stream.fill_window())
+            return is_queued
         message, stream = Message(header, payloads, nbytes), link.stream
         if not stream.admit(message):
+            self.has_backlog = True
             return stream.enqueue(message, lane)
-        if link.route is not None:
-            prefix = self._prefix(link, packets.DATA, stream.sent - 1)
-            self._routes.send(link.route, prefix + header, payloads)
+        self._add_to_batch(link, stream.sent - 1, message, flush_by)
         return True
+
+    def _add_to_batch(self, link: _Link, number: int, message: Message, flush_by: float) -> None:
+        if not link.batch:
+            link.batch_start, self._flush_at[link] = number, flush_by
+        elif flush_by < self._flush_at[link]:
+            self._flush_at[link] = flush_by
+        link.batch.append(message)
+        link.batch_bytes += message.nbytes
+        if link.batch_bytes >= BATCH_BYTES:
+            self._send_batch(link)
+
+    def flush(self, now: float = math.inf) -> float:
+        """Send each batch that is due as one packet. Return the time when the next one is due."""
+        next_at = math.inf
+        if self._flush_at:
+            for link, due_at in list(self._flush_at.items()):
+                if due_at <= now:
+                    self._send_batch(link)
+                elif due_at < next_at:
+                    next_at = due_at
+        return next_at
+
+    def _send_batch(self, link: _Link) -> None:
+        batch, link.batch, link.batch_bytes = link.batch, [], 0
+        self._flush_at.pop(link, None)
+        if batch and link.route is not None:
+            body, frames = pack_batch(batch)
+            prefix = self._prefix(link, packets.DATA, link.batch_start)
+            self._routes.send(link.route, prefix + body, frames)
 
     def _prefix(self, link: _Link, kind: int, number: int) -> bytes:
         return PREFIX.pack(MARKER, kind, self.own, link.peer, link.id, link.stream.epoch, number)
 
     def _transmit(self, link: _Link, messages: Iterable[tuple[int, Message]]) -> None:
-        if link.route is not None:
-            for number, message in messages:
-                prefix = self._prefix(link, packets.DATA, number)
-                self._routes.send(link.route, prefix + message.header, message.payloads)
+        for number, message in messages:
+            self._add_to_batch(link, number, message, 0.0)
 
     def _signal(self, link: _Link, kind: int) -> None:
+        self._send_batch(link)
         if link.route is not None and link.stream.sent:
-            self._routes.send(link.route, self._prefix(link, kind, link.stream.sent))
+            packet = self._prefix(link, kind, link.stream.sent)
+            if kind == packets.PROBE:
+                link.probed_at = time.monotonic()
+                packet += TIMESTAMP.pack(link.probed_at)
+            self._routes.send(link.route, packet)
 
     def _send_datagram(self, link: _Link, header: bytes, payloads: Sequence[Payload]) -> bool:
         """Send on the control connection. Return False if there is none yet."""
@@ -306,6 +382,8 @@ class PeerLinks:
         route = self._best_route(link)
         if route == link.route:
             return
+        link.route = None
+        self._send_batch(link)  # This discards the batch, which the stream retransmits below.
         link.route, link.route_age_s = route, 0.0
         if route is None:
             return
@@ -342,6 +420,8 @@ class PeerLinks:
         if link is None:
             return
         link.silent_s = 0.0
+        if kind == packets.GAP:
+            self._send_batch(link)  # In the next epoch, the batch would look like another gap.
         if kind == packets.REJECT:
             reason = packet[PREFIX.size :].decode(errors="replace")
             self._report(LinkEvent(link.name, LinkState.REFUSED, reason))
@@ -349,6 +429,9 @@ class PeerLinks:
             self._end_stream(link, "another node answers at its address")
         elif kind == packets.ACK:
             link.peer = source
+            if len(packet) == PREFIX.size + TIMESTAMP.size:
+                (sent_at,) = TIMESTAMP.unpack_from(packet, PREFIX.size)
+                link.round_trip.on_echo(sent_at, time.monotonic())
             self._transmit(link, link.stream.on_ack(number))
         elif kind == packets.GAP and (lost := link.stream.on_gap(epoch, number)) is not None:
             self._transmit(link, lost)
@@ -363,8 +446,8 @@ class PeerLinks:
 
     # -- events and time -------------------------------------------------------------------------
 
-    def events(self) -> list[LinkEvent]:
-        """Return the events since the last call."""
+    def read(self) -> bool:
+        """Serve the dialled connections. Return whether events() may have an event."""
         for event in self.dealers.events():
             link = self._links.get(event.peer)
             if link is not None:
@@ -375,6 +458,10 @@ class PeerLinks:
             link = self._by_stream.get(stream_id)
             if link is not None and not self.dealers.is_connected(link.name):
                 self._port_closed.add(link)
+        return bool(self._events or self._port_closed)
+
+    def events(self) -> list[LinkEvent]:
+        """Return the events since the last call."""
         for link in list(self._port_closed):
             self._end_if_exited(link)
         events, self._events = self._events, []
@@ -417,6 +504,7 @@ class PeerLinks:
         if is_keepalive_due:
             self._keepalive_at = now + _KEEPALIVE_S
         self.dealers.tick()
+        self.has_backlog = any(link.stream.has_backlog for link in self._links.values())
         for link in list(self._links.values()):
             link.route_age_s += elapsed_s
             self._reroute(link)

@@ -158,10 +158,6 @@ class PeerRouter:
             if self._until_control == 0:
                 self._serve_control()
             self._until_control -= 1
-            # Messages usually arrive singly, and this check costs half as much as the exception.
-            if self._burst_length == 1 and not int(_get(socket, _EVENTS)) & _POLLIN:
-                self._burst_length = 0
-                return None
             try:
                 routing_id = _recv(socket, _DONTWAIT)
             except zmq.Again:
@@ -181,6 +177,13 @@ class PeerRouter:
                 continue
             if header or payloads:  # An empty message only opens a connection.
                 return inbound.sender, header, payloads
+
+    def is_drained(self) -> bool:
+        """Return whether no message or departure waits. A failed receive() costs much more."""
+        if int(_get(self._socket, _EVENTS)) & _POLLIN:
+            return False
+        self._burst_length = 0
+        return not (self._port.ended or self.departed)
 
     @property
     def has_departures(self) -> bool:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 
 from zray.errors import NodeStartError
+from zray.host.operating_system import needs_linux
 
 READABLE = 1
 WRITABLE = 4
@@ -26,10 +27,7 @@ def new_poller() -> select.epoll:
             make: Callable[[], select.epoll] = monkey.get_original("select", "epoll")
             return make()
     if not hasattr(select, "epoll"):
-        raise NodeStartError(
-            f"zray's processes need epoll, and {sys.platform} has none: run them on Linux,"
-            " for example in a container. Importing zray and its options works here"
-        )
+        raise NodeStartError(f"select.epoll is missing: {needs_linux()}")
     return select.epoll()
 
 

@@ -9,6 +9,7 @@ descriptor.
 from __future__ import annotations
 
 import errno
+import socket
 from collections.abc import Callable, Sequence
 
 from . import tokens
@@ -16,6 +17,7 @@ from .endpoints import listener_path
 from .peer_router import Payload
 from .poller import WRITABLE, new_poller
 from .retry import is_transient
+from .send_buffer import SEND_BYTES
 from .unix_stream import Channel, connect
 from .zmtp import MORE, frame, prefix, ready
 
@@ -57,7 +59,7 @@ class RelaySender:
             parts += (self._first, prefix(0, len(envelope)), envelope)
         stream = self._streams.get(process)
         if stream is not None:
-            stream.write(b"".join(parts))
+            stream.write_buffers(parts)
             return True
         _endpoint, unsent = self._unconnected.setdefault(process, (endpoint, bytearray()))
         unsent += b"".join(parts)
@@ -73,6 +75,7 @@ class RelaySender:
                 self.drop(process)  # Its control channel is about to report its death.
             return process in self._unconnected
         sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BYTES)
         del self._unconnected[process]
         self._streams[process] = stream = Channel(sock, poller=self._poller)
         self._by_descriptor[sock.fileno()] = process

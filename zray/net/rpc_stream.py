@@ -14,15 +14,16 @@ from functools import partial
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically
+from zray.protocol.buffers import Buffer, BufferChain, concatenate
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
 from .poller import is_readable
 from .retry import retry_on_resource_error
-from .send_buffer import READ_BYTES, Piece, SendBuffer
+from .send_buffer import READ_BYTES, SEND_BYTES, Piece, SendBuffer
 
 _LENGTH = struct.Struct("<I")
-_BATCH_MAX = 64
-"""The messages joined for one write. Joining copies them, and they may be large."""
+_PARTS_MAX = 256
+"""The buffers that are gathered for one write."""
 
 
 class RpcStream:
@@ -30,6 +31,7 @@ class RpcStream:
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BYTES)
         self.replies: deque[bytes] = deque()
         """Complete replies that the caller has not taken yet."""
         self._send_buffer = SendBuffer(sock)
@@ -40,7 +42,9 @@ class RpcStream:
         self._needed_bytes = 0
         """The size that ``_received`` must reach before it is parsed again."""
 
-    def send(self, messages: Sequence[bytes], on_queued: Callable[[], object] = bool) -> None:
+    def send(
+        self, messages: Sequence[bytes | BufferChain], on_queued: Callable[[], object] = bool
+    ) -> None:
         """Send packed messages with few system calls, so that the node wakes only once.
 
         Args:
@@ -50,14 +54,17 @@ class RpcStream:
         Raises OSError if the node has died.
         """
         pieces: list[Piece] = []
-        parts: list[bytes] = []
+        parts: list[Buffer] = []
         for message in messages:
-            parts += (_LENGTH.pack(len(message)), message)
-            if len(parts) == 2 * _BATCH_MAX:
-                pieces.append((b"".join(parts), []))
+            if isinstance(message, BufferChain):
+                parts += (_LENGTH.pack(len(message)), *message.buffers)
+            else:
+                parts += (_LENGTH.pack(len(message)), message)
+            if len(parts) >= _PARTS_MAX:
+                pieces.append((concatenate(parts), []))
                 parts = []
         if parts:
-            pieces.append((b"".join(parts), []))
+            pieces.append((concatenate(parts), []))
         atomically(partial(self.unsent.extend, pieces), on_queued)
         retry_on_resource_error(self._send_buffer.flush)
 

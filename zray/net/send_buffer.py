@@ -9,12 +9,20 @@ from __future__ import annotations
 import socket
 from collections import deque
 
+from zray.protocol.buffers import BufferChain
+
 READ_BYTES = 64 * 1024
 """The size of a read. From 128 KiB, malloc() may call the kernel, which turned 4 us into 20."""
 READ_LONG_BYTES = 1024 * 1024
 """The size of a read after a full one. Reading a large message in small parts costs more copies."""
 
-Piece = tuple[bytes, list[int]]
+SEND_BYTES = 512 * 1024
+"""SO_SNDBUF. The kernel doubles it if net.core.wmem_max allows, which fits a dozen results of 40
+kB. Any excess waits for the next poll, and threads that run user code poll rarely."""
+GATHERED_MAX = 512
+"""The number of buffers that one system call sends."""
+
+Piece = tuple[bytes | BufferChain, list[int]]
 """A buffer, and the number of bytes that each send() accepted."""
 
 
@@ -33,7 +41,11 @@ class SendBuffer:
         while pieces:
             data, written = pieces[0]
             at = sum(written) if written else 0
-            if at < len(data):
+            if isinstance(data, BufferChain):
+                written.extend(
+                    map(self.socket.sendmsg, (data.views(at, len(data))[:GATHERED_MAX],))
+                )
+            elif at < len(data):
                 written.extend(map(send, (memoryview(data)[at:] if at else data,)))
             if sum(written) == len(data):
                 pieces.popleft()

@@ -23,7 +23,8 @@ from zray.host.syscalls import peer_credentials
 from zray.net.fds import is_scarce
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.retry import is_resource_error, is_transient, retry_on_resource_error
-from zray.net.send_buffer import READ_BYTES
+from zray.net.send_buffer import GATHERED_MAX, READ_BYTES, READ_LONG_BYTES
+from zray.protocol.buffers import LONG_BYTES, Buffer, BufferChain
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
 _LENGTH = struct.Struct("<I")
@@ -31,8 +32,7 @@ _DRAIN_BYTES_MAX = 64 << 20
 """The limit for one drain(). It far exceeds a socket's buffer, so all earlier messages are read,
 yet it ends the loop if the peer writes as fast as this process reads."""
 _DESCRIPTORS_MAX = 8
-_GATHERED_MAX = 512
-"""The number of buffered writes that one system call sends."""
+_EMPTY = memoryview(b"")
 _first = itemgetter(0)
 _stream_of = partial(socket.SocketType, socket.AF_UNIX, socket.SOCK_STREAM, 0)
 _CLOSE_ON_EXEC = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
@@ -62,7 +62,11 @@ class Channel:
         self.message_bytes_max = CHANNEL_MESSAGE_BYTES_MAX
         """A larger length prefix is a protocol error."""
         self._takes_descriptors = takes_descriptors
-        self._inbound = bytearray()
+        self._inbound, self._parsed = b"", 0
+        """The last read, and the offset of its next message."""
+        self._long, self._filled = _EMPTY, 0
+        """An incomplete long message, which is read in place, and the number of its bytes read."""
+        self._read_bytes = READ_BYTES
         self.outbound: deque[bytes | memoryview] = deque()
         """The writes that the kernel has not accepted, because the peer does not read."""
         self.outbound_bytes = 0
@@ -102,8 +106,9 @@ class Channel:
         while True:
             message = self._pop_message()
             if message is not None:
-                return message
-            if not self._read():
+                return bytes(message)
+            nbytes, _wanted = retry_on_resource_error(self._read)
+            if not nbytes:
                 return None
 
     def queue(
@@ -141,12 +146,30 @@ class Channel:
             if self._poller is not None:
                 self._poller.modify(self.fileno(), READABLE | WRITABLE)
 
+    def write_buffers(self, buffers: list[Buffer]) -> None:
+        """Do as write() does with the concatenation of buffers, without copying long ones."""
+        nbytes, sent = sum(map(len, buffers)), 0
+        if nbytes < LONG_BYTES or len(buffers) > GATHERED_MAX:
+            self.write(b"".join(buffers))
+            return
+        if not self.outbound:
+            try:
+                sent = self.socket.sendmsg(buffers)
+            except OSError as error:
+                sent = self._on_send_error(error, nbytes)
+            if sent == nbytes:
+                return
+            if self._poller is not None:
+                self._poller.modify(self.fileno(), READABLE | WRITABLE)
+        self.outbound += BufferChain(buffers).views(sent, nbytes)
+        self.outbound_bytes += nbytes - sent
+
     def flush(self) -> bool:
         """Write the buffer, or drop it if the peer is dead. Return whether it is empty."""
         outbound = self.outbound
         while outbound:
             try:
-                sent = self.socket.sendmsg(islice(outbound, _GATHERED_MAX))
+                sent = self.socket.sendmsg(islice(outbound, GATHERED_MAX))
             except OSError as error:
                 sent = self._on_send_error(error, self.outbound_bytes)
             if not sent:
@@ -171,7 +194,7 @@ class Channel:
     @property
     def inbound_bytes(self) -> int:
         """The number of received bytes that have not been returned as messages."""
-        return len(self._inbound)
+        return len(self._inbound) - self._parsed + self._filled
 
     def drain(
         self, messages_max: int = 1 << 30, bytes_max: int = _DRAIN_BYTES_MAX
@@ -181,39 +204,63 @@ class Channel:
         Messages beyond messages_max stay buffered, and the descriptor does not signal them. Raises
         RemoteProtocolError if a message is larger than message_bytes_max.
         """
-        alive = True
-        budget = min(bytes_max, self.message_bytes_max)
-        discards = not self._takes_descriptors
-        try:
-            while budget > 0:
-                data = self.socket.recv(READ_BYTES) if discards else self._receive()
-                if 4 <= len(data) < READ_BYTES and not self._inbound:
-                    (length,) = _LENGTH.unpack_from(data)
-                    if len(data) == length + 4 <= self.message_bytes_max:
-                        return [data[4:]], True  # The common case of one message needs no buffer.
-                self._inbound += data
-                if not data:
-                    alive = False
-                if len(data) < READ_BYTES:
-                    break
-                budget -= len(data)
-        except OSError as error:
-            alive = is_transient(error)
-        messages: list[bytes] = []
-        while len(messages) < messages_max and (message := self._pop_message()) is not None:
-            messages.append(message)
-        return messages, alive
+        messages, alive = self.drain_buffers(messages_max, bytes_max)
+        return list(map(bytes, messages)), alive
 
-    def _read(self) -> int:
-        data = retry_on_resource_error(self._receive)
-        self._inbound += data
-        return len(data)
+    def drain_buffers(
+        self, messages_max: int = 1 << 30, bytes_max: int = _DRAIN_BYTES_MAX
+    ) -> tuple[list[Buffer], bool]:
+        """Do as drain() does, but return a long message as a view of the buffer that was read."""
+        alive, budget = True, bytes_max
+        if not (self._inbound or self._filled or self._takes_descriptors):
+            try:
+                data = self.socket.recv(self._read_bytes)
+            except OSError as error:
+                return [], is_transient(error)
+            length = len(data) - 4
+            if (
+                0 < length < LONG_BYTES
+                and length == _LENGTH.unpack_from(data)[0] <= self.message_bytes_max
+            ):
+                self._read_bytes = READ_BYTES
+                return [data[4:]], True  # The common case of one short message needs no parser.
+            self._inbound, alive = data, bool(data)
+            budget = budget - len(data) if len(data) == self._read_bytes else 0
+        messages: list[Buffer] = []
+        while True:
+            while self._inbound or self._filled:
+                if (message := self._pop_message()) is None:
+                    break
+                messages.append(message)
+                if len(messages) >= messages_max:
+                    return messages, alive
+            if budget <= 0:
+                return messages, alive
+            try:
+                nbytes, wanted = self._read()
+            except OSError as error:
+                return messages, is_transient(error)
+            alive, budget = nbytes > 0, budget - nbytes if nbytes == wanted else 0
+
+    def _read(self) -> tuple[int, int]:
+        """Read once. Return the number of bytes received, and the number asked for."""
+        if self._filled:
+            # Descriptors come with the first byte of a message, so this read has none.
+            rest = self._long[self._filled :]
+            nbytes = self.socket.recv_into(rest)
+            self._filled += nbytes
+            return nbytes, len(rest)
+        wanted = self._read_bytes
+        # In recv(), the kernel closes any passed descriptors.
+        data = self._receive() if self._takes_descriptors else self.socket.recv(wanted)
+        self._inbound, self._parsed = self._inbound[self._parsed :] + data, 0
+        if len(data) < LONG_BYTES:
+            self._read_bytes = READ_BYTES
+        return len(data), wanted
 
     def _receive(self) -> bytes:
-        if not self._takes_descriptors:
-            return self.socket.recv(READ_BYTES)  # The kernel closes any passed descriptors.
         data, ancillary, _flags, _address = self.socket.recvmsg(
-            READ_BYTES, socket.CMSG_SPACE(_DESCRIPTORS_MAX * 4), _CLOSE_ON_EXEC
+            self._read_bytes, socket.CMSG_SPACE(_DESCRIPTORS_MAX * 4), _CLOSE_ON_EXEC
         )
         for level, kind, payload in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
@@ -222,21 +269,33 @@ class Channel:
                 self.descriptors.extend(received)
         return data
 
-    def _pop_message(self) -> bytes | None:
-        inbound = self._inbound
-        if len(inbound) < 4:
+    def _pop_message(self) -> Buffer | None:
+        if self._filled:
+            if self._filled < len(self._long):
+                return None
+            message, self._long, self._filled = self._long[4:], _EMPTY, 0
+            return message
+        inbound, start = self._inbound, self._parsed
+        available = len(inbound) - start
+        if available < 4:
             return None
-        (length,) = _LENGTH.unpack_from(inbound)
+        (length,) = _LENGTH.unpack_from(inbound, start)
         if length > self.message_bytes_max:
             raise RemoteProtocolError(
                 f"a message of {length} bytes on a unix stream exceeds the limit of"
                 f" {self.message_bytes_max}"
             )
-        if len(inbound) < 4 + length:
+        if available < 4 + length:
+            if length >= LONG_BYTES:
+                self._long = memoryview(bytearray(4 + length))
+                self._long[:available] = memoryview(inbound)[start:]
+                self._inbound, self._parsed, self._filled = b"", 0, available
+                self._read_bytes = READ_LONG_BYTES
             return None
-        message = bytes(inbound[4 : 4 + length])
-        del inbound[: 4 + length]
-        return message
+        self._parsed = end = start + 4 + length
+        if end == len(inbound):
+            self._inbound, self._parsed = b"", 0
+        return (inbound if length < LONG_BYTES else memoryview(inbound))[start + 4 : end]
 
     def close(self) -> None:
         if self._poller is not None:

@@ -15,9 +15,8 @@ from .validators import WrongTypeError, WrongValueError, boolean
 _NO_IMAGE = "start nodes in that image, and give them a label that tasks select"
 _NO_PROFILER = "start the nodes under it, or profile the function itself"
 _UNSUPPORTED = {
-    "conda": "name the packages with pip or uv, or start nodes in that conda environment",
+    "conda": "name the packages with pip or uv, or the environment's Python with py_executable",
     **dict.fromkeys(("container", "docker", "image_uri"), _NO_IMAGE),
-    "py_executable": "start the nodes with that Python, which their workers then use too",
     **dict.fromkeys(("nsight", "_nsight", "rocprof_sys", "_rocprof_sys"), _NO_PROFILER),
     "java_jars": "zray runs Python only",
     "plugins": "use working_dir, py_modules, pip, uv and env_vars",
@@ -95,6 +94,19 @@ def _path(part: str, value: Any) -> str:
     return path
 
 
+def _command(part: str, value: Any) -> str:
+    """Return a shell command. A path object names a program without arguments."""
+    if hasattr(type(value), "__fspath__"):
+        import shlex
+
+        value = shlex.quote(_path(part, value))
+    if not isinstance(value, str):
+        raise WrongTypeError(f"{part} must be a command in one string, such as 'uv run --locked'")
+    if "\0" in value:
+        raise WrongValueError(f"{part} contains a null character")
+    return value.strip()
+
+
 def _modules(part: str, value: Any) -> list[str]:
     if not isinstance(value, list | tuple):
         raise WrongTypeError(f"{part} must be a list of paths and modules")
@@ -132,6 +144,9 @@ def _packages(part: str, value: Any) -> dict[str, Any]:
     fields = dict(value) if isinstance(value, Mapping) else {"packages": value}
     # RuntimeContext.runtime_env has these fields, and a program may pass that dict on.
     uploaded = {name: fields.pop(name) for name in ("included", "local") if name in fields}
+    for name, original in zip(("check", "version", "options"), _FIELDS[part][1:], strict=True):
+        if name in fields:
+            fields[original] = fields.pop(name)
     for name in fields:
         if name not in _FIELDS[part]:
             raise WrongValueError(f"{part} has no {name!r}: there are {', '.join(_FIELDS[part])}")
@@ -196,6 +211,7 @@ _VALIDATORS: dict[str, Callable[[str, Any], Any]] = {
     "excludes": _strings,
     "pip": _packages,
     "uv": _packages,
+    "py_executable": _command,
     "worker_process_setup_hook": _hook,
     "preload": module_names,
     "config": _config,

@@ -16,6 +16,7 @@ from functools import cache
 from typing import Any, ClassVar, Self, TypeVar, cast
 
 from zray.errors import OptionError, OptionTypeError
+from zray.protocol.accelerators import DEVICE_RESOURCES
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size, size_of
 from zray.protocol.specs import ActorSpec
@@ -234,7 +235,7 @@ _ROWS = (
     Option(
         "max_calls", "integer >= 0", {"task": None}, validators.integer_from(0),
         "The number of calls after which a worker exits, which frees leaked resources; 0"
-        " means never. None means 1 for tasks that use GPUs, because CUDA keeps their"
+        " means never. None means 1 for tasks with GPUs or other devices, whose driver keeps their"
         " memory until the process exits, and 0 for other tasks.",
     ),
     Option(
@@ -556,7 +557,7 @@ class TaskOptions(_PlacedOptions):
     @property
     def calls_max(self) -> int:
         """The number of calls after which a worker exits; 0 for never."""
-        return int(self.num_gpus > 0) if self.max_calls is None else self.max_calls
+        return int(holds_devices(self)) if self.max_calls is None else self.max_calls
 
     @property
     def env_vars(self) -> dict[str, str]:
@@ -819,6 +820,11 @@ def _validated(option: Option, cls: type[_Options], value: Any) -> Any:
     # The limit applies to the size of the value itself, and not to an amount that it states.
     check_size(f"{cls.target} option {option.name}", size_of(checked), OPTION_BYTES_MAX)
     return checked
+
+
+def holds_devices(options: TaskOptions | ActorOptions) -> bool:
+    """Return whether a task or an actor requests GPUs or other devices."""
+    return bool(options.num_gpus) or any(map((options.resources or {}).get, DEVICE_RESOURCES))
 
 
 def _request(

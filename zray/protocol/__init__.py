@@ -2,14 +2,17 @@
 
 No module of this package opens a socket, reads a clock or draws a random number.
 
+    accelerators.py       The table of accelerator vendors, and the names of devices.
     arguments.py          The argument record of a task or an actor call.
     at_most_once.py       A dead worker's record of tasks that must not run twice.
     autoscaling.py        The records that the nodes and the autoscaler exchange.
+    buffers.py            Byte strings that consist of several buffers.
     cancelled.py          The error of a cancelled task or call.
     codec.py              The encoding, decoding and validation of messages.
     end_reasons.py        The reasons for which an actor ends.
     deadlines.py          The deadline of a task or call, between processes.
     detached_jobs.py      The record of a detached job.
+    device_packing.py     Bin packing of fractions into single devices.
     events.py             The field names of events, and the decoding of event batches.
     fields.py             The constrained types of message fields.
     ids.py                The ids of nodes, processes, tasks, objects and actors.
@@ -17,6 +20,8 @@ No module of this package opens a socket, reads a clock or draws a random number
     labels.py             Label selectors for nodes.
     legacy_arguments.py   Readers for the argument formats of release 0.1.
     limits.py             All limits, timeouts and sizes.
+    link_batches.py       The messages that share one packet.
+    link_fragments.py     Fragments and reassembles the messages that exceed a frame.
     link_packets.py       The packets that carry peer messages.
     link_streams.py       The two ends of a resumable stream of such packets.
     log_lines.py          The prefixes of the lines that workers print.

@@ -12,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from zray.errors import RemoteProtocolError
 
 from . import legacy_arguments, outcome
 from .ids import ObjectId
-from .packing import packb, unpackb
+from .packing import unpackb
 
 Position = int | str
 """The index of a positional argument, or the name of a keyword argument."""
@@ -26,9 +28,15 @@ Entry = tuple[ObjectId | None, Any]
 UNKNOWN_ITEM = -1
 """The placeholder for the index of a map item if the items were pickled together."""
 
+_UNDECODED_ITEMS = msgspec.msgpack.Decoder(list[msgspec.Raw])
+SOLE_ENTRY = b"\x80\x05\x95\x04\x00\x00\x00\x00\x00\x00\x00N\x85\x94."
+"""The ``values`` of a call whose only argument is an entry: the pickle of ``(None,)``."""
+_TUPLE1_STOP = b"\x85."
+
 _RECORD = bytes([outcome.RECORD])
 _IN_STORE = (outcome.STORED, outcome.REMOTE)
 _new = tuple.__new__
+_encode = msgspec.msgpack.encode
 
 
 class StoredValues(NamedTuple):
@@ -59,7 +67,7 @@ class ArgumentRecord(NamedTuple):
         values, entries, nested, name, deadline = self
         if isinstance(values, bytes) and not (entries or nested or name or deadline):
             return values
-        return _RECORD + packb(self if deadline else self[:-1])
+        return _RECORD + _encode(self if deadline else self[:-1])
 
     def stored(self) -> dict[ObjectId, bytes]:
         """Return the outcomes of the objects that the worker must read from an object store."""
@@ -70,6 +78,11 @@ class ArgumentRecord(NamedTuple):
             if object_id is not None and data[0] in _IN_STORE:
                 outcomes[object_id] = data
         return outcomes
+
+
+def sole_argument(pickled: bytes) -> bytes:
+    """Return the packed record of a call with one pickled value, by wrapping that in a tuple."""
+    return pickled[:-1] + _TUPLE1_STOP
 
 
 def unpack_record(data: bytes) -> ArgumentRecord:
@@ -111,6 +124,15 @@ def calls_in(payload: bytes) -> list[bytes]:
         return list(unpackb(payload))
     except Exception:  # msgpack raises a dozen types for malformed input.
         return []
+
+
+def only_calls(payload: bytes, low: int, high: int) -> bytes:
+    """Return a batch's arguments, with empty ones for the tasks outside [low, high)."""
+    try:
+        calls = _UNDECODED_ITEMS.decode(payload)
+    except msgspec.DecodeError:
+        return payload  # The worker reports malformed arguments when it runs the task.
+    return msgspec.msgpack.encode([*[b""] * low, *calls[low:high], *[b""] * (len(calls) - high)])
 
 
 def task_name(calls: Sequence[bytes], item: int) -> str:

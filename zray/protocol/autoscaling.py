@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from .accelerators import DEVICE_RESOURCES
+from .device_packing import Budget, idle_devices, pack
 from .labels import LabelCondition
 
 NAMESPACE = "zray.autoscaler"
@@ -26,6 +29,8 @@ class Shape(NamedTuple):
     amounts: tuple[tuple[str, int], ...]
     rules: tuple[tuple[str, str, tuple[str, ...]], ...] = ()
     """The fields of each LabelCondition."""
+    parts: tuple[tuple[str, int], ...] = ()
+    """The separate requests for devices, if the shape is a sum of requests."""
 
     @classmethod
     def of(cls, amounts: Mapping[str, int], rules: Iterable[LabelCondition] = ()) -> Shape:
@@ -35,16 +40,32 @@ class Shape(NamedTuple):
         )
 
     @classmethod
+    def sum_of(
+        cls, requests: Sequence[Mapping[str, int]], rules: Iterable[LabelCondition] = ()
+    ) -> Shape:
+        """Return the shape of several requests that need the same node."""
+        items = (item for request in requests for item in request.items())
+        parts = tuple((name, units) for name, units in items if units and name in DEVICE_RESOURCES)
+        return cls.of(sum(map(Counter, requests), Counter[str]()), rules)._replace(parts=parts)
+
+    @classmethod
     def parse(cls, fields: Sequence[Any]) -> Shape:
-        amounts, rules = fields
-        return cls.of(dict(amounts), (LabelCondition(k, op, tuple(v)) for k, op, v in rules))
+        amounts, rules, parts = cls(*fields)
+        shape = cls.of(dict(amounts), (LabelCondition(k, op, tuple(v)) for k, op, v in rules))
+        return shape._replace(parts=tuple((name, units) for name, units in parts))
+
+    def requests(self, resource: str) -> list[int]:
+        """Return the units of each separate request for one kind of device."""
+        return [units for name, units in self.parts or self.amounts if name == resource]
 
     def matches(self, labels: Mapping[str, str]) -> bool:
         return all(LabelCondition(*rule).matches(labels) for rule in self.rules)
 
     def fits(self, resources: Mapping[str, int], labels: Mapping[str, str]) -> bool:
         has_enough = all(resources.get(name, 0) >= units for name, units in self.amounts)
-        return has_enough and self.matches(labels)
+        devices = idle_devices(resources).items() if self.parts else ()
+        packings = (pack(free, self.requests(name), Budget()) for name, free in devices)
+        return has_enough and self.matches(labels) and None not in packings
 
 
 class Backlog(NamedTuple):
@@ -92,6 +113,8 @@ class NodeReport(NamedTuple):
     """The nodes on which this node's tasks have run for long, or to which they are bound."""
     observers: Sequence[bytes] = ()
     """The connected AdminClients. The autoscaler's lock lasts as long as its connection."""
+    devices: Mapping[str, Sequence[int]] = {}
+    """The free units of each single device, by resource name."""
 
     @classmethod
     def parse(cls, fields: Sequence[Any]) -> NodeReport:

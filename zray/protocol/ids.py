@@ -23,6 +23,8 @@ CODE_VARIABLE = "ZRAY_CODE_KEY"
 """The environment variable that keeps a reloaded actor out of the workers with other code."""
 WORKER_VARIABLE = "ZRAY_WORKER_ID"
 """An environment variable that a worker's subprocesses inherit, and that identifies them."""
+NODE_VARIABLE = "ZRAY_PARENT_NODE"
+"""The environment variable with the directory of the node that a process runs under."""
 
 ProcessId = bytes
 ObjectId = bytes

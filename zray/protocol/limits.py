@@ -10,6 +10,20 @@ PROTOCOL_VERSION = 4
 INLINE_BYTES_MAX = 64 * 1024
 """Values up to this size are sent inside messages. Larger ones go to shared memory."""
 
+EAGER_BYTES_MAX = (4 << 20) + INLINE_BYTES_MAX
+"""Up to this size, an argument or a result that its receiver reads crosses the network in the
+message that needs it: 4 MiB of data plus its serialization overhead."""
+EAGER_TASK_BYTES_MAX = 128 * 1024
+"""The same limit for the arguments of a task. The node logs and replicates those as lineage, so an
+object is cheaper for larger ones."""
+EAGER_WINDOW_BYTES_MAX = 16 << 20
+"""The most credit for such results that a caller grants one worker for one function."""
+EAGER_RESULTS_BYTES_MAX = 128 << 20
+"""A caller's budget for that credit and for the results that it holds, but at most a quarter of
+the store's size. Further results are stored as objects."""
+EAGER_ARGUMENTS_BYTES_MAX = 32 << 20
+"""A caller's budget for such arguments of pending calls. Further ones are stored as objects."""
+
 SLAB_PART_BYTES_MIN = 8 * 1024
 """Larger arguments of a task go into a slab, on a node that is not in a cluster. A task's message
 passes through the node and is copied a dozen times; an actor call's is not, and stays inline."""
@@ -59,8 +73,18 @@ RESULT_DELAY_US = 300
 RESULT_DELAY_MAX_US = 2_400
 """The same delay in a long stream of results of short tasks."""
 
+REPORT_DELAY_MAX_US = 10_000
+"""The longest time that a node holds the results of a worker that has further tasks, in order to
+send them to another node together with those of other workers."""
+
+SLACK_SHARE = 0.25
+"""The share of a worker's backlog for which a node may hold its results, or its next tasks."""
+
 WORKER_BACKLOG_US = 5_000
-"""The estimated duration of the tasks that the node queues at one worker."""
+"""The estimated duration of the tasks that the node queues at one worker, in its basic window."""
+
+REFILL_US_MAX = 120_000
+"""The estimated duration of the tasks that a worker gets at once from a long queue."""
 
 WORKER_BACKLOG_TASKS_MAX = 4096
 """The maximum number of tasks queued at one worker, whatever their estimated duration."""
@@ -236,6 +260,10 @@ LOG_BYTES_MAX = 16 * 1024 * 1024
 
 GENERATOR_BACKLOG_MAX = 64
 """The default number of items that a generator task may run ahead of its consumer."""
+
+TOPIC_READ_LEASE_S = 2.0
+"""The time for which a node serves its publishers without the GCS. If such a node is unreachable,
+subscribe() waits this long."""
 
 TOPIC_BACKLOG_MAX = 50_000
 """The default number of unanswered messages from one publisher to one subscriber of a topic.

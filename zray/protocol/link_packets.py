@@ -12,9 +12,10 @@ A packet is a ZeroMQ message whose first frame starts with PREFIX:
 
 The sender of a stream sends these:
 
-    DATA      message `number`, counted from 0. Its header follows the prefix.
+    DATA      a batch of messages (link_batches.py), of which the first has `number`, from 0
     DATAGRAM  a message outside the sequence, which may be lost; or no message, as a keepalive
-    PROBE     asks whether all `number` messages that were sent so far have arrived
+    PROBE     asks whether all `number` messages that were sent so far have arrived. A TIMESTAMP
+              follows the prefix, and the reply echoes it.
     END       ends the stream
 
 The receiver replies with these, on the route by which the packet came:
@@ -42,6 +43,7 @@ _LINK_HELLO = 112
 MARKER = 0xC1
 STREAM_ID_BYTES = 8
 PREFIX = struct.Struct(f"<BB{PROCESS_ID_BYTES}s{PROCESS_ID_BYTES}s{STREAM_ID_BYTES}sIQ")
+TIMESTAMP = struct.Struct("<d")
 KIND_AT = 1
 SOURCE_AT = slice(2, 2 + PROCESS_ID_BYTES)
 ANY_NODE = bytes(PROCESS_ID_BYTES)

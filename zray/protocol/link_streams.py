@@ -9,14 +9,15 @@ goes back to its oldest unacknowledged message if it changes the route, or if th
 gap. Each such step starts a new epoch, which lets the sender ignore further reports of the same
 gap. A periodic probe reveals the loss of the last messages.
 
-Both classes are state machines without I/O. link_packets.py defines the packets.
+The classes are state machines without I/O. link_packets.py defines the packets.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from .link_packets import ACK, GAP, Lane
 
@@ -25,11 +26,16 @@ WINDOW_BYTES = 8 * 1024 * 1024
 last message may exceed it."""
 OVERHEAD_BYTES = 512
 """Each message is charged this much more than its frames, which also bounds their number."""
-ACK_BYTES = 256 * 1024
+ACK_BYTES = WINDOW_BYTES // 8
 """The receiver acknowledges after this much data, without waiting for a probe."""
+FRAGMENTED_BYTES_MAX = 1 << 30
+"""The limit on the fragments of large messages at each end of a stream (link_fragments.py)."""
+ROUND_TRIP_WINDOW_S = 1.0
+"""A sample of the round trip counts until there is one that is this much newer."""
+_SAMPLES_MAX = 32
 
 
-class Message(NamedTuple):
+class Message(Struct, gc=False):
     """A peer message, and the size that it is charged."""
 
     header: bytes
@@ -46,6 +52,10 @@ class SendStream:
 
     def __init__(self, backlog_bytes_max: int, window_bytes: int = WINDOW_BYTES) -> None:
         self._backlog_bytes_max = backlog_bytes_max
+        self.headroom_bytes = 0
+        """The amount by which a lane may exceed that limit."""
+        self._fragment_bytes = 0
+        """The size of the queued fragments, which have a limit of their own."""
         self._window_bytes = window_bytes
         self.epoch = 0
         self.acked = 0
@@ -69,11 +79,28 @@ class SendStream:
 
     def enqueue(self, message: Message, lane: Lane) -> bool:
         """Queue a message that admit() has refused. Return False if its lane is full too."""
-        if self._backlog_bytes[lane] + message.nbytes > self._backlog_bytes_max:
+        if (
+            self._backlog_bytes[lane] + message.nbytes
+            > self._backlog_bytes_max + self.headroom_bytes + self._fragment_bytes
+        ):
             return False
         self._backlogs.setdefault(lane, deque()).append(message)
         self._backlog_bytes[lane] += message.nbytes
         return True
+
+    def enqueue_fragments(self, fragments: list[Message], lane: Lane) -> bool:
+        """Queue all fragments of a message for fill_window(), or none if they exceed the limit."""
+        nbytes = sum(each.nbytes for each in fragments)
+        if self._fragment_bytes + nbytes > FRAGMENTED_BYTES_MAX:
+            return False
+        self._backlogs.setdefault(lane, deque()).extend(fragments)
+        self._backlog_bytes[lane] += nbytes
+        self._fragment_bytes += nbytes
+        return True
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._backlogs)
 
     def queued(self, lane: Lane) -> tuple[int, int]:
         """Return the (messages, bytes) of a lane that wait for the window."""
@@ -84,6 +111,10 @@ class SendStream:
         while self.acked < min(received, self.sent):
             self._unacked_bytes -= self.unacked.popleft().nbytes
             self.acked += 1
+        return self.fill_window()
+
+    def fill_window(self) -> list[tuple[int, Message]]:
+        """Admit the queued messages that fit, and return them with their numbers."""
         admitted: list[tuple[int, Message]] = []
         while self._backlogs:
             lane, backlog = next(iter(self._backlogs.items()))
@@ -92,6 +123,8 @@ class SendStream:
             message = backlog.popleft()
             admitted.append((self.sent - 1, message))
             self._backlog_bytes[lane] -= message.nbytes
+            if not message.header and message.payloads:
+                self._fragment_bytes -= message.nbytes
             del self._backlogs[lane]
             if backlog:
                 self._backlogs[lane] = backlog
@@ -120,7 +153,7 @@ class SendStream:
         assert not self._backlogs or self._unacked_bytes >= self._window_bytes, "a lane is stuck"
         for lane, nbytes in self._backlog_bytes.items():
             assert nbytes == sum(message.nbytes for message in self._backlogs.get(lane, ()))
-            assert nbytes <= self._backlog_bytes_max
+            assert nbytes <= self._backlog_bytes_max + self._fragment_bytes
 
 
 class ReceiveStream:
@@ -148,3 +181,19 @@ class ReceiveStream:
     def on_probe(self, sent: int) -> int:
         """Return the reply to a probe."""
         return GAP if sent > self.received else ACK
+
+
+class RoundTrip:
+    """The windowed minimum of a link's round trip, which excludes most queueing, as in BBR."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._samples: deque[tuple[float, float]] = deque(maxlen=_SAMPLES_MAX)
+
+    def on_echo(self, sent_at: float, now: float) -> None:
+        """Record the reply to a probe."""
+        if not 0 <= sent_at <= now:
+            return
+        self._samples.append((sent_at, now - sent_at))
+        oldest = sent_at - ROUND_TRIP_WINDOW_S
+        self.seconds = min(seconds for at, seconds in self._samples if at >= oldest)

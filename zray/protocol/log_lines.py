@@ -1,4 +1,4 @@
-"""Prefixes that attribute a line of worker output to a task or an actor class.
+"""The lines of worker output, and the prefixes that attribute one to a task or an actor class.
 
 The prefix is optional, because C code prints without one.
 """
@@ -27,3 +27,27 @@ def split(line: str) -> tuple[str, str]:
         if delimiter:
             return name, text
     return "", line
+
+
+class LineBuffer:
+    """Splits the bytes of one pipe into lines, and holds at most `bytes_max` of a partial one."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._partial = b""
+        self._was_flushed = False
+
+    def feed(self, data: bytes) -> list[str]:
+        """Return the lines that the data completes."""
+        if self._was_flushed:  # The newline of a flushed line is not another, empty line.
+            data, self._was_flushed = data.removeprefix(b"\n"), False
+        *complete, self._partial = (self._partial + data).split(b"\n")
+        lines = [line.decode(errors="replace") for line in complete]
+        return lines + self.flush() if len(self._partial) > self._bytes_max else lines
+
+    def flush(self) -> list[str]:
+        """Return the partial line, if there is one."""
+        if not self._partial:
+            return []
+        line, self._partial, self._was_flushed = self._partial, b"", True
+        return [line.decode(errors="replace")]

@@ -104,13 +104,6 @@ class SubmitBarrier(ToNode, tag=110):
     batches: list[Batch]
 
 
-class Finished(ToNode, tag=5):
-    """Reports finished items."""
-
-    sender = "worker"
-    reports: list[Report]
-
-
 class ActorStarted(ToNode, tag=14):
     """Reports that constructors have finished. Each is [actor, incarnation, error or null]."""
 
@@ -130,21 +123,6 @@ class Reconcile(ToNode, tag=20):
     def __post_init__(self) -> None:
         for _first, low, high in self.tasks:
             check_range(low, high)
-
-
-class Reconstructed(ToNode, tag=24):
-    """The outcomes of count tasks of batch `first`, starting at item low.
-
-    The tasks ran for lineage reconstruction, so the outcomes go to the owner node, not to the
-    original submitter.
-    """
-
-    sender = "worker"
-    client: ProcessId
-    first: Count
-    low: Count
-    count: Positive
-    outcomes: list[bytes]
 
 
 # -- messages for a worker -------------------------------------------------------------------------
@@ -182,7 +160,10 @@ class Call(ToWorker, tag=6):
     """Actor calls for this incarnation, in order."""
 
     sender = "client"
-    payload = "for a single call within a node: [object, outcome] for each object of TRANSFER_REFS"
+    payload = (
+        "between nodes: the arguments of each call that has none in its row. For a single call"
+        " within a node: [object, outcome] for each object of TRANSFER_REFS"
+    )
     calls: list[MethodCall]
     incarnation: int
 
@@ -200,6 +181,18 @@ class Consumed(ToWorker, tag=18):
     sender = "client"
     number: Count
     index: CountOrMinusOne
+
+
+class ResultCredit(ToWorker, tag=31):
+    """The worker may send the client this many bytes of medium results in its replies.
+
+    function is the number of a task class or the name of a method. The credit replaces any earlier
+    credit for that function.
+    """
+
+    sender = "client"
+    function: int | str
+    nbytes: Count
 
 
 class ConsumerDied(ToWorker, tag=27):
@@ -325,6 +318,7 @@ class Yielded(ToClient, tag=17):
     """Item `index` of a generator."""
 
     sender = "worker"
+    payload = "the outcome, if it is large"
     number: Count
     index: Count
     outcome: bytes
@@ -416,13 +410,17 @@ class Free(Rpc, tag=37):
 
 
 class Register(Rpc, tag=38):
-    """Registers a sealed object in this extent. The node owns the extent from now on."""
+    """Registers a sealed object in this extent. The node owns the extent from now on.
+
+    If push is true, the holder will read the value, and the node sends that to the holder's node.
+    """
 
     object: ObjectId
     offset: Count
     nbytes: Count
     contained: list[ObjectId]
     holder: ProcessId
+    push: bool = False
 
 
 class LeasedTask(Rpc, tag=71):
@@ -453,11 +451,13 @@ class AddRef(Rpc, tag=40):
     """Adds a reference of the sender to each object.
 
     If certain is true, the message is a request, and the reply lists the objects that no longer
-    exist.
+    exist. for_task means that the sender only reads the objects as the arguments of tasks, whose
+    submitters hold them meanwhile.
     """
 
     objects: list[ObjectId]
     certain: bool
+    for_task: bool = False
 
 
 class AddNestedRefs(Rpc, tag=41):
@@ -495,6 +495,34 @@ class Forward(Rpc, tag=64):
 
     sender = "client"
     envelope: bytes
+
+
+class Finished(Rpc, tag=5):
+    """Reports finished items, after their results.
+
+    sent_at is a reading of the worker's monotonic clock. The worker's node may hold the report and
+    the results before it back for slack_us, because the worker has further tasks.
+    """
+
+    sender = "worker"
+    reports: list[Report]
+    sent_at: float = 0.0
+    slack_us: Count = 0
+
+
+class Reconstructed(Rpc, tag=24):
+    """The outcomes of count tasks of batch `first`, starting at item low.
+
+    The tasks ran for lineage reconstruction, so the outcomes go to the owner node, not to the
+    original submitter.
+    """
+
+    sender = "worker"
+    client: ProcessId
+    first: Count
+    low: Count
+    count: Positive
+    outcomes: list[bytes]
 
 
 class Locate(Rpc, tag=42):
@@ -856,6 +884,21 @@ class Kv(Request, tag=56):
     arguments: list[Any]
 
 
+TOPICS_NAMESPACE = "zray-topics"
+"""The namespace of the key-value table that has the subscriptions of topics."""
+
+
+class ReadSubscriptions(Request, tag=120):
+    """Requests [key, value] for each subscription of a topic. A known key gets no value."""
+
+    prefix: bytes
+    known: list[bytes]
+
+
+class AwaitTopicReplicas(Request, tag=121):
+    """Requests a reply once every node reads the subscriptions that have been written so far."""
+
+
 class Group(Request, tag=67):
     """Requests an operation on placement groups."""
 
@@ -1081,6 +1124,12 @@ class StopTemplates(ToZygote, tag=102):
     job: str
 
 
+class SetDeviceVariables(ToZygote, tag=112):
+    """Names the variables that list the node's devices, by vendor. No template may read them."""
+
+    variables: dict[str, tuple[str, ...]]
+
+
 class FromZygote(OnZygoteStream):
     """A report of the zygote."""
 
@@ -1100,6 +1149,12 @@ class ChildExited(FromZygote, tag=98):
 
     pid: int
     status: int
+
+
+class DescendantsExited(FromZygote, tag=104):
+    """A worker and all its descendants have ended. Only a node with devices gets this."""
+
+    process: ProcessId
 
 
 class ZygoteReady(FromZygote, tag=99):

@@ -4,6 +4,7 @@ The first byte is a tag. Every pickle starts with 0x80, so the common case, a pi
 no wrapper. Nodes store and forward outcomes without unpickling them.
 """
 
+from .limits import INLINE_BYTES_MAX
 from .packing import packb, unpackb
 
 PICKLE = 0x80
@@ -31,6 +32,11 @@ DATA_PREFIX = bytes([BLOB, 1, 4])
 def is_data(blob: bytes) -> bool:
     """Return whether these bytes are decoded without unpickling, whatever they contain."""
     return blob[:3] == DATA_PREFIX
+
+
+def is_medium(outcome: bytes) -> bool:
+    """Return whether an outcome is an eager result, which is too large for repeated copies."""
+    return len(outcome) > INLINE_BYTES_MAX and outcome[0] == BLOB
 
 
 def error(encoded_exception: bytes) -> bytes:

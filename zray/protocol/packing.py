@@ -23,6 +23,12 @@ def packb(value: Any) -> bytes:
     return packed
 
 
+def pack_os_strings(value: Any) -> bytes:
+    """Pack a value whose strings may not be UTF-8, such as the arguments of a command."""
+    packed: bytes = _Packer(unicode_errors="surrogateescape").pack(value)
+    return packed
+
+
 def packer() -> Callable[[Any], bytes]:
     """Return a function like packb() that is a third faster again, but is not thread-safe."""
     pack: Callable[[Any], bytes] = _Packer().pack

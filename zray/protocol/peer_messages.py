@@ -11,7 +11,7 @@ brokers/peers/validation.py enforces both. Its handler is registered with Member
 from collections.abc import Collection, Iterable
 from typing import Annotated, Any, ClassVar, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from . import messages, outcome
 from .codec import Message, Row, convert, kind_of
@@ -111,6 +111,7 @@ class LoadReport(Row):
     store_bytes_max: Count
     state: NodeState
     python: Annotated[str, Meta(max_length=16)]
+    devices: dict[str, tuple[Count, ...]] = field(default_factory=dict)
 
 
 class Location(Row):
@@ -284,6 +285,7 @@ class WorkerGranted(PeerMessage, tag=116):
     """Grants a remote lease: this worker now takes its work from the receiver.
 
     If worker is null, the sender has none to spare, and load is its current load report.
+    A grant for an actor in a placement group has that report too.
     """
 
     request: Count
@@ -695,12 +697,13 @@ class JournalLinked(Reply, tag=192, kw_only=True):
 
 
 class AddRef(PeerMessage, tag=kind_of(messages.AddRef)):
-    """Adds a reference of the sending node to each object. certain has no effect on a link."""
+    """Adds a reference of the sending node to each object. The flags have no effect on a link."""
 
     senders = _ALL
     uses_barrier = False
     objects: list[ObjectId]
     certain: bool = False
+    for_task: bool = False
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return all(node_of(each) in receiver for each in self.objects)
@@ -729,13 +732,15 @@ class StoredAt(PeerMessage, tag=126):
     """The sender stores an object for a process of the receiver, until the receiver sends
     REMOVE_REF.
 
-    If nbytes is -1, the sender only holds the references nested in the value.
+    If nbytes is -1, the sender only holds the references nested in the value. They are in
+    contained, and the receiver holds them too, because the value outlives the sender.
     """
 
     senders = _NODES_AND_CLIENTS  # A program that serves objects stores results too.
     object: ObjectId
     nbytes: CountOrMinusOne
     holder: ProcessId
+    contained: tuple[ObjectId, ...] = ()
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return node_of(self.object) in receiver
@@ -784,6 +789,22 @@ class Value(PeerMessage, tag=189):
     uses_barrier = False
     payload = "the value, if it is in memory and the link is not busy"
     payloads = (0, 1)
+    object: ObjectId
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return node_of(self.object) in (*sender, *receiver)
+
+
+class Push(PeerMessage, tag=215):
+    """A value that a process of the receiver is about to read: a task's argument, or a result.
+
+    The receiver caches it briefly, so that it needs no round trip to fetch the object.
+    """
+
+    senders = _NODES_AND_CLIENTS
+    uses_barrier = False
+    payload = "the value"
+    payloads = (1, 1)
     object: ObjectId
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:

@@ -4,20 +4,28 @@ An envelope has the destination, the source, a fragment number and a fragment of
 read only the two addresses, and each node verifies the source of the envelopes that its own
 processes send. A long message is fragmented, so that no hop buffers all of it and small messages
 can pass between the fragments.
+
+The message is a MessagePack array of its frames. A fragmented one has only 32-bit lengths.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from functools import partial
+from typing import Annotated
+
+import msgspec
 
 from zray.errors import RemoteProtocolError
-from zray.interrupts.atomic import succeeds_on_retry
 
+from .buffers import LONG_BYTES, Buffer, BufferChain, concatenate
+from .codec import encode
 from .ids import NODE_PREFIX_BYTES, PROCESS_ID_BYTES, NodeId, ProcessId
 from .limits import DIRECT_MESSAGE_BYTES_MAX, ENVELOPE_BYTES_MAX
-from .packing import packb, unpackb
+from .messages import Forward
+
+FORWARD = encode(Forward(b""))[:2]
+"""The start of a packed FORWARD."""
 
 _HEADER = struct.Struct(f"<{PROCESS_ID_BYTES}s{PROCESS_ID_BYTES}sI")
 _HEADER_BYTES = _HEADER.size
@@ -29,34 +37,67 @@ _NODE_SUFFIX = bytes(PROCESS_ID_BYTES - NODE_PREFIX_BYTES)
 _UNFRAGMENTED = bytes(_FRAGMENT.size)
 _BIN_HEADER_BYTES = {0xC4: 2, 0xC5: 3, 0xC6: 5}
 """The length of the msgpack header of a byte string, by its first byte."""
+_ARRAY_HEADER_BYTES = {0xDC: 3, 0xDD: 5}
+_LENGTH32 = struct.Struct(">BI")
+"""The msgpack header of an array or a byte string, with a 32-bit length."""
+_ARRAY32, _BIN32 = 0xDD, 0xC6
+_FRAMES_MAX = 65_536
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Annotated[list[bytes], msgspec.Meta(min_length=1)]).decode
 
 
-def seal(destination: ProcessId, source: ProcessId, frames: Sequence[bytes]) -> list[bytes]:
+def seal(destination: ProcessId, source: ProcessId, frames: Sequence[Buffer]) -> list[bytes]:
     """Return the envelopes for a message (its header and payloads), in sending order."""
-    body = packb(frames)
-    if len(body) <= ENVELOPE_BYTES_MAX:
-        return [destination + source + _UNFRAGMENTED + body]
-    view = memoryview(body)
-    starts = range(0, len(body), ENVELOPE_BYTES_MAX)
-    return [
-        _HEADER.pack(destination, source, number << 1 | (number < len(starts) - 1))
-        + view[start : start + ENVELOPE_BYTES_MAX]
-        for number, start in enumerate(starts)
-    ]
+    forwards = map(bytes, pack_forwards(destination, source, frames))
+    return [each[2 + _BIN_HEADER_BYTES[each[2]] :] for each in forwards]
 
 
-def check_envelope(envelope: bytes | memoryview, source: bytes) -> None:
-    """Raise RemoteProtocolError if an envelope has an invalid size or the wrong source.
+def pack_forwards(
+    destination: ProcessId, source: ProcessId, frames: Sequence[Buffer]
+) -> list[bytes | BufferChain]:
+    """Return a packed FORWARD for each envelope of a message, without copying a long frame."""
+    if sum(map(len, frames)) < LONG_BYTES and len(short := _encode(frames)) <= ENVELOPE_BYTES_MAX:
+        return [FORWARD + _encode(destination + source + _UNFRAGMENTED + short)]
+    buffers: list[Buffer] = [_LENGTH32.pack(_ARRAY32, len(frames))]
+    for frame in frames:
+        buffers += (_LENGTH32.pack(_BIN32, len(frame)), frame)
+    body = BufferChain(buffers)
+    forwards: list[bytes | BufferChain] = []
+    for number, start in enumerate(range(0, len(body), ENVELOPE_BYTES_MAX)):
+        stop = min(start + ENVELOPE_BYTES_MAX, len(body))
+        length = _LENGTH32.pack(_BIN32, _HEADER_BYTES + stop - start)
+        header = _HEADER.pack(destination, source, number << 1 | (stop < len(body)))
+        forwards.append(concatenate((FORWARD + length + header, *body.views(start, stop))))
+    return forwards
+
+
+def open_forward(forward: Buffer, source: ProcessId) -> tuple[NodeId, Buffer]:
+    """Return the destination node and the envelope of a packed FORWARD, without decoding it.
+
+    Raises RemoteProtocolError unless the envelope is from ``source`` to a process of another node.
+    """
+    try:
+        envelope = forward[2 + _BIN_HEADER_BYTES[forward[2]] :]
+    except LookupError:
+        raise RemoteProtocolError("FORWARD without an envelope") from None
+    node = check_envelope(envelope, source)[:NODE_PREFIX_BYTES]
+    if source.startswith(node):
+        raise RemoteProtocolError("FORWARD to a process of this node")
+    return node + _NODE_SUFFIX, envelope
+
+
+def check_envelope(envelope: Buffer, source: bytes) -> ProcessId:
+    """Return an envelope's destination. Raise RemoteProtocolError for a wrong size or source.
 
     Args:
         source: the required prefix of the source id: a whole process id, or a node's prefix.
     """
-    if (
-        type(envelope) not in (bytes, memoryview)
-        or not _HEADER_BYTES < len(envelope) <= _HEADER_BYTES + ENVELOPE_BYTES_MAX
-        or envelope[PROCESS_ID_BYTES : PROCESS_ID_BYTES + len(source)] != source
-    ):
-        raise RemoteProtocolError("an envelope that is malformed or whose source is not its sender")
+    if 0 < len(envelope) - _HEADER_BYTES <= ENVELOPE_BYTES_MAX:
+        destination: ProcessId
+        destination, claimed, _fragment = _HEADER.unpack_from(envelope)
+        if claimed.startswith(source):
+            return destination
+    raise RemoteProtocolError("an envelope that is malformed or whose source is not its sender")
 
 
 def destination_of(envelope: bytes | memoryview) -> ProcessId:
@@ -72,12 +113,11 @@ def kind_of(envelope: bytes | memoryview) -> int | None:
     if int.from_bytes(envelope[_FRAGMENT_AT:_HEADER_BYTES], "little") >> 1:
         return None
     # The body is a list of frames, and the first frame is the packed list [kind, ...].
-    kind_at = _HEADER_BYTES + 1 + _BIN_HEADER_BYTES[envelope[_HEADER_BYTES + 1]] + 1
-    return envelope[kind_at]
-
-
-def destination_node(envelope: bytes) -> NodeId:
-    return envelope[:NODE_PREFIX_BYTES] + _NODE_SUFFIX
+    frame_at = _HEADER_BYTES + _ARRAY_HEADER_BYTES.get(envelope[_HEADER_BYTES], 1)
+    try:
+        return envelope[frame_at + _BIN_HEADER_BYTES[envelope[frame_at]] + 1]
+    except LookupError:
+        return None  # The receiving process rejects the envelope.
 
 
 class Reassembly:
@@ -93,11 +133,11 @@ class Reassembly:
         self._completed: list[ProcessId] = []
 
     @staticmethod
-    def is_unfragmented(envelope: bytes) -> bool:
+    def is_unfragmented(envelope: Buffer) -> bool:
         """Return whether an envelope contains a complete message."""
         return envelope[_FRAGMENT_AT:_HEADER_BYTES] == _UNFRAGMENTED
 
-    def add(self, envelope: bytes) -> tuple[ProcessId, bytes, list[bytes]] | None:
+    def add(self, envelope: Buffer) -> tuple[ProcessId, bytes, list[bytes]] | None:
         """Add an envelope, and return (source, header, payloads) if it completes a message.
 
         A first fragment discards the source's incomplete message, whose rest was lost with a link.
@@ -106,7 +146,7 @@ class Reassembly:
             RemoteProtocolError: the envelope is malformed, or an earlier fragment is missing.
         """
         if envelope[_FRAGMENT_AT:_HEADER_BYTES] == _UNFRAGMENTED:
-            source = envelope[PROCESS_ID_BYTES:_FRAGMENT_AT]
+            source = bytes(envelope[PROCESS_ID_BYTES:_FRAGMENT_AT])
             if self._partial:
                 self._partial.pop(source, None)
             return source, *_unpack_body(memoryview(envelope)[_HEADER_BYTES:])
@@ -119,7 +159,7 @@ class Reassembly:
         """Return whether an envelope contains a fragment other than the first."""
         return bool(int.from_bytes(envelope[_FRAGMENT_AT:_HEADER_BYTES], "little") >> 1)
 
-    def _add_fragment(self, envelope: bytes) -> tuple[ProcessId, bytes, list[bytes]] | None:
+    def _add_fragment(self, envelope: Buffer) -> tuple[ProcessId, bytes, list[bytes]] | None:
         _destination, source, fragment = _HEADER.unpack_from(envelope)
         before = self._partial.get(source, [])
         number = fragment >> 1
@@ -131,7 +171,7 @@ class Reassembly:
         fragments = [*before[:number], memoryview(envelope)[_HEADER_BYTES:]]
         if not fragment & _MORE:
             self._completed.append(source)
-            return source, *_unpack_body(b"".join(fragments))
+            return source, *_unpack_fragments(BufferChain(fragments))
         if sum(map(len, fragments)) > DIRECT_MESSAGE_BYTES_MAX:
             self._partial.pop(source, None)
             raise RemoteProtocolError(f"a message of more than {DIRECT_MESSAGE_BYTES_MAX} bytes")
@@ -149,14 +189,31 @@ class Reassembly:
         self._partial.pop(source, None)
 
 
-def _unpack_body(body: bytes | memoryview) -> tuple[bytes, list[bytes]]:
+def _unpack_body(body: Buffer) -> tuple[bytes, list[bytes]]:
     try:
-        frames = unpackb(body)
-    except Exception as error:  # msgpack raises a dozen types for malformed input.
-        if succeeds_on_retry(partial(unpackb, body)):
-            raise
-        raise RemoteProtocolError(f"an envelope that is not msgpack: {error}") from None
-    # The decoder of each payload validates it later, but nothing else checks the header's type.
-    if type(frames) is not list or not frames or type(frames[0]) is not bytes:
-        raise RemoteProtocolError("an envelope without a message")
+        frames = _decode(body)
+    except msgspec.DecodeError as error:
+        raise RemoteProtocolError(f"an envelope without a message: {error}") from None
+    return frames[0], frames[1:]
+
+
+def _unpack_fragments(body: BufferChain) -> tuple[bytes, list[bytes]]:
+    """Do as _unpack_body() does, but copy each frame straight out of the fragments."""
+
+    def length_at(offset: int, expected: int) -> int:
+        header = b"".join(body.views(offset, offset + _LENGTH32.size))
+        if len(header) < _LENGTH32.size or header[0] != expected:
+            raise RemoteProtocolError("fragments without a message")
+        return int.from_bytes(header[1:], "big")
+
+    count, end = length_at(0, _ARRAY32), _LENGTH32.size
+    if not 0 < count <= _FRAMES_MAX:
+        raise RemoteProtocolError(f"a message of {count} frames")
+    frames: list[bytes] = []
+    for _ in range(count):
+        start = end + _LENGTH32.size
+        end = start + length_at(end, _BIN32)
+        frames.append(b"".join(body.views(start, end)))
+    if end != len(body):
+        raise RemoteProtocolError(f"a message of {end} bytes in fragments of {len(body)}")
     return frames[0], frames[1:]

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 from .limits import ENVIRONMENT_SETUP_S
 
 ENVIRONMENT_VARIABLE = "ZRAY_ENVIRONMENT"
+JOB_ENV_VARIABLE = "ZRAY_JOB_RUNTIME_ENV"
+"""The variable in which a driver gets its job's runtime_env as JSON, as the default of init()."""
 GPU_VARIABLE = "ZRAY_HOLDS_GPUS"
 """The variable that marks workers for tasks and actors with GPUs, so that no other work uses
 them."""
@@ -23,12 +25,17 @@ HOOK = "worker_process_setup_hook"
 """The key of the hook that each process calls: "module.function", or the hash of its code."""
 LOGGING = "logging"
 """The key of the logging configuration, which comes from the job's LoggingConfig."""
+PY_EXECUTABLE = "py_executable"
+"""The key of the shell command that starts a worker's interpreter."""
+PY_EXECUTABLE_CWD = "py_executable_cwd"
+"""The key of the submitter's directory, in which that command runs without a working_dir."""
 PRELOAD = "preload"
 """The key of the modules that a template process imports before it forks the workers."""
 PRELOAD_PATH = "preload_path"
 """The key of the directory and sys.path with which the template imports them."""
 PRELOAD_OPTIONAL_VARIABLE = "ZRAY_WAITS_BRIEFLY"
 """The variable that marks workers for tasks that do not seem to need those modules."""
+_REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
 
 
 class ScriptModules(NamedTuple):
@@ -84,6 +91,19 @@ def merge_runtime_env(
     return variables
 
 
+def has_reference(text: str) -> bool:
+    """Return whether a value of env_vars contains a `${NAME}`."""
+    return _REFERENCE.search(text) is not None
+
+
+def expand_variables(variables: Mapping[str, str], environ: Mapping[str, str]) -> dict[str, str]:
+    """Replace each `${NAME}` in the values of env_vars with its value in `environ`."""
+    return {
+        name: _REFERENCE.sub(lambda match: environ.get(match["name"], ""), text)
+        for name, text in variables.items()
+    }
+
+
 def parts_of(variables: Mapping[str, str]) -> dict[str, Any]:
     """Return the parts of the runtime_env other than env_vars."""
     text = variables.get(ENVIRONMENT_VARIABLE)
@@ -102,13 +122,13 @@ def preload_of(variables: Mapping[str, str]) -> list[str]:
 
 
 def setup_timeout_s(variables: Mapping[str, str]) -> float:
-    """Return the timeout for installing a worker's packages, or 0 if there are none.
+    """Return the timeout for setting up a worker's own packages or interpreter, or 0 without them.
 
     The node calls this on input from a client, so malformed input returns 0 instead of raising.
     """
     try:
         parts = parts_of(variables)
-        if not any(installer in parts for installer in INSTALLERS):
+        if not any(part in parts for part in (*INSTALLERS, PY_EXECUTABLE)):
             return 0.0
         limit_s = float(parts.get("config", {}).get("setup_timeout_seconds", ENVIRONMENT_SETUP_S))
     except (ValueError, TypeError, AttributeError, RecursionError):

@@ -5,7 +5,6 @@ counts as more than the user asked for.
 """
 
 import math
-from collections.abc import Iterable
 from typing import Any
 
 RESOURCE_UNITS = 10_000
@@ -17,27 +16,6 @@ GPU = "GPU"
 MEMORY = "memory"
 STORE = "object_store_memory"
 """The size of a node's object store in bytes, reported as a resource for programs that query it."""
-
-VISIBLE_DEVICES_VARIABLES = {
-    GPU: "CUDA_VISIBLE_DEVICES",
-    "TPU": "TPU_VISIBLE_CHIPS",
-    "HPU": "HABANA_VISIBLE_MODULES",
-    "NPU": "ASCEND_RT_VISIBLE_DEVICES",
-    "RBLN": "RBLN_DEVICES",
-    "neuron_cores": "NEURON_RT_VISIBLE_CORES",
-}
-"""The resources that are devices, each with the variable that lists a process's visible devices."""
-
-
-def device_kind(device: str) -> str:
-    """Return the resource of a device: "TPU:0" is a TPU, and a name without a prefix a GPU."""
-    kind, colon, _name = device.partition(":")
-    return kind if colon and kind in VISIBLE_DEVICES_VARIABLES else GPU
-
-
-def devices_of(kind: str, devices: Iterable[str]) -> list[str]:
-    """Return the devices of one kind, named as that kind's environment variable expects."""
-    return [each.removeprefix(f"{kind}:") for each in devices if device_kind(each) == kind]
 
 
 def to_units(amount: float) -> int:

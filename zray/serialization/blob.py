@@ -223,6 +223,11 @@ def to_bytes(encoded: Encoded) -> bytes:
     return b"".join(encoded.to_parts()) if buffers else inband
 
 
+def to_bytes_with_header(encoded: Encoded) -> bytes:
+    """Return the blob as bytes that have the tag of a blob, even if the value has no buffers."""
+    return to_bytes(encoded) if encoded.buffers else _header(encoded) + encoded.inband
+
+
 def write_into(encoded: Encoded, dest: memoryview) -> None:
     """Write the blob to `dest`, a writable flat view of exactly `encoded.nbytes` bytes."""
     if not encoded.buffers:

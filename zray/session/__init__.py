@@ -6,6 +6,7 @@ clocks, start no threads and never pickle; zray/client is their I/O layer.
     session.py              the entry point, with one handler for each message
     outbox.py               the messages and RPCs that are waiting to be sent
     reference_counter.py    reference counting within the process
+    eager_results.py        credit for the medium results that remote workers send in replies
     task_submitter.py       batching, routing and retries of tasks
     batches.py              task classes and batches of tasks
     dependency_resolver.py  calls that wait for their reference arguments

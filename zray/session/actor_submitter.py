@@ -21,7 +21,7 @@ there to the route of the name's next holder (zray/client/name_lookup.py).
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import filterfalse
 from weakref import WeakValueDictionary
@@ -45,6 +45,7 @@ from zray.protocol.ids import (
 from zray.protocol.limits import (
     CALLS_BYTES_MAX,
     CALLS_MAX,
+    INLINE_BYTES_MAX,
 )
 from zray.protocol.method_names import group_of, key_of
 from zray.protocol.packing import packb
@@ -298,7 +299,7 @@ class ActorSubmitter:
             if len(routes) > 1:
                 calls = [call for each in routes for call in each.outgoing]
             elif (
-                route.pending_bytes <= CALLS_BYTES_MAX
+                route.pending_bytes <= INLINE_BYTES_MAX
                 and len(calls) <= CALLS_MAX
                 and not (calls[0].arguments[:1] == _WITH_OBJECTS and self._may_transfer(calls))
             ):
@@ -330,7 +331,7 @@ class ActorSubmitter:
             return
         nbytes = sum(route.pending_bytes for route in routes)
         if nbytes <= CALLS_BYTES_MAX and len(calls) <= CALLS_MAX:
-            self.outbox.message(worker, messages.Call(calls, incarnation), then=sent)
+            self._queue_calls(worker, incarnation, calls, sent)
             return
         # An interrupt here sends some calls twice. The worker drops duplicates by number.
         message: list[MethodCall] = []
@@ -339,11 +340,30 @@ class ActorSubmitter:
             message.append(call)
             nbytes += len(call.arguments)
             if nbytes > CALLS_BYTES_MAX or len(message) == CALLS_MAX:
-                self.outbox.message(worker, messages.Call(message, incarnation))
+                self._queue_calls(worker, incarnation, message)
                 message, nbytes = [], 0
         if message:
-            self.outbox.message(worker, messages.Call(message, incarnation))
+            self._queue_calls(worker, incarnation, message)
         atomically(*sent)
+
+    def _queue_calls(
+        self,
+        worker: ProcessId,
+        incarnation: int,
+        calls: list[MethodCall],
+        then: Sequence[Callable[[], object]] = (),
+    ) -> None:
+        """Queue one CALL. Long arguments for another node are frames, which saves two copies."""
+        frames: list[bytes] = []
+        if node_of(worker) != self.references.node:
+            calls = calls[:]
+            for at, call in enumerate(calls):
+                # A node checks the data of a gateway's calls in their rows.
+                if len(call.arguments) > INLINE_BYTES_MAX and not outcome.is_data(call.arguments):
+                    frames.append(call.arguments)
+                    calls[at] = replace(call, arguments=b"")
+        message = messages.Call(calls, incarnation)
+        self.outbox.message(worker, message, payloads=tuple(frames), then=then)
 
     def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[Key]:
         """Return the large arguments of a single call, whose references the caller transfers.

@@ -43,6 +43,7 @@ class TaskClass:
         "open_inputs",
         "open_keepalive",
         "returns",
+        "runs_remotely",
         "scheduling_key",
         "spec",
     )
@@ -63,6 +64,8 @@ class TaskClass:
         """With max_calls or speculate the node must see every task, so no lease is used."""
         self.may_pipeline = False
         """Whether its tasks may queue at a leased worker; set by record_duration()."""
+        self.runs_remotely = False
+        """Whether its latest RESULTS came from another node."""
         self.estimate_us: float = TASK_ESTIMATE_US
         """The moving average of the task durations that workers have reported."""
         self.batch_size = BATCH_TASKS

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from zray.interrupts.atomic import atomically
 from zray.protocol import outcome
-from zray.protocol.arguments import ArgumentRecord, Entry, Position
+from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, sole_argument
 from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.protocol.packing import pack_bytes
@@ -138,7 +138,40 @@ class WaitingTask:
             resolver.tasks.pop(number, None)
 
 
-Waiting = WaitingCall | WaitingTask
+class WaitingActorCall:
+    """An actor call with unresolved references. Closures would burden the garbage collector."""
+
+    __slots__ = ("actors", "method", "number", "record", "ref_args", "route", "since")
+
+    def __init__(
+        self,
+        actors: ActorSubmitter,
+        route: ActorRoute,
+        number: int,
+        method: str | bytes,
+        record: ArgumentRecord,
+        ref_args: RefArgs,
+    ) -> None:
+        self.actors = actors
+        self.route = route
+        self.number = number
+        self.method = method
+        self.record = record
+        self.ref_args = ref_args
+        self.since = 0.0
+
+    @property
+    def origin(self) -> Origin:
+        return Origin(self.number, 1, self.method, self.route.actor)
+
+    def complete(self, arguments: bytes) -> None:
+        self.actors.arguments_ready(self.route, self.number, arguments)
+
+    def fail(self, error: bytes) -> None:
+        self.actors.argument_failed(self.route, self.number, error)
+
+
+Waiting = WaitingCall | WaitingTask | WaitingActorCall
 
 
 def remote_inputs(record: ArgumentRecord) -> Sequence[ObjectId]:
@@ -147,6 +180,16 @@ def remote_inputs(record: ArgumentRecord) -> Sequence[ObjectId]:
         if location == outcome.REMOTE_OUTCOME:
             return list(record.stored())
     return ()
+
+
+def _is_plain_call(record: ArgumentRecord, result: bytes) -> bool:
+    """Return whether the only argument of an actor call is small enough to pass as a plain value.
+
+    This fast path spares each stage of a pipeline the record. Only reference_arguments() uses the
+    object SOLE_ENTRY. A task keeps its entry, because its lineage needs the id.
+    """
+    is_sole = record.values is SOLE_ENTRY
+    return is_sole and result[0] == outcome.PICKLE and len(result) < COPIED_VALUE_BYTES_MIN
 
 
 class DependencyResolver:
@@ -190,6 +233,17 @@ class DependencyResolver:
                 record.entries[position] = entry
         return True
 
+    def pack_actor_call(
+        self, record: ArgumentRecord, ref_args: RefArgs, actor: bytes
+    ) -> bytes | None:
+        """Return the packed record of an actor call, or None if the call must wait or fail."""
+        for key in ref_args:
+            if (result := self._results.get(key)) is None:
+                return None
+            if _is_plain_call(record, result):
+                return sole_argument(result)
+        return record.pack() if self.resolve_now(record, ref_args, actor) else None
+
     def add(self, call: Waiting) -> None:
         """Resolve the references whose outcomes are known, and wait for the others."""
         call.since = self.clock()
@@ -231,10 +285,7 @@ class DependencyResolver:
         ref_args: RefArgs,
     ) -> None:
         """Give a call that is already queued on its route its arguments, after they resolve."""
-        complete = partial(self._actors.arguments_ready, route, number)
-        fail = partial(self._actors.argument_failed, route, number)
-        origin = Origin(number, 1, method, route.actor)
-        self.add(WaitingCall(record, ref_args, origin, complete, fail))
+        self.add(WaitingActorCall(self._actors, route, number, method, record, ref_args))
 
     def submit_map(self, batch: TaskBatch, calls: Sequence[tuple[ArgumentRecord, RefArgs]]) -> None:
         """Submit a batch of a map after the references among its items have resolved."""
@@ -278,8 +329,12 @@ class DependencyResolver:
         positions, result = call.ref_args.get(key), self._results[key]
         if positions is None:
             return  # Another argument has failed, or a soft dependency has timed out.
+        if _is_plain_call(call.record, result):
+            call.complete(sole_argument(result))
+            del call.ref_args[key]
+            return
         if not positions:
-            if result[0] in outcome.VALUES:
+            if result[0] in outcome.VALUES and not outcome.is_medium(result):
                 call.record.nested[self.references.id_of(key)] = result
         else:
             if result[0] == outcome.ERROR:
@@ -289,7 +344,7 @@ class DependencyResolver:
                     call.fail(result)
                     call.ref_args.clear()
                     return
-            entry = self._entry(key, call.origin.actor if type(call) is WaitingCall else b"")
+            entry = self._entry(key, call.route.actor if type(call) is WaitingActorCall else b"")
             for position in positions:
                 call.record.entries[position] = entry
         if len(call.ref_args) == 1:
@@ -298,7 +353,10 @@ class DependencyResolver:
 
     def _entry(self, key: Key, actor: bytes) -> Entry:
         references, result = self.references, self._results[key]
-        if len(result) >= COPIED_VALUE_BYTES_MIN and self._is_copied_often(key, len(result), actor):
+        is_long = len(result) >= COPIED_VALUE_BYTES_MIN
+        if is_long and outcome.is_medium(result):
+            result = references.share_medium(key)
+        elif is_long and self._is_copied_often(key, len(result), actor):
             # A value that the node has cannot move any more, but workers can fetch it once.
             at_node = not actor and references.is_at_node(key)
             result = outcome.AT_NODE if at_node else references.move_to_store(key)

@@ -7,6 +7,8 @@ outcome (object n) is the number of items, or an error.
 
 from zray.protocol import messages
 from zray.protocol.ids import ProcessId, return_number, task_number_of
+from zray.protocol.limits import EAGER_WINDOW_BYTES_MAX
+from zray.protocol.purposes import Purpose
 
 from .outbox import Outbox
 from .reference_counter import ReferenceCounter
@@ -60,6 +62,13 @@ class Streams:
         if stream.unacknowledged >= 8 or stream.consumed >= stream.arrived:
             self.acknowledge(stream)
         return return_number(stream.number, stream.consumed)
+
+    def read_ahead(self, number: int, nbytes: int) -> None:
+        """Prefetch a window of a generator's stored items, after its consumer has read this one."""
+        stream = self.open.get(task_number_of(number))
+        if stream is not None:
+            for index in range(stream.consumed, stream.arrived)[: EAGER_WINDOW_BYTES_MAX // nbytes]:
+                self.references.locate(return_number(stream.number, index + 1), Purpose.PREFETCH)
 
     def acknowledge(self, stream: Stream) -> None:
         """Report the consumer's position to the worker."""

@@ -11,6 +11,8 @@ from zray.interrupts.atomic import atomically
 from zray.protocol.codec import encode, encode_unbounded
 from zray.protocol.messages import OnTransport, Rpc
 
+RPC_STREAM = b""
+"""Stands for the peer of an RPC that is queued among the messages, because it must follow them."""
 QueuedMessage = tuple[bytes, bytes, tuple[bytes, ...]]
 
 

@@ -53,6 +53,7 @@ from zray.protocol.ids import (
 from zray.protocol.limits import PIGGYBACK_BYTES_MAX, PIGGYBACK_FIRST_REFS_MAX
 from zray.protocol.purposes import Purpose
 
+from .eager_results import EagerResults
 from .outbox import Outbox
 from .unhandled_errors import UnhandledErrorTracker
 
@@ -77,6 +78,7 @@ class ReferenceCounter:
         self.node = node
         self.results = results
         self.outbox = outbox
+        self.eager = EagerResults(results, outbox)
         self.garbage: deque[Key] = deque()
         self.extra: dict[Key, int] = {}
         """The number of local references beyond the first."""
@@ -84,6 +86,9 @@ class ReferenceCounter:
         """The units that the node counts for this process. A private object has no entry."""
         self.registered: set[Key] = set()
         """Results that the node holds for this process: stored ones, or ones that contain refs."""
+        self.task_arguments: set[Key] = set()
+        """Objects of other nodes that are held only as arguments. Their owner nodes may not count
+        this process, so the first unpickled reference to one takes another unit."""
         self.orphaned: set[int] = set()
         """Results that a dead worker stored for pending tasks. A retry may supersede them."""
         self.unwanted: list[ObjectId] = []
@@ -133,6 +138,8 @@ class ReferenceCounter:
         """Set by the I/O layer: whether tasks may depend on values that only this node has."""
         self._last_repeated_task = 0
         """The last task for which the node may have had a different result than this process."""
+        self._repeated_medium: set[int] = set()
+        """The medium results of such tasks. Only these are copied into messages."""
 
     def id_of(self, key: Key) -> ObjectId:
         return object_id(self.process, key) if isinstance(key, int) else key
@@ -157,10 +164,12 @@ class ReferenceCounter:
         """Return whether the node counts this process among the holders."""
         return key in self.units or key in self.registered
 
-    def ref_granted(self, key: Key, location: bytes) -> bytes:
+    def ref_granted(self, key: Key, location: bytes, *, for_task: bool = False) -> bytes:
         """Count a reference that the node has granted, and return the object's outcome."""
         if self.is_shared(key):
             self.add(key)
+        elif for_task and isinstance(key, bytes) and node_of(key) != self.node:
+            self.task_arguments.add(key)
         self.units[key] = self.units.get(key, 0) + 1
         known = self.results.get(key)
         if known is None or known[0] == outcome.REMOTE:
@@ -193,6 +202,8 @@ class ReferenceCounter:
         result = self.results.get(key)
         if result is None or result[0] not in outcome.VALUES:
             return None
+        if outcome.is_medium(result) and key not in self._repeated_medium:
+            return None
         is_first = nth <= PIGGYBACK_FIRST_REFS_MAX and not self.is_shared(key)
         return result if is_first or len(result) <= PIGGYBACK_BYTES_MAX else None
 
@@ -208,6 +219,10 @@ class ReferenceCounter:
             # An earlier reference is still counted, perhaps in `garbage`. Its release must not drop
             # the value.
             self.share(key)
+        if key in self.task_arguments and key in self.units:
+            add_unit = partial(self.units.__setitem__, key, self.units[key] + 1)
+            steps = add_unit, partial(self.task_arguments.discard, key)
+            self.outbox.call(messages.AddRef([self.id_of(key)], False), then=steps)
         if key in self.units or key in self.registered:
             self.extra[key] = self.extra.get(key, 0) + 1
             return
@@ -273,6 +288,7 @@ class ReferenceCounter:
                     partial(self.released.__setitem__, self.id_of(key), units),
                     partial(self.units.pop, key),
                     partial(self.adopted.discard, key),
+                    partial(self.task_arguments.discard, key),
                     garbage.popleft,
                 )
             else:
@@ -390,6 +406,8 @@ class ReferenceCounter:
         """Register an object with the node, because a reference leaves the process. Idempotent."""
         if self.unhandled_errors.keys:
             self.unhandled_errors.dismiss(key)  # The new holder may retrieve the error.
+        if key in self.eager.unread:
+            self.eager.passed_on(key)
         if key in self.units or not isinstance(key, int):
             return
         result = self.results.get(key)
@@ -420,6 +438,13 @@ class ReferenceCounter:
             self.store_private(key)
         return self.results[key]
 
+    def share_medium(self, key: Key) -> bytes:
+        """Have the node store a medium value, and return the outcome for an argument record."""
+        if key in self._repeated_medium:
+            return self.results[key]  # The node may have the value of another execution.
+        self.share(key)
+        return outcome.AT_NODE
+
     def is_at_node(self, key: Key) -> bool:
         """Return whether the local node has this inline value and serves it to new holders."""
         if (
@@ -446,9 +471,13 @@ class ReferenceCounter:
             self.unhandled_errors.record(number, result)
         if number in self.orphaned:
             if tag not in _REGISTERED:
+                self._record_repeat(number, result)
                 self.discard_result(number)
             self.orphaned.discard(number)
-        self.results[number] = result
+        # Borrowers may have read the value that an earlier attempt stored. The node keeps the first
+        # value, so the owner of a shared result reads it there too.
+        reads_at_node = number in self.units and outcome.is_medium(result)
+        self.results[number] = outcome.REMOTE_OUTCOME if reads_at_node else result
         self.record_arrivals((number,))
         if number in self.unpublished:
             if tag != outcome.STORED and tag != outcome.REMOTE:
@@ -469,12 +498,19 @@ class ReferenceCounter:
     def duplicate_arrived(self, number: int, result: bytes) -> None:
         """Release the outcome of a repeated execution, unless the first result is still held."""
         if result[0] in _REGISTERED and number not in self.registered:
-            self._last_repeated_task = max(self._last_repeated_task, task_number_of(number))
+            self._record_repeat(number, self.results.get(number, b""))
             self.unwanted.append(self.id_of(number))
+
+    def _record_repeat(self, number: int, kept: bytes) -> None:
+        """Record that the node may have another value than the one that this process keeps."""
+        self._last_repeated_task = max(self._last_repeated_task, task_number_of(number))
+        if outcome.is_medium(kept):
+            held = filter(self.results.__contains__, self._repeated_medium)
+            self._repeated_medium = {*held, number}
 
     def result_orphaned(self, number: int, *, is_awaited: bool) -> None:
         """Release a result that a dead worker never reported, or wait for the task's retry."""
-        self._last_repeated_task = max(self._last_repeated_task, task_number_of(number))
+        self._record_repeat(number, self.results.get(number, b""))
         if is_awaited:
             self.orphaned.add(number)
         else:

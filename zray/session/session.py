@@ -15,6 +15,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.end_reasons import CRASHED, NODE_LOST
 from zray.protocol.ids import (
+    NODE_PREFIX_BYTES,
     ProcessId,
     is_external_process,
     node_of,
@@ -22,6 +23,7 @@ from zray.protocol.ids import (
     return_number,
     task_number_of,
 )
+from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.method_names import name_of
 from zray.protocol.purposes import Purpose
 from zray.protocol.rows import ActorStatus, CrashedCalls
@@ -40,12 +42,18 @@ from .watches import Watches
 ErrorOutcome = Callable[[str, str], bytes]
 
 
+def _has_large(outcomes: list[bytes], special: bool) -> bool:
+    """Return whether some outcomes may be eager results or stored results."""
+    return special or max(map(len, outcomes)) > INLINE_BYTES_MAX
+
+
 class Session:
     """All client state of one process. The I/O layer holds its lock around every method."""
 
     def __init__(self, process: ProcessId, node: ProcessId, error_outcome: ErrorOutcome) -> None:
         self.process = process
         self.node = node
+        self._node_prefix = node[:NODE_PREFIX_BYTES]
         self.error_outcome = error_outcome
         self.results: dict[Key, bytes] = {}
         self.outbox = Outbox()
@@ -113,6 +121,17 @@ class Session:
         """Whether outcomes are in flight or still to come."""
         tasks, actors = self.tasks.batches, self.references.actors
         return bool(tasks or self.actors.by_number or actors or self.watches.pending)
+
+    @property
+    def may_delay_releases(self) -> bool:
+        """Whether a few dropped results on other nodes should wait, because more will follow.
+
+        Each REMOVE_REF wakes two nodes. The pending tasks will soon need four times the memory.
+        """
+        garbage = self.references.garbage
+        return 0 < 4 * len(garbage) < len(self.tasks.batches) and all(
+            self.results.get(garbage[at]) == outcome.REMOTE_OUTCOME for at in range(len(garbage))
+        )
 
     def flush(self) -> None:
         """Collect dropped references and turn all queued work into messages."""
@@ -360,13 +379,37 @@ class Session:
         elif sender == self.node:
             self._NODE_HANDLERS[kind](self, message)
 
-    def _on_results(self, _sender: bytes, payloads: list[bytes], message: messages.Results) -> None:
-        outcomes = payloads if len(payloads) > 1 else msgpack.unpackb(payloads[0])
+    def _on_results(self, sender: bytes, payloads: list[bytes], message: messages.Results) -> None:
+        is_packed = len(payloads) == 1 and payloads[0][0] != outcome.BLOB
+        outcomes = msgpack.unpackb(payloads[0]) if is_packed else payloads
+        if (batch := self.tasks.batches.get(message.first)) is not None:
+            task_class = batch.task_class
+            task_class.runs_remotely = not sender.startswith(self._node_prefix)
+            if task_class.runs_remotely and _has_large(outcomes, message.special):
+                for position, result in enumerate(outcomes):
+                    item, index = divmod(position, max(1, task_class.returns))
+                    number = return_number(message.first + message.low + item, index)
+                    self._record_remote_result(sender, number, result, batch)
         if message.busy_us:
             self.tasks.record_duration(message.first, message.count, message.busy_us)
         self.tasks.results_arrived(
             message.first, message.low, message.count, outcomes, message.special
         )
+
+    def _record_remote_result(
+        self, worker: ProcessId, number: int, result: bytes, batch: TaskBatch | None = None
+    ) -> None:
+        """Tell EagerResults which function has produced an outcome, while its call is pending."""
+        if len(result) <= INLINE_BYTES_MAX and result[0] != outcome.REMOTE:
+            return
+        task, eager = task_number_of(number), self.references.eager
+        if (route := self.actors.by_number.get(task)) is not None:
+            eager.arrived(worker, name_of(route.pending[task].method), number, result)
+            return
+        batch = batch or self.tasks.batch_of(task)
+        # The node must choose among the values of speculative attempts, so workers store those.
+        if batch is not None and not batch.task_class.spec.speculate:
+            eager.arrived(worker, batch.task_class.number, number, result)
 
     def _on_tasks_returned(
         self, sender: bytes, _: list[bytes], message: messages.TasksReturned
@@ -376,9 +419,12 @@ class Session:
     def _on_map_results(self, _: bytes, values: list[bytes], message: messages.MapResults) -> None:
         self.tasks.map_arrived(message.first, message.low, message.count, values[0])
 
-    def _on_replies(self, _: bytes, payloads: list[bytes], message: messages.Replies) -> None:
+    def _on_replies(self, sender: bytes, payloads: list[bytes], message: messages.Replies) -> None:
         numbers = message.numbers
         batches, outcomes = self.tasks.batches, payloads or message.outcomes
+        if not sender.startswith(self._node_prefix) and _has_large(outcomes, message.special):
+            for number, result in zip(numbers, outcomes, strict=True):
+                self._record_remote_result(sender, number, result)
         if batches and not batches.keys().isdisjoint(numbers):
             # A worker runs tasks or actors, not both.
             self.tasks.on_replies(numbers, outcomes, message.special)
@@ -500,8 +546,12 @@ class Session:
         for object_id, result, ticket in message.objects:
             self.references.on_located(object_id, result, ticket)
 
-    def _on_yielded(self, sender: bytes, _: list[bytes], message: messages.Yielded) -> None:
-        self.streams.on_yielded(sender, message.number, message.index, message.outcome)
+    def _on_yielded(self, sender: bytes, payloads: list[bytes], message: messages.Yielded) -> None:
+        result = payloads[0] if payloads else message.outcome
+        if not sender.startswith(self._node_prefix):
+            number = return_number(message.number, message.index + 1)
+            self._record_remote_result(sender, number, result)
+        self.streams.on_yielded(sender, message.number, message.index, result)
 
     _HANDLERS: ClassVar[dict[type[messages.ToClient], Callable[..., None]]] = {
         messages.Results: _on_results,

@@ -8,6 +8,7 @@ memory. A file that is missing or unreadable sets no limit.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +19,7 @@ _RESERVE_BYTES_MAX = 128 << 20
 """The reserve for the heaps of all processes: an eighth of the limit, but at most 128 MiB."""
 _RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
 """The fields of memory.stat that the kernel frees before it kills a process."""
+_MEMINFO = r"\n(MemTotal:|MemAvailable:|SwapFree:)\s+(\d+)"
 _CREDIT_SHARE = 64
 _CREDIT_S = 0.1
 """A measurement takes 0.1 to 0.2 ms, so small requests draw on a short-lived credit instead."""
@@ -31,6 +33,12 @@ class Headroom(NamedTuple):
     scope: str
 
 
+class _LimitFiles(NamedTuple):
+    directory: Path
+    v2: tuple[Path, Path]
+    v1: Path
+
+
 class AvailableMemory:
     """Checks allocations against the memory limits of this process.
 
@@ -40,6 +48,12 @@ class AvailableMemory:
 
     def __init__(self, root: str | Path = "/") -> None:
         self._root = Path(root)
+        self._meminfo, self._own_cgroups = (
+            self._root / "proc/meminfo",
+            self._root / "proc/self/cgroup",
+        )
+        self._limit_files: dict[str, list[_LimitFiles]] = {}
+        """The paths for the last text of /proc/self/cgroup. pathlib is slower than the reads."""
         self._credit_bytes = 0
         self._credit_until = 0.0
 
@@ -73,7 +87,9 @@ class AvailableMemory:
 
     def headrooms(self) -> Iterator[Headroom]:
         """Yield the headroom under each limit. Reclaimable memory counts as free."""
-        machine = _read_fields(self._root / "proc/meminfo")
+        machine = {
+            name: int(kb) for name, kb in re.findall(_MEMINFO, "\n" + read_text(self._meminfo))
+        }
         swap_bytes = machine.get("SwapFree:", 0) * 1024
         if "MemAvailable:" in machine:
             yield Headroom(
@@ -81,15 +97,31 @@ class AvailableMemory:
                 machine.get("MemTotal:", 0) * 1024,
                 "the machine",
             )
-        for directory in cgroup_directories(self._root, "memory"):
+        for directory, v2_limits, v1_limit in self._cgroups():
             # Above memory.high the kernel does not kill, but it throttles the group to a crawl.
-            limits = (_read_number(directory / name) for name in ("memory.max", "memory.high"))
+            limits = map(_read_number, v2_limits)
             limit = min((limit for limit in limits if limit is not None), default=None)
             if limit is not None:
                 yield _headroom_v2(directory, limit, swap_bytes)
-            limit = _read_number(directory / "memory.limit_in_bytes")
+            limit = _read_number(v1_limit)
             if limit is not None and limit < 1 << 62:  # "No limit" is 2**63 minus a page.
                 yield from _headrooms_v1(directory, limit, swap_bytes)
+
+    def _cgroups(self) -> list[_LimitFiles]:
+        own = read_text(self._own_cgroups)
+        files = self._limit_files.get(own)
+        if files is None:
+            files = [
+                _LimitFiles(
+                    each,
+                    (each / "memory.max", each / "memory.high"),
+                    each / "memory.limit_in_bytes",
+                )
+                for each in cgroup_directories(self._root, "memory")
+            ]
+            if files:  # The second read may have failed.
+                self._limit_files = {own: files}
+        return files
 
 
 def _headroom_v2(directory: Path, limit: int, swap_bytes: int) -> Headroom:
@@ -136,7 +168,8 @@ def cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
 def read_text(path: Path) -> str:
     """Return the stripped text of a small file, or "" if it cannot be read."""
     try:
-        return path.read_text(errors="replace").strip()
+        with open(path, "rb", buffering=0) as file:
+            return file.readall().decode(errors="replace").strip()
     except OSError:
         return ""
 

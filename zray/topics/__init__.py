@@ -3,8 +3,10 @@
 The subscriptions are rows in the GCS, so no process holds them. A publisher calls the subscribers
 directly, and each message therefore has the order and the recovery of an ordinary actor call.
 
-A publisher caches the rows under a lease of a few milliseconds. subscribe() and unsubscribe() wait
-for that time after their write, so every later message is published with the new rows.
+A publisher caches the rows under a lease of a few milliseconds, which it renews at its own node. In
+a cluster, the GCS pushes each change to that node (brokers/gcs/read_leases.py). After their write,
+subscribe() and unsubscribe() wait until those nodes have it, and then for one lease. Every later
+message is therefore published with the new rows.
 
 Files:
     topic.py          topic() and Topic: the public API

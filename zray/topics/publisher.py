@@ -1,6 +1,6 @@
 """Sends the messages of one session, bounds the backlog of each subscriber and counts drops.
 
-Renewing a lease waits for the GCS. An embedding loop and a signal handler must not wait, so they
+Renewing a lease waits for the node. An embedding loop and a signal handler must not wait, so they
 queue a message that has no lease, and a short-lived thread renews it.
 """
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method, wait_for_shard
 from zray.groups.fan_out import Table
+from zray.protocol import messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.method_names import IF_EXISTS, with_options
 from zray.protocol.packing import packb, unpackb
@@ -25,10 +26,10 @@ from zray.session.routes import UNBOUND
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
-_TABLE = "zray-topics"
+_TABLE = messages.TOPICS_NAMESPACE
 _DIGEST_BYTES = 12
 _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
-"""A longer lease means fewer reads of the GCS, and a longer wait in subscribe()."""
+"""A longer lease means fewer requests to the node, and a longer wait in subscribe()."""
 _CLOCK_DRIFT = 1.05
 _DURABLE_CHECK_S = 1.0
 _SAMPLE_LEN = 4
@@ -116,11 +117,9 @@ class Subscriptions:
         """Read the rows, and start a new lease."""
         started_at, cached = time.monotonic(), self.by_key
         current: dict[bytes, Subscription] = {}
-        for key in self._table.keys(self._topic):
-            subscription = cached.get(key) or _load(self._table, key)
-            if subscription is None:
-                self.renew()  # The row may have been replaced by one that the list lacks.
-                return
+        request = messages.ReadSubscriptions(self._topic, [*cached])
+        for key, value in self._runtime.rpc.request(request):
+            subscription = cached.get(key) or Subscription(key, Row(*unpackb(value)))
             if not _delete_if_ended(self._runtime, subscription):
                 current[key] = subscription
         by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
@@ -164,6 +163,7 @@ class Subscriptions:
         return stem if prefix is None else stem + _digest(prefix)
 
     def _await_leases(self) -> None:
+        self._runtime.rpc.request(messages.AwaitTopicReplicas())
         time.sleep(_lease_s(self._runtime) * _CLOCK_DRIFT)
 
 
@@ -198,6 +198,7 @@ def delete_rows(runtime: CoreWorker, stems: list[bytes]) -> None:
     table = Table(runtime, _TABLE)
     for key in [key for stem in stems for key in table.keys(stem)]:
         table.delete(key)
+    runtime.rpc.request(messages.AwaitTopicReplicas())
 
 
 def _load(table: Table, key: bytes) -> Subscription | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 DEADLOCK = "DEADLOCK"
@@ -47,3 +48,14 @@ class Why:
 
     def __repr__(self) -> str:
         return f"Why({len(self.steps)} steps)"
+
+
+def describe_bundles(group: dict[str, Any]) -> list[str]:
+    """Return a line for the equal bundles of each node, and any problem, from a group's row."""
+    counts: Counter[str] = Counter()
+    for bundle in group["bundles"]:
+        amounts = ", ".join(f"{name}: {each:g}" for name, each in bundle["resources"].items())
+        place = f"on {bundle['node']}" if bundle["node"] else "not placed"
+        counts[f"{{{amounts}}} {place}"] += 1
+    lines = [f"{count} × {text}" for text, count in counts.items()]
+    return [*lines, group["problem"]] if group["problem"] else lines

@@ -62,8 +62,25 @@ def test_an_ended_job_leaves_no_request_waiting():
 
 def test_a_job_keeps_a_limited_number_of_idle_templates():
     table = TemplateTable()
-    table.request(request(b"a", RANK="busy"), 0.0)
+    table.request(request(b"a", SEED="busy"), 0.0)
     for rank in range(TEMPLATES_MAX + 2):
-        table.prepare(request(b"", RANK=str(rank)).variables)
-    stopped = [each.template.variables["RANK"] for each in taken(table) if type(each) is Stop]
+        table.prepare(request(b"", SEED=str(rank)).variables)
+    stopped = [each.template.variables["SEED"] for each in taken(table) if type(each) is Stop]
     assert stopped == ["0", "1"]
+
+
+def test_ranks_share_a_template_until_its_import_uses_the_rank():
+    table = TemplateTable()
+    ranks = [request(b"%d" % rank, RANK=str(rank), WORLD_SIZE="3") for rank in range(3)]
+    for each in ranks:
+        table.request(each, 0.0)
+    ((first,),) = taken(table)
+    table.uses_variable(first, "WORLD_SIZE")
+    assert not taken(table)
+    table.uses_variable(first, "RANK")
+    templates = [first, *(start.template for start in taken(table))]
+    for template in templates:
+        table.ready(template)
+    assert taken(table) == [Fork(*pair) for pair in zip(ranks, templates, strict=True)]
+    table.request(request(b"no rank"), 0.0)
+    assert [type(each) for each in taken(table)] == [Start]

@@ -79,6 +79,8 @@ GOOD = {
     "RENEW": [1.5, 0.1, b"row"],
     "LOAD": [b"row"],
     "WATCH": ["load", b"", 0],
+    "READ_LEASE": [1.5, 3],
+    "READ_BARRIER": [1],
     "UNWATCH": ["nodes", b""],
 }
 # These values are invalid for every field, apart from the exceptions below.

@@ -571,3 +571,24 @@ def test_a_watch_reads_a_consistent_multi_page_range_during_concurrent_writes(wo
     world.settle()
     expected = {key: entry.value for key, entry in world.store.scan("kv").entries}
     assert follower.state == expected
+
+
+def test_reports_that_keep_changing_are_published_at_the_sustained_rate():
+    publisher, times = load_reports.LoadPublisher(b""), set()
+    for peer in range(20):
+        publisher.watch(bytes([peer]))
+    for ms in range(3000):
+        publisher.set(NODE, b"%d" % ms)
+        publisher.publish(ms / 1000, lambda _peer, _frame, ms=ms: not times.add(ms))
+    assert sum(ms < 100 for ms in times) == 5
+    assert sum(ms >= 1000 for ms in times) == pytest.approx(20, abs=1)
+
+
+def test_the_heartbeats_of_nodes_fall_into_step(world):
+    one = world.client(b"one")
+    one.join(NODE)
+    world.passes(0.11, step=0.01)
+    two = world.client(b"two")
+    two.join(OTHER)
+    world.passes(1, step=0.01)
+    assert one.session.next_heartbeat_at == pytest.approx(two.session.next_heartbeat_at)

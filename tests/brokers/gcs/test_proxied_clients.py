@@ -108,7 +108,7 @@ def test_a_frame_larger_than_the_window_is_sent_and_the_next_frame_waits(world: 
 
 def test_a_heartbeat_reply_bypasses_a_full_window(world: World) -> None:
     world.says(NODE, b"node", b"frame")
-    renewed = encode(wire.Renewed(bytes(8), bytes(16), 1.5, 1, []))
+    renewed = encode(wire.Renewed(bytes(8), bytes(16), 1.5, 1, [], 2.5))
     assert world.peers.send(NODE, bytes(WINDOW_BYTES))
     assert not world.peers.send(NODE, b"not now")
     for _ in range(HEARTBEAT_REPLIES_MAX):

@@ -22,7 +22,8 @@ from tests.brokers.nodes_world import (
     has_value,
 )
 from zray.brokers.objects.borrow_barrier import BorrowBarrier
-from zray.brokers.objects.types import NotifyOrphaned
+from zray.brokers.objects.directory import ObjectDirectory
+from zray.brokers.objects.types import AddRemoteRef, NotifyOrphaned
 from zray.protocol import outcome
 from zray.protocol.ids import node_of
 
@@ -54,6 +55,26 @@ class Trio:
 @pytest.fixture
 def trio() -> Trio:
     return Trio()
+
+
+@pytest.mark.parametrize("event", ["a reference is unpickled", "the primary copy is released"])
+def test_the_owner_node_does_not_count_a_reader_of_the_primary_copy(event) -> None:
+    owner, worker = b"headproc", b"herework"
+    result, directory = owner + bytes(8), ObjectDirectory(node_of(worker))
+    directory.process_joined(worker)
+    directory.node_joined(node_of(owner))
+    directory.register(worker, result, 0, 100, [], owner)
+    directory.commands.clear()
+    directory.add_refs_and_locate(worker, [result], for_task=True)
+    directory.release(worker, [(result, 1)], [])
+    directory.add_refs_and_locate(worker, [result], for_task=True)
+    directory.check()
+    assert not directory.commands
+    if event == "a reference is unpickled":
+        directory.add_refs(worker, [result])
+    else:
+        directory.release(node_of(owner), [(result, 1)], [])
+    assert directory.commands == [AddRemoteRef(result)]
 
 
 def _given_to_all(trio: Trio) -> bytes:

@@ -25,3 +25,16 @@ def test_the_owner_node_keeps_the_nested_references_of_both_executions():
         assert result in directory.entries[second].holders
     assert directory.commands.count(RemoveRemoteRef(LEAVING, result)) == 1
     directory.check()
+
+
+def test_a_reference_in_an_unread_result_outlives_the_node_that_returned_it():
+    result, inner = object_id(DRIVER, 1), object_id(DRIVER, 2)
+    producer, owner = ObjectDirectory(LEAVING), ObjectDirectory(HOME)
+    producer.register_inline_result(FAR, result, [inner])
+    stored = producer.commands[-1]
+    owner.node_joined(LEAVING)
+    owner.process_joined(DRIVER)
+    owner.add_refs(LEAVING, [inner])
+    owner.on_stored_at(LEAVING, result, stored.nbytes, stored.holder, stored.contained)
+    owner.node_lost(LEAVING)
+    assert result in owner.entries[inner].holders

@@ -338,3 +338,22 @@ def test_objects_pinned_only_by_lineage_do_not_exceed_the_store_capacity(world: 
     world.settle()
     assert set(world.objects.entries) - set(results) == {object_id(DRIVER, 50 + n) for n in (3, 4)}
     assert world.objects.reconstruction.counts()["not_repeatable"] == 2
+
+
+def test_a_dropped_input_is_reconstructed_although_a_worker_still_views_it(world: World) -> None:
+    source = world.made(1, node=THIRD)
+    result = world.made(2, source)
+    world.drop(source)
+    world.objects.add_refs(THIRD, [source])
+    world.lose(FAR)
+    world.get(result)
+    assert world.take_runs() == [1]
+    world.run(1)
+    assert world.take_runs() == [2]
+
+
+def test_a_node_that_stores_a_result_again_reports_the_size_of_the_first(world: World) -> None:
+    owner = process_id(FAR, b"ownr")
+    for offset, nbytes in ((0, MB), (MB, 2 * MB)):
+        world.objects.register(WORKER, object_id(owner, 1), offset, nbytes, [], owner)
+    assert [command.nbytes for command in world.objects.commands] == [MB, MB]

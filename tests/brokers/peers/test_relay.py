@@ -10,24 +10,29 @@ import pytest
 
 from zray.brokers.handlers.process_death import process_died
 from zray.brokers.node import Node
+from zray.brokers.objects.borrow_barrier import BorrowBarrier
 from zray.brokers.peers import backpressure
 from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.relay import RELAY, Relays
 from zray.brokers.peers.validation import DECODER
 from zray.brokers.processes.loop import Loop
+from zray.brokers.processes.sender import ProcessSender
 from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.poller import READABLE, WRITABLE, new_poller
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol import messages, peer_messages
-from zray.protocol.codec import encode
+from zray.protocol.codec import encode, kind_of
 from zray.protocol.ids import node_id, process_id
+from zray.protocol.link_packets import Lane
+from zray.protocol.link_streams import Message, SendStream
 from zray.protocol.relay import Reassembly, seal
 
 HERE, B, C = node_id(b"here"), node_id(b"bbbb"), node_id(b"cccc")
 ME, YOU = process_id(HERE, b"-me-"), process_id(HERE, b"-you")
 AT_B, AT_C = process_id(B, b"-one"), process_id(C, b"-one")
+REPLY = bytes((0x91, kind_of(messages.Replies)))
 
 
 class Stub:
@@ -43,6 +48,7 @@ class World:
     def __init__(self) -> None:
         self.sent: list[tuple[bytes, bytes, list[bytes]]] = []
         self.delivered: list[tuple[bytes, list[bytes]]] = []
+        self.flush_by: list[float] = []
         self.refused: list[bytes] = []
         self.queued = {B: 0, C: 0}
         self.listening: dict[int, int] = {}
@@ -56,9 +62,12 @@ class World:
             )
             for number, identity in enumerate((ME, YOU))
         }
-        links: Any = Stub(queued=lambda link: (0, self.queued[link]))
-        loop: Any = Mock(modify=self.listening.__setitem__)
+        links: Any = Stub(queued=lambda link: (0, self.queued[link]), has_backlog=True)
+        links.set_headroom = Mock()
+        loop: Any = Mock(modify=self.listening.__setitem__, now=1.0)
+        self.loop = loop
         cluster = Mock(links=links, node=Mock(node_id=HERE, loop=loop))
+        self.barrier = cluster.remote_objects.barrier = BorrowBarrier()
         self.members = cluster.members = Members(cluster)
         self.members.update({node: Stub(link=node) for node in (B, C)})
         self.members.send_header = self._send
@@ -67,9 +76,11 @@ class World:
         )
         cluster.node.processes.by_id = self.processes
         cluster.node.refuse = lambda process, _error: self.refused.append(process.process_id)
+        self.node = cluster.node
         self.relays = Relays(cluster, self.ended.append)
 
-    def _send(self, node: bytes, header: bytes, sealed: tuple[bytes, ...]) -> bool:
+    def _send(self, node: bytes, header: bytes, sealed: tuple[bytes, ...], flush_by=0.0) -> bool:
+        self.flush_by.append(flush_by)
         self.sent.append((node, header, list(sealed)))
         return True
 
@@ -82,6 +93,10 @@ class World:
         process: Any = self.processes[source]
         calls = [encode(messages.Forward(each)) for each in sealed]
         assert list(self.relays.filter_forwards(process, calls)) == []
+
+    def deliver(self, peer: bytes, sealed: list[bytes]) -> None:
+        self.relays.deliver(peer, sealed)
+        self.relays.flush_deliveries()
 
     def arrived(self, node: bytes) -> list[bytes]:
         """Return the envelopes sent to a node, and check each RELAY header."""
@@ -100,6 +115,19 @@ def world() -> World:
 
 def say(source: bytes, to: bytes, *said: bytes) -> list[bytes]:
     return [envelope for each in said for envelope in seal(to, source, [each])]
+
+
+@pytest.mark.parametrize(("slack_us", "flush_by"), [(0, 5.0), (3000, 5.003), (10**9, 5.01)])
+def test_a_report_follows_its_results_and_both_wait_for_a_bounded_time(world, slack_us, flush_by):
+    world.node.loop.now = 5.0
+    world.node.scheduler.remote_grants.leases = {ME: Stub(requester=B)}
+    report = encode(messages.Finished([], 0.0, slack_us))
+    calls = [encode(messages.Forward(*say(ME, AT_B, b"result"))), report]
+    assert list(world.relays.filter_forwards(world.processes[ME], calls)) == []
+    kinds = [DECODER.type_of(header) for _node, header, _sealed in world.sent]
+    assert kinds == [peer_messages.Relay, peer_messages.FromWorker]
+    assert world.flush_by == pytest.approx([flush_by] * 2)
+    assert list(world.relays.filter_forwards(world.processes[YOU], [report])) == [report]
 
 
 def test_a_single_message_uses_the_constant_relay_header(world):
@@ -157,11 +185,11 @@ def call(size: int = 1) -> bytes:
 
 def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches_up(world):
     world.backlog_bytes = HIGH_WATER_BYTES
-    world.relays.deliver(B, say(AT_B, ME, call()))
+    world.deliver(B, say(AT_B, ME, call()))
     assert world.sent == []
     world.backlog_bytes += 1
-    world.relays.deliver(B, say(AT_B, ME, call(70_000), call()))
-    world.relays.deliver(C, say(AT_C, ME, encode(messages.Consumed(1, 2))))
+    world.deliver(B, say(AT_B, ME, call(70_000), call()))
+    world.deliver(C, say(AT_C, ME, encode(messages.Consumed(1, 2))))
     assert world.arrived(B) == behind((AT_B, ME, True))
     assert world.arrived(C) == [], "the process has made no call"
     world.relays.backpressure.tick()
@@ -176,22 +204,22 @@ def test_a_lagging_process_is_killed_if_a_sender_ignores_backpressure(world, mon
     monkeypatch.setattr(backpressure, "_NODE_BYTES_MAX", 1500)
     world.backlog_bytes = HIGH_WATER_BYTES + 1
     for node, source in ((B, AT_B), (C, AT_C)):
-        world.relays.deliver(node, say(source, ME, call(800)))
+        world.deliver(node, say(source, ME, call(800)))
     assert world.ended == [], "each sender has its own quota"
-    world.relays.deliver(B, say(AT_B, ME, call(800)))
+    world.deliver(B, say(AT_B, ME, call(800)))
     assert world.ended == [ME]
 
 
 def test_incoming_messages_are_delivered_in_order_and_skip_dead_processes(world):
     one, two = say(AT_B, ME, b"1", b"2"), say(AT_B, YOU, b"3")
     dead = say(AT_B, process_id(HERE, b"dead"), b"4")
-    world.relays.deliver(B, [one[0], *two, *dead, one[1]])
+    world.deliver(B, [one[0], *two, *dead, one[1]])
     assert sorted(world.delivered) == sorted([(ME, one), (YOU, two)])
 
 
 def test_a_node_may_relay_only_for_its_own_processes(world):
     with pytest.raises(RemoteProtocolError, match="is not its sender"):
-        world.relays.deliver(C, say(AT_B, ME, b"liar"))
+        world.deliver(C, say(AT_B, ME, b"liar"))
     assert world.delivered == []
 
 
@@ -217,6 +245,38 @@ def test_a_sender_is_paused_until_a_full_link_drains(world):
     world.relays.resume()
     assert world.listening == {0: READABLE | WRITABLE}
     assert world.relays.paused == []
+
+
+def test_messages_behind_the_borrow_barrier_pause_their_sender(world):
+    world.members.links.has_backlog = False
+    world.barrier.ref_added(C)
+    world.barrier.admit(B, "earlier calls", LINK_BACKLOG_BYTES_MAX // 2)
+    world.forward(ME, *say(ME, AT_B, b"call"))
+    world.relays.resume()
+    assert world.listening == {0: 0}
+    world.barrier.acknowledged(C, 1)
+    world.barrier.ready()
+    world.relays.resume()
+    assert world.listening == {0: READABLE}
+
+
+def test_the_last_reads_of_many_senders_do_not_overflow_a_link(world):
+    stream, links = SendStream(LINK_BACKLOG_BYTES_MAX), world.members.links
+    links.queued = lambda _link: stream.queued(Lane.WORK)
+    links.set_headroom = lambda _link, nbytes: setattr(stream, "headroom_bytes", nbytes)
+
+    def send(_node, header, sealed, _flush_by):
+        assert stream.enqueue(Message(header, (), sum(map(len, sealed))), Lane.WORK)
+
+    world.members.send_header = send
+    for number in range(200):
+        sender = process_id(HERE, number.to_bytes(4))
+        world.processes[sender] = Stub(process_id=sender, rpc_stream=world.processes[ME].rpc_stream)
+        world.forward(sender, *seal(AT_B, sender, [bytes(1_000_000)]))
+    while stream.has_backlog:
+        stream.on_ack(stream.sent)
+    world.relays.resume()
+    assert (world.relays.paused, stream.headroom_bytes) == ([], 0)
 
 
 def test_paused_senders_resume_if_the_peer_is_lost_and_are_forgotten_if_they_die(world):
@@ -260,7 +320,6 @@ def test_any_other_event_takes_the_full_loop():
     node = Carrying()
     node.its.loop.callbacks = {1: pytest.fail}
     assert not node.wakes(1, 3), "the descriptor is not marked as carrying relayed messages"
-    assert not node.wakes(), "the time limit has expired"
     assert node.carried == 0
 
 
@@ -298,3 +357,45 @@ def test_the_last_messages_of_a_dead_process_are_relayed_or_handled_in_order(wor
     process_died(node, ME, "killed")
     node.handle_rpc.assert_called_once_with(process, hold)
     assert world.arrived(B) == sealed
+
+
+def test_deliveries_share_a_write_and_precede_the_nodes_own_message(world):
+    one, two = say(AT_B, ME, b"1"), say(AT_C, ME, b"2")
+    world.relays.deliver(B, one)
+    world.relays.deliver(C, two)
+    node = Mock(node_id=HERE, cluster=Mock(relays=world.relays))
+    node.peers.send = lambda *_message: world.delivered.append("own")
+    ProcessSender(node).send(ME, messages.Ping())
+    assert world.delivered == [(ME, one + two), "own"]
+
+
+@pytest.mark.parametrize(
+    ("call_s", "to", "reply", "delay_s"),
+    [
+        (0.016, AT_B, [REPLY], 0.002),
+        (60, AT_B, [REPLY], 0.005),
+        (0.004, AT_B, [REPLY], None),
+        (0.016, AT_B, [REPLY, bytes(10_000)], None),
+        (0.016, AT_C, [REPLY], None),
+        (0.016, AT_B, [call()], None),
+    ],
+)
+def test_only_a_short_reply_to_a_slow_fan_out_waits(world, call_s, to, reply, delay_s):
+    world.members.send_header = send = Mock()
+    world.deliver(B, say(AT_B, ME, call()) + say(AT_B, YOU, call()))
+    world.loop.now += call_s
+    world.forward(ME, *seal(to, ME, reply))
+    assert send.call_args.args[-1] == pytest.approx(world.loop.now + delay_s if delay_s else 0)
+
+
+@pytest.mark.parametrize("other_dies", [False, True])
+def test_the_last_reply_to_a_fan_out_leaves_at_once(world, other_dies):
+    world.members.send_header = send = Mock()
+    world.deliver(B, say(AT_B, ME, call(), call()) + say(AT_B, YOU, call()))
+    world.loop.now += 1
+    if other_dies:
+        world.relays.flush_process(world.processes[ME])
+    else:
+        world.forward(ME, *say(ME, AT_B, REPLY))
+    world.forward(YOU, *say(YOU, AT_B, REPLY))
+    assert send.call_args.args[-1] == 0

@@ -110,10 +110,11 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.CodeRequest: [bytes(16), _job(OURS)],
     peer_messages.OwnedJob: [bytes(16), {"job": _job(THEIRS), "cwd": None, "path": []}],
     peer_messages.Code: [bytes(16), b"code", {"job": _job(THEIRS), "cwd": None, "path": []}],
-    peer_messages.StoredAt: [_object(OURS), -1, _process(OURS)],
+    peer_messages.StoredAt: [_object(OURS), -1, _process(OURS), []],
     peer_messages.LocateRemote: [[_object(OURS)], 0],
     peer_messages.LocateReply: [[[_object(THEIRS), b"\x80", -1, [OTHER]]]],
     peer_messages.Value: [_object(OURS)],
+    peer_messages.Push: [_object(OURS)],
     peer_messages.AddRefAck: [3],
     peer_messages.CopyDropped: [[_object(OURS)]],
     peer_messages.AclUpdate: [{"keys": []}],
@@ -145,7 +146,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.Query: [1, "tasks", {"limit": 3}],
     peer_messages.QueryRows: [1, [["row"]], 0, None, 1.5, 2],
     peer_messages.QueryNext: [1, 1],
-    peer_messages.AddRef: [[_object(OURS)], False],
+    peer_messages.AddRef: [[_object(OURS)], False, False],
     peer_messages.RemoveRef: [[[_object(OURS), 1], [_object(THEIRS), 1]], []],
     peer_messages.WatchActor: [_object(OURS)],
     peer_messages.KillActor: [_object(OURS), True],
@@ -191,6 +192,7 @@ SPEAKS_FOR_ALL = {
 
 
 WITH_PAYLOADS = (
+    peer_messages.Push,
     peer_messages.Relay,
     peer_messages.ToWorker,
     peer_messages.GcsRequest,
@@ -264,7 +266,12 @@ def test_every_field_rejects_invalid_values(kind: type) -> None:
 def test_a_wrong_payload_count_is_rejected(kind: type) -> None:
     count = (
         2
-        if kind in (peer_messages.LocateReply, peer_messages.Value, peer_messages.Transfer)
+        if kind
+        in (
+            peer_messages.LocateReply,
+            peer_messages.Value,
+            peer_messages.Transfer,
+        )
         else 1 - payloads_of(kind)
     )  # One value, or none.
     with pytest.raises(BreachError, match="payloads"):

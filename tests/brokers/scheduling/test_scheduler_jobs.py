@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from itertools import count
 from typing import Any
 
@@ -199,13 +200,60 @@ def test_a_gpu_is_reassigned_only_after_its_process_exits_or_a_timeout_passes() 
         assert other.work.task_class.client == B
         _finish(scheduler, other, now=10.0)
         if end == "it stays":
-            scheduler.sweep(11.0, 5.0)
+            scheduler.sweep(20.1, 50.0)
+            assert [kill.worker for kill in _commands(scheduler, Kill)] == [run.worker]
             assert not _start_forked(scheduler)
             assert not _commands(scheduler, Run)
-            scheduler.sweep(12.1, 5.0)
+            scheduler.blocked(run.worker)
+            scheduler.sweep(20.2, 50.0)
         else:
             assert not _start_forked(scheduler)
             assert not _commands(scheduler, Run)
             scheduler.worker_died(run.worker, "")
     _start_forked(scheduler)
     assert len(_commands(scheduler, Run)) == 1
+
+
+def test_a_gpu_never_has_the_subprocesses_of_two_workers() -> None:
+    assert sum(map(_run_gpu_tasks, range(25))), "no worker has kept its GPU between two tasks"
+
+
+def _run_gpu_tasks(seed: int) -> int:
+    """Run a random history of tasks that leave subprocesses. Count the reuses of idle workers."""
+    rng, users, runs, exiting = random.Random(seed), {}, [], set()
+    scheduler = Scheduler(
+        ResourceSet({"CPU": 20000, "GPU": 20000}),
+        pool_size=1,
+        has_processes=users.__contains__,
+        has_subprocesses=users.__contains__,
+    )
+    for client in (A, B):
+        needs, env = {"CPU": 10000, "GPU": 10000 * rng.randint(1, 2)}, {JOB_VARIABLE: client.hex()}
+        scheduler.declare(client, 0, [b"f", "f", needs, 1, 99, None, 64, env, rng.randint(0, 3)])
+    reuses = 0
+    for step in range(300):
+        now, idle = step / 4, set(scheduler.exiting_workers.held)
+        if step < 100 and rng.random() < 0.15:
+            _submit(scheduler, rng.choice((A, B)), first=step)
+        _start_forked(scheduler)
+        for run in _commands(scheduler, Run):
+            users.setdefault(run.worker, set()).update(run.gpu_ids)
+            assert sum(map(len, users.values())) == len(set().union(*users.values())), seed
+            reuses += run.worker in idle
+            runs.append(run)
+        exiting.update(_ended(scheduler))
+        for worker in list(scheduler.workers):
+            if rng.random() < (0.5 if worker in exiting else 0.01 * (step < 100)):
+                scheduler.worker_died(worker, "")
+                break
+        if runs and rng.random() < 0.5:
+            _finish(scheduler, runs.pop(0), now=now)
+        for worker in list(users):
+            if worker not in scheduler.workers and rng.random() < 0.5:
+                del users[worker]
+        scheduler.release_devices()
+        scheduler.sweep(now, 5.0)
+        scheduler.check()
+    assert not scheduler.queues.task_count, seed
+    assert scheduler.resources.available == scheduler.resources.total, seed
+    return reuses

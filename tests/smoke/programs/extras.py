@@ -1,4 +1,4 @@
-"""Uses each extra: joblib, gymnasium, page and demo."""
+"""Uses each extra: joblib, gymnasium, page, yaml and demo."""
 
 import pathlib
 import subprocess
@@ -40,6 +40,11 @@ with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as page:
     finally:
         page.terminate()
 zray.shutdown()
+
+pathlib.Path("env.yaml").write_text("env_vars: {SOURCE: yaml}")
+pathlib.Path("job.py").write_text("import os; print(os.environ['SOURCE'])")
+job = [sys.executable, "-m", "zray.cli", "run", "--runtime-env", "env.yaml", "job.py"]
+assert subprocess.check_output(job, text=True) == "yaml\n"
 
 demo = [sys.executable, "-m", "zray.demo", "--target", "1", "--episodes", "4", "--out", "demo"]
 subprocess.run(demo, check=True, stdout=subprocess.DEVNULL)

@@ -25,10 +25,11 @@ def patiences(counter, signs):
     runtime, known = zray.client.global_state.runtime(), []
     patience = runtime.hooks.worker.blocked_after_s
 
-    def noted(queued):
+    def noted(queued, is_remote_call):
+        assert not is_remote_call
         known.append(queued)
         (signs / str(len(known))).touch()  # No task finishes before its wait has begun.
-        return patience(queued)
+        return patience(queued, is_remote_call)
 
     runtime.hooks.worker.blocked_after_s = noted
     try:

@@ -47,6 +47,9 @@ class HostileNode:
 
     def turn(self) -> None:
         """Run one iteration of the event loop."""
+        if isinstance(self.links, PeerLinks):
+            self.links.flush()
+            self.links.read()
         self.states += [event.state for event in self.links.events()]
         while (found := self.inbox.receive()) is not None:
             with contextlib.suppress(Exception):

@@ -97,6 +97,8 @@ class Member:
 
     def step(self) -> None:
         """Receive the pending messages and link events."""
+        self.links.flush()
+        self.links.read()
         for event in self.links.events():
             self.states.append(event.state)
             if event.state is LinkState.REFUSED:

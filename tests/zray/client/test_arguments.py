@@ -1,5 +1,6 @@
 """Tests that arguments reach a worker intact, inline, in a slab or as an object."""
 
+import pickle
 import threading
 
 import numpy as np
@@ -8,9 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.memory_runtime import MemoryRuntime
-from zray.client.arguments import encode_arguments, plain_arguments
+from zray.client.arguments import encode_arguments, plain_arguments, reference_arguments
 from zray.errors import SerializationError
+from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, sole_argument
 from zray.protocol.limits import INLINE_BYTES_MAX, SLAB_PART_BYTES_MAX, SLAB_PART_BYTES_MIN
+from zray.refs import ObjectRef
 
 
 def locked(array):
@@ -145,6 +148,28 @@ def test_the_fast_path_gives_the_bytes_of_the_general_path(args, kwargs, is_task
     fast = plain_arguments(args, kwargs, SLAB_PART_BYTES_MIN if is_task else INLINE_BYTES_MAX)
     general = placed(MemoryRuntime(), args, kwargs, is_task=is_task)
     assert fast == (general.pack() if isinstance(general.values, bytes) else None)
+
+
+@given(st.lists(plain | st.tuples(st.integers(1, 3)), max_size=4))
+def test_the_fast_path_for_references_gives_the_record_of_the_general_path(values):
+    runtime = MemoryRuntime()
+    keys = [each for each in values if type(each) is tuple]
+    args = tuple(ObjectRef(runtime, *each) if type(each) is tuple else each for each in values)
+    general = encode_arguments(runtime, args, {})
+    record = general.place(runtime)
+    applies = 0 < len(keys) == len(set(keys)) and isinstance(record.values, bytes)
+    assert reference_arguments(runtime, args) == ((record, general.ref_args) if applies else None)
+    assert reference_arguments(MemoryRuntime(), args) is None
+
+
+@given(
+    st.recursive(plain, lambda inner: st.lists(inner) | st.tuples(inner), max_leaves=4),
+    st.booleans(),
+)
+def test_a_sole_argument_arrives_as_its_entry_does(value, writable):
+    load, pickled = MemoryRuntime().values.load_arguments, pickle.dumps(value, 5)
+    general = ArgumentRecord(SOLE_ENTRY, {0: (bytes(16), pickled)}, {}).pack()
+    assert repr(load(sole_argument(pickled), writable)) == repr(load(general, writable))
 
 
 @pytest.mark.parametrize("value", [[1], np.float64(1), type("Text", (str,), {})(), bytearray()])

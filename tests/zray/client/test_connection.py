@@ -63,7 +63,7 @@ def test_remote_results_are_sent_before_the_node_is_told_that_the_task_finished(
         then(),
     )
     client.session.outbox.message(CALLER, messages.Ping())
-    client.session.outbox.message(NODE, messages.Finished([]))
+    client.session.outbox.message(NODE, messages.ActorStarted([]))
     client.session.outbox.message(CALLER, messages.Ping())
     client.sender.flush()
     assert left == ["results", "report", "results"]

@@ -29,7 +29,12 @@ class Source:
             raise self.error
         empty = {"rows": [], "is_truncated": False}
         return {
-            "status": {"nodes": [], "status_of": {}, "problems": [f"look {self.looks}"]},
+            "status": {
+                "nodes": [],
+                "devices": [],
+                "status_of": {},
+                "problems": [f"look {self.looks}"],
+            },
             "events": {"by_node": {}, "left_out": 0},
             "live": {"counts": [], "oldest": []},
             **{"actor_counts": [], "error_counts": []},
@@ -38,6 +43,7 @@ class Source:
             **dict.fromkeys(("actors", "objects"), empty),
             "jobs": [],
             "shards": {"rows": [], "missing": {}},
+            "groups": {"rows": [], "is_truncated": False},
         }
 
     def explain(self, _identity):

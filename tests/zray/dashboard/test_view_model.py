@@ -36,7 +36,12 @@ def ran(at, took=0.5, **more):
 @pytest.fixture
 def found():
     store = {"used_bytes": 5, "capacity_bytes": 9}
-    status = {"nodes": [node()], "status_of": {NODE: {"store": store}}, "problems": []}
+    status = {
+        "nodes": [node()],
+        "devices": [],
+        "status_of": {NODE: {"store": store}},
+        "problems": [],
+    }
     return {
         "status": status,
         "events": {"by_node": {NODE: []}, "left_out": 0},
@@ -51,6 +56,7 @@ def found():
         "objects": rows(),
         "jobs": [],
         "shards": {"rows": [], "missing": {}},
+        "groups": {"rows": [], "is_truncated": False},
     }
 
 

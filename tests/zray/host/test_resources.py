@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from zray.errors import OptionError
-from zray.host import resources
+from zray.host import accelerators
 from zray.host.resources import (
     detect_cpus,
-    detect_gpus,
     detect_memory_bytes,
     has_spare_cpus,
     node_resources,
@@ -27,6 +26,10 @@ def _machine(root: Path, files: dict[str, str]) -> Path:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     return root
+
+
+def detect_gpus(*, root, environ):
+    return accelerators.find_devices("GPU", None, environ, Path(root)).ids
 
 
 def _gpus(*minors: int, devices: tuple[int, ...] | None = None) -> dict[str, str]:
@@ -188,7 +191,7 @@ def test_an_nvidia_smi_that_fails_means_no_gpu(tmp_path: Path) -> None:
 
 
 def test_a_hanging_nvidia_smi_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resources, "GPU_QUERY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(accelerators, "GPU_QUERY_TIMEOUT_S", 0.2)
     environ = _nvidia_smi(tmp_path, "exec /bin/sleep 600")
     started = time.monotonic()
     assert detect_gpus(root=tmp_path, environ=environ) == ()
@@ -271,3 +274,18 @@ def test_spinning_needs_several_cpus_and_no_quota_on_them(
     monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(cpus)))
     files = {"proc/self/cgroup": "0::/pod\n", "sys/fs/cgroup/pod/cpu.max": f"{quota} 100000"}
     assert has_spare_cpus(root=_machine(tmp_path, files)) is expected
+
+
+def test_amd_gpus_are_detected_through_their_nested_variables(tmp_path: Path) -> None:
+    files = {"dev/kfd": "", **{f"dev/dri/renderD{minor}": "" for minor in range(4)}}
+    for node in range(5):  # The first is a CPU, and the last has no device file.
+        properties = f"simd_count {node * 64}\ndrm_render_minor {node}\nunique_id {node}\n"
+        files[f"sys/class/kfd/kfd/topology/nodes/{node}/properties"] = properties
+    root = _machine(tmp_path, files)
+    assert detect_gpus(root=root, environ={}) == ("0", "1", "2")
+    environ = {"ROCR_VISIBLE_DEVICES": "2,GPU-0000000000000001"}
+    assert detect_gpus(root=root, environ=environ) == ("2", "GPU-0000000000000001")
+    environ["CUDA_VISIBLE_DEVICES"] = "1,2"
+    assert detect_gpus(root=root, environ=environ) == ("1",)
+    environ["HIP_VISIBLE_DEVICES"] = "0"
+    assert detect_gpus(root=root, environ=environ) == ("0",)

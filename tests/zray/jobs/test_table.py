@@ -52,6 +52,21 @@ def test_pruning_deletes_the_oldest_ended_jobs_with_their_output():
         table.resolve("00")
 
 
+def test_an_id_that_is_a_prefix_of_another_names_only_its_own_job():
+    table = JobTable(Store().request)
+    for name in ("Run-1", "Run-10"):
+        table.put(table.append_log(DetachedJob(name, "", 0.0, 0.0), b"output"))
+    table.delete(table.resolve("Run-1"))
+    assert [(job.job_id, table.read_log(job, 0)) for job in table.jobs()] == [("Run-10", b"output")]
+
+
+def test_a_spec_keeps_its_runtime_env_and_arguments_that_are_not_utf_8():
+    table = JobTable(Store().request)
+    spec = JobSpec("ab", "", ["\udcff"]).with_runtime_env({"env_vars": {"A": "1"}})
+    table.put_spec(spec)
+    assert table.find_spec("ab") == spec
+
+
 def test_format_1_stays_readable_and_a_later_one_is_refused():
     stored = b"\x9c\x01\xa2ab\xa4a.py\x05\x09\xa6failed\x03\xa0\x02\xa2cd\x07\x0b"
     job = DetachedJob.unpack(stored)
@@ -68,3 +83,15 @@ def test_a_lost_job_is_running_while_it_has_a_retry_entry_of_format_1():
     assert table.get("ab").state == "running"
     table.set_retries(spec, 0)
     assert table.get("ab").state == "failed"
+
+
+def test_a_spec_of_format_2_stays_readable_and_a_later_one_is_refused():
+    stored = (
+        b"\x99\x02\xa2ab\xa2ls\x90\xa1f\x03\x81\xa8env_vars\x81\xa1A\xa11\xa5ls -l\x81\xa1k\xa1v"
+    )
+    spec = JobSpec.unpack(stored)
+    assert spec.runtime_env == {"working_dir": "f", "env_vars": {"A": "1"}}
+    assert (spec.retries, spec.shell_command, spec.metadata) == (3, "ls -l", {"k": "v"})
+    assert spec.pack() == stored
+    with pytest.raises(GcsError, match="format 3"):
+        JobSpec.unpack(b"\x91\x03")

@@ -58,3 +58,10 @@ def test_a_descriptor_of_any_number_can_be_waited_for() -> None:
     assert is_readable(1500, 5.0), "end of file counts as readable"
     os.close(read)
     os.close(1500)
+
+
+def test_a_grandchild_may_release_a_descriptor_again(tmp_path) -> None:
+    with open(tmp_path / "file", "w") as file:
+        release_in_child([file.fileno()])
+        release_in_child([file.fileno()])
+        assert os.path.samestat(os.fstat(file.fileno()), os.stat(os.devnull))

@@ -4,6 +4,7 @@ import os
 import socket
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,7 +19,7 @@ from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
 from zray.protocol import link_packets as packets
 from zray.protocol.link_packets import Lane
-from zray.protocol.link_streams import WINDOW_BYTES
+from zray.protocol.link_streams import WINDOW_BYTES, RoundTrip
 from zray.protocol.packing import packb
 
 
@@ -39,6 +40,8 @@ class Peer:
         self.links.identify(other.id, other.id, other.inbox.address, is_full_node=other.is_node)
 
     def turn(self):
+        self.links.flush()
+        self.links.read()
         events = self.links.events()
         self.ends += [each.reason for each in events if each.state is LinkState.DISCONNECTED]
         while (message := self.inbox.receive()) is not None:
@@ -196,12 +199,12 @@ def test_a_client_can_neither_vouch_for_a_key_nor_use_another_name(peers, keys, 
     laptop.link(far, f"tcp://127.0.0.1:{free_port()}")
     peers.say(laptop, far, b"before")
     fields = (packets.MARKER, packets.DATA, b"stranger", packets.ANY_NODE, b"stream", 0, 0)
-    forged = packets.PREFIX.pack(*fields) + b"forged"
+    forged = packets.PREFIX.pack(*fields) + packb([[b"forged"]])
     origin = packb((b"hop", keys.pair(Role.NODE).public, ""))
     route = Route(entry.id, True)
     laptop.routes.send(route, bytes((packets.MARKER, packets.FORWARDED)) + origin, [forged])
     laptop.routes.send(route, forged)
-    laptop.routes.send(route._replace(hop=far.inbox.address.encode()), forged)
+    laptop.routes.send(Route(entry.id, True, far.inbox.address.encode()), forged)
     peers.say(laptop, far, b"after")
     assert entry.headers + far.headers == [b"before", b"after"]
 
@@ -227,3 +230,67 @@ def test_a_silent_name_server_delays_only_its_link_which_then_follows_the_name(
     peers.until(lambda: "127.0.0.9" in one.links.dealers.resolved(named.id))
     ips.append("127.0.0.1")
     peers.say(one, named, b"found")
+
+
+def test_a_node_and_a_driver_measure_their_round_trip(peers):
+    node, driver = peers.add(None), peers.add(None, Role.CLIENT)
+    for one, other in ((driver, node), (node, driver)):
+        one.link(other)
+        assert one.links.round_trip_s(other.id) == 0
+        one.links.send(other.id, b"hello")
+    peers.until(lambda: node.links.round_trip_s(driver.id) and driver.links.round_trip_s(node.id))
+
+
+def test_the_round_trip_ignores_a_stall_and_follows_a_lasting_change():
+    round_trip, seen = RoundTrip(), []
+    for sent_at, seconds in [(0, 1), (0.5, 9), (1, 4), (1.5, 4), (2, 2), (2.5, -1)]:
+        round_trip.on_echo(sent_at, sent_at + seconds)
+        seen.append(round_trip.seconds)
+    assert seen == [1, 1, 1, 4, 2, 2]
+
+
+def test_corked_messages_leave_in_one_packet_at_the_earliest_deadline(peers, monkeypatch):
+    one, two = peers.add(None), peers.add(None)
+    one.link(two)
+    peers.say(one, two, b"hello")
+    monkeypatch.setattr(one.routes, "send", send := Mock(wraps=one.routes.send))
+    for header, flush_by in [(b"a", 7), (b"b", 5), (b"c", 9)]:
+        one.links.send(two.id, header, flush_by=flush_by)
+    assert (one.links.flush(4), send.call_count) == (5, 0)
+    assert (one.links.flush(5), send.call_count) == (float("inf"), 1)
+    one.links.send(two.id, b"d", flush_by=9)
+    one.links.send(two.id, b"e")
+    assert (one.links.flush(6), send.call_count) == (float("inf"), 2)
+    peers.until(lambda: two.headers == [b"hello", b"a", b"b", b"c", b"d", b"e"])
+
+
+def test_a_lost_packet_is_sent_again_although_a_batch_is_open(peers, monkeypatch):
+    one, two = peers.add(None), peers.add(None)
+    one.link(two)
+    peers.say(one, two, b"hello")
+    with monkeypatch.context() as patched:
+        patched.setattr(one.routes, "send", Mock())
+        one.links.send(two.id, b"lost")
+        one.links.flush()
+    one.links.send(two.id, b"early")
+    one.links.flush()
+    one.links.send(two.id, b"open")
+    one.is_running, stream = False, one.links._links[two.id].stream
+    epoch = stream.epoch
+    peers.until(lambda: (one.links.read(), one.inbox.receive()) and stream.epoch > epoch)
+    one.is_running = True
+    peers.say(one, two, b"last")
+    assert two.headers == [b"hello", b"lost", b"early", b"open", b"last"]
+
+
+def test_the_rest_of_a_packet_is_dropped_with_its_stream(peers):
+    one, two = peers.add(None), peers.add(None)
+    one.link(two)
+    peers.say(one, two, b"hello")
+    for header in b"breach", b"after":
+        one.links.send(two.id, header)
+    one.links.flush()
+    sender, _header, _payloads = wait_until(two.inbox.receive)
+    assert not two.inbox.is_drained()
+    two.inbox.end(sender.stream)
+    assert two.inbox.receive() is None

@@ -102,3 +102,21 @@ def test_descriptors_for_a_dead_peer_are_dropped_with_their_message():
         stream.queue(b"welcome", (file.fileno(),))
     assert stream.drain() == ([], False)
     stream.close()
+
+
+def test_long_and_short_messages_survive_partial_writes_and_reads() -> None:
+    sent = [os.urandom(size) for size in (5, 9000, 65_532, 0, 1_200_000, 70_000, 1, 300_000)]
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.setblocking(False)
+        theirs.setblocking(False)
+        writer, reader = Channel(ours), Channel(theirs, takes_descriptors=False)
+        for message in sent:
+            writer.write_buffers([len(message).to_bytes(4, "little"), message])
+        received = []
+        while not writer.flush():
+            received += reader.drain_buffers()[0]
+        received += reader.drain_buffers()[0]
+    assert received == sent
+    assert [type(each) is memoryview for each in received] == [len(each) > 5 for each in sent]
+    assert reader.inbound_bytes == writer.outbound_bytes == 0

@@ -25,7 +25,7 @@ def test_a_receiver_ignores_unknown_trailing_fields():
     later = ["a later field", {"with": [1]}]
     assert decode(messages.KillActor, ACTOR, True, *later) == messages.KillActor(ACTOR, True)
     assert decode(messages.Blocked, *later) == messages.Blocked()
-    finished = decode(messages.Finished, [[PROCESS, 1, 0, 2, 5, [1], None, *later]], *later)
+    finished = decode(messages.Finished, [[PROCESS, 1, 0, 2, 5, [1], None, *later]], 0.5, 0, *later)
     assert finished.reports == [Report(PROCESS, 1, 0, 2, 5, [1])]
 
 

@@ -12,7 +12,7 @@ from zray.errors import RemoteProtocolError
 from zray.protocol import relay
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.limits import ENVELOPE_BYTES_MAX
-from zray.protocol.relay import Reassembly, check_envelope, destination_node, destination_of, seal
+from zray.protocol.relay import Reassembly, check_envelope, destination_of, seal
 
 HERE, THERE = node_id(b"here"), node_id(b"away")
 TO = process_id(HERE, b"-to-")
@@ -110,7 +110,7 @@ def test_a_malformed_body_is_rejected(body):
 def test_an_envelope_must_come_from_its_source():
     (envelope,) = seal(TO, ONE, [b"header"])
     assert destination_of(envelope) == TO
-    assert destination_node(envelope) == HERE
+    assert relay.open_forward(*relay.pack_forwards(TO, ONE, [b"header"]), ONE) == (HERE, envelope)
     check_envelope(envelope, ONE)
     check_envelope(memoryview(envelope), THERE[:4])
     for other in (TWO, TO, HERE[:4]):
@@ -125,3 +125,25 @@ def test_most_messages_take_one_envelope(monkeypatch):
     monkeypatch.setattr(relay, "ENVELOPE_BYTES_MAX", ENVELOPE_BYTES_MAX)
     assert len(seal(TO, ONE, [b"h", b"x" * (ENVELOPE_BYTES_MAX - 20)])) == 1
     assert len(seal(TO, ONE, [b"h", b"x" * (ENVELOPE_BYTES_MAX + 1)])) == 2
+
+
+def test_a_long_frame_is_forwarded_by_reference(monkeypatch):
+    monkeypatch.setattr(relay, "ENVELOPE_BYTES_MAX", ENVELOPE_BYTES_MAX)
+    payload = bytes(range(250)) * 10_000
+    forwards = relay.pack_forwards(TO, ONE, [b"header", payload])
+    assert [each.buffers[-1].obj is payload for each in forwards] == [True] * 3
+    sealed = [relay.open_forward(memoryview(bytes(each)), ONE)[1] for each in forwards]
+    assert opened(Reassembly(), *sealed) == [(ONE, [b"header", payload])]
+
+
+@pytest.mark.parametrize("payloads", [[], [b"x"] * 20, [bytes(10_000)]])
+def test_the_kind_is_found_in_every_layout(payloads, monkeypatch):
+    monkeypatch.setattr(relay, "ENVELOPE_BYTES_MAX", ENVELOPE_BYTES_MAX)
+    assert relay.kind_of(*seal(TO, ONE, [b"\x91\x07", *payloads])) == 7
+
+
+@pytest.mark.parametrize("change", [lambda last: last[:-1], lambda last: last + b"x"])
+def test_fragments_must_end_with_their_message(change):
+    *first, last = seal(TO, ONE, [b"x" * 100])
+    with pytest.raises(RemoteProtocolError, match="in fragments of"):
+        opened(Reassembly(), *first, change(last))

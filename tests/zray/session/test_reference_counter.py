@@ -227,7 +227,7 @@ def test_a_private_object_is_registered_when_it_escapes(client: Client) -> None:
 def test_only_the_first_reference_to_a_borrowed_object_is_reported(client: Client) -> None:
     client.references.restore(THEIRS)
     client.references.restore(THEIRS)
-    assert client.told() == [[messages.AddRef, [THEIRS], False]]
+    assert client.told() == [[messages.AddRef, [THEIRS], False, False]]
     assert client.drop(THEIRS) == []
     assert client.drop(THEIRS) == [[messages.RemoveRef, [[THEIRS, 1]], []]]
 

@@ -29,6 +29,7 @@ The implementation, from the bottom up (the first four do no I/O):
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from zray.util.collective.group_manager import (
@@ -71,6 +72,9 @@ __all__ = [
     "reducescatter",
     "send",
 ]
+
+# Ray defines the functions in a submodule of this name, which libraries import.
+collective = sys.modules[f"{__name__}.collective"] = sys.modules[__name__]
 
 _NO_GPUS = "zray reduces in CPU memory, with one array per rank"
 _NOT_HERE = {

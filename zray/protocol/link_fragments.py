@@ -1,0 +1,54 @@
+"""Fragments and reassembles the messages that exceed the frame limit of a peer link.
+
+A fragment is a stream message with an empty header and two payloads: its lane with a "more
+fragments" flag, and its data. Lanes take turns in a stream, so each is reassembled separately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+
+from zray.errors import RemoteProtocolError
+
+from .buffers import Buffer
+from .link_packets import Lane
+from .link_streams import FRAGMENTED_BYTES_MAX, OVERHEAD_BYTES, Message
+
+_FRAGMENT_BYTES = 1 << 20
+_Frames = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=65_536)]
+_decode = msgspec.msgpack.Decoder(_Frames).decode
+
+
+def split_message(frames: Sequence[Buffer], lane: Lane) -> list[Message]:
+    """Return the fragments of a message in order."""
+    body, fragments = memoryview(msgspec.msgpack.encode(frames)), list[Message]()
+    for start in range(0, len(body), _FRAGMENT_BYTES):
+        data = body[start : start + _FRAGMENT_BYTES]
+        tag = bytes((list(Lane).index(lane), start + len(data) < len(body)))
+        fragments.append(Message(b"", (tag, data), OVERHEAD_BYTES + len(tag) + len(data)))
+    return fragments
+
+
+class Reassembler:
+    """The incomplete messages of one stream."""
+
+    def __init__(self) -> None:
+        self._partial: dict[int, bytearray] = {}
+
+    def add(self, payloads: Sequence[Buffer]) -> list[Buffer]:
+        """Add a fragment, and return the frames of its message, or [] if more fragments follow.
+
+        Raises:
+            RemoteProtocolError: the fragment is malformed, or the message is too large.
+        """
+        try:
+            (lane, has_more), data = payloads
+            if sum(map(len, self._partial.values())) + len(data) > FRAGMENTED_BYTES_MAX:
+                raise RemoteProtocolError(f"fragments exceed {FRAGMENTED_BYTES_MAX} bytes")
+            self._partial.setdefault(lane, bytearray()).extend(data)
+            return [] if has_more else [*_decode(self._partial.pop(lane))]
+        except (ValueError, msgspec.DecodeError) as error:
+            raise RemoteProtocolError(f"a fragment is malformed: {error}") from None
