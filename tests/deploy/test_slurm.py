@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -31,6 +32,10 @@ count=$(tr , '\n' <<<"$hosts" | wc -l)
 [ "$count" -eq "$nodes" ] || { echo "srun: $nodes nodes, and $count in the list" >&2; exit 1; }
 # As in Slurm 22.05, the job's number of tasks overrides --ntasks-per-node.
 [ "${tasks:-$nodes}" -eq "$nodes" ] || { echo "srun: $tasks tasks on $nodes nodes" >&2; exit 1; }
+for host in ${hosts//,/ }; do
+  [ ! -e "$PLAY/failed-$host" ] || { echo "srun: Required node not available" >&2; exit 1; }
+done
+[ -z "${SLURM_GPUS:-}" ] || { echo "srun: Invalid generic resource specification" >&2; exit 1; }
 pids=""
 for host in ${hosts//,/ }; do
   HOST=$host SLURMD_NODENAME=$host "$@" &
@@ -41,7 +46,10 @@ for pid in $pids; do wait "$pid" || status=$?; done
 exit $status
 """
 SCONTROL = r"""
-[ "$1 $2" = "show hostnames" ] && tr , '\n' <<<"$3"
+[ "$1 $2" != "show hostnames" ] || exec tr , '\n' <<<"$3"
+echo "   NumNodes=3 NumCPUs=5 JOB_GRES=gpu:a100:5
+     Nodes=a1,b2 CPU_IDs=0-1 Mem=2048 GRES=gpu:a100:2(IDX:0,2)
+     Nodes=c3 CPU_IDs=0 Mem=1024 GRES=gpu:a100:1(IDX:0)"
 """
 
 
@@ -101,6 +109,41 @@ def test_each_host_gets_one_node_regardless_of_the_jobs_task_count(slurm):
     assert len(slurm.told("start")) == 2
     # sbatch refuses --ntasks above the number of nodes if the script limits the tasks per node.
     assert "#SBATCH --ntasks" not in SCRIPT.read_text()
+
+
+def test_the_job_ends_cleanly_although_the_step_of_a_failed_host_hangs(slurm):
+    text = SCRIPT.read_text()
+    assert "\n#SBATCH --no-kill\n" in text
+    script = slurm.folder / "slurm.sh"
+    script.write_text(re.sub(r"STOP_TIMEOUT_S=\d+", "STOP_TIMEOUT_S=3", text))
+    variables = job(slurm, "a1,b2,c3", PROGRAM='touch "$PLAY/failed-b2"')
+    try:
+        # The task on the failed host lives on here, and must not hold this test's pipes.
+        done = slurm.run("bash", "-c", f"bash {script} program.py &>/dev/null", **variables)
+        assert done.returncode == 0
+        wait_until(lambda: slurm.nodes == ["b2"])
+    finally:
+        (slurm.folder / "nodes" / "b2").unlink()
+    assert list((slurm.folder / "home").iterdir()) == []
+
+
+def test_a_member_cancels_the_job_only_after_slurm_has_removed_the_head(slurm):
+    script = slurm.folder / "slurm.sh"
+    script.write_text(re.sub(r"WATCH_INTERVAL_S=\d+", "WATCH_INTERVAL_S=1", SCRIPT.read_text()))
+    hosts = 'if mkdir "$PLAY/asked"; then echo 70001 a1,b2; else echo 70001 b2; fi'
+    slurm.command("squeue", f'{hosts} | tee -a "$PLAY/seen"')
+    slurm.command("scontrol", f'[ "$1" != requeue ]\n{SCONTROL}')
+    slurm.command("scancel", 'echo scancel "$@" >>"$PLAY/seen"')
+    program = 'until grep -qs scancel "$PLAY/seen"; do sleep 0.1; done; head -3 "$PLAY/seen"'
+    done = slurm.run("bash", script, "program.py", **job(slurm, "a1,b2", PROGRAM=program))
+    assert done.stdout.splitlines() == ["70001 a1,b2", "70001 b2", "scancel 70001"]
+
+
+def test_each_step_asks_for_its_hosts_share_of_the_jobs_gpus(slurm):
+    done = slurm.run(SCRIPT, "program.py", **job(slurm, "a1,b2,c3", SLURM_GPUS="a100:5"))
+    assert done.returncode == 0, done.stderr
+    shares = dict(re.findall(r"--nodelist=(\S+) .*--gpus=(\S+)", "\n".join(slurm.log)))
+    assert shares == {"a1": "2", "b2": "2", "c3": "1"}
 
 
 def test_a_job_with_one_host_works(slurm):

@@ -9,6 +9,7 @@ any moment. See docs/explanation/autoscaling.md.
     policy.py     The state machine that decides on launches and drains.
     config.py     Reads the node types from options or a file.
     providers.py  Starts and stops nodes: locally, through Slurm, or with the user's commands.
+    sbatch_options.py  Combines the user's options for sbatch with a node's resources.
     launcher.py   Runs the providers in threads, and gives each launch its keys.
     ledger.py     The lock and the record of each launch, in the GCS.
     monitor.py    The main loop.

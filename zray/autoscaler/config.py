@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zray import errors
+from zray.autoscaler import sbatch_options
 from zray.autoscaler.packing import NodeType
 from zray.host.text_files import decode_text
 from zray.launch.config import NODE_SETTINGS, SETTINGS
@@ -141,6 +142,9 @@ def parse_type(name: str, given: Mapping[str, Any], origin: str, base: str = "")
     )
     settings = {key: values[key] for key in _NODE_OPTIONS if key in values}
     start, stop = (_resolve(values[key], base, origin) for key in ("start", "stop"))
+    if provider == "slurm":
+        clusters = sbatch_options.parse(values["args"], os.environ).get("clusters")
+        stop = ["scancel", f"--clusters={clusters}"] if clusters else []
     return TypeConfig(kind, provider, settings, values["args"], start, stop)
 
 
@@ -155,6 +159,9 @@ def _contradiction(name: str, values: Mapping[str, Any], given: Mapping[str, Any
         return "min must not exceed max"
     if {bool(values["start"]), bool(values["stop"])} != {values["provider"] == "command"}:
         return "the provider command needs both start and stop, and no other provider takes them"
+    for option in sbatch_options.parse(values["args"], {}) if values["provider"] == "slurm" else ():
+        if option in sbatch_options.REFUSED:
+            return f"remove --{option}: each call of sbatch must queue one node and return"
     described = {"num_cpus", "num_gpus", "memory", "resources", "labels"}
     unused = given.keys() - described - {"provider", "min", "max", "idle"}
     if values["provider"] == "kubernetes" and unused:

@@ -147,7 +147,7 @@ class Launcher:
 
 def _poll(provider: str, launches: list[LaunchRecord]) -> list[Event]:
     try:
-        alive = PROVIDERS[provider].alive({each.name for each in launches})
+        alive = PROVIDERS[provider].alive(launches)
     except _PROVIDER_ERRORS as error:
         # An outage of the provider says nothing about its jobs, which keep their places.
         return [Queued(each.name, str(error)) for each in launches]

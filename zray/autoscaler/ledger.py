@@ -31,6 +31,7 @@ class LaunchRecord(NamedTuple):
     directory: str
     """The directory with the node's keys and the provider's output."""
     stop_command: list[str]
+    """The user's command. For Slurm, it is `scancel --clusters=LIST` if the job names clusters."""
     node: bytes = b""
     """The id of its node, once that has joined."""
 

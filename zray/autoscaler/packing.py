@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from zray.protocol.autoscaling import Demand, Shape
+from zray.protocol.device_packing import Budget, DeviceBins, count_fitting, idle_devices
 from zray.protocol.units import CPU, MEMORY
 
 
@@ -38,6 +39,7 @@ class Bin:
         node_type: the name of its type, or "" if the autoscaler does not manage it.
         node: the node's id, or b"" if it has not joined.
         launch: the name of its launch, or "" if it has none yet.
+        devices: the state of its single devices, by resource name. The default is idle.
     """
 
     node_type: str
@@ -47,6 +49,14 @@ class Bin:
     is_needed: bool = False
     node: bytes = b""
     launch: str = ""
+    devices: dict[str, DeviceBins] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.devices = self.devices or DeviceBins.of(idle_devices(self.total))
+
+    def clear(self) -> None:
+        """Make all its resources free."""
+        self.free, self.devices = dict(self.total), DeviceBins.of(idle_devices(self.total))
 
     @classmethod
     def empty(cls, kind: NodeType, launch: str = "") -> Bin:
@@ -59,12 +69,18 @@ class Bin:
             if free < units:
                 return 0
             count = min(count, free // units)
+            if (bins := self.devices.get(name)) is not None:
+                # A sum of requests, or one that needs a repacking, is placed one item at a time.
+                fitting = 0 if shape.parts else count_fitting(bins.free, units)
+                count = min(count, fitting or int(bool(bins.add(shape.requests(name), Budget()))))
         return count if not shape.rules or shape.matches(self.labels) else 0
 
     def take(self, shape: Shape, count: int) -> None:
         self.is_needed = True
         for name, units in shape.amounts:
             self.free[name] -= count * units
+            if (bins := self.devices.get(name)) is not None:
+                self.devices[name] = bins.add(shape.requests(name) * count, Budget()) or bins
 
 
 class Packer:
@@ -106,14 +122,15 @@ class Packer:
 
     def _place_group(self, group: Demand) -> bool:
         """Place all bundles or none, because nodes for a part of a group would stay idle."""
-        known, taken = len(self._bins), list[tuple[Bin, Shape, bool]]()
+        known, taken = len(self._bins), list[tuple[Bin, Bin]]()
         is_spread, nodes = group.spread_from is not None, group.spread_from
         avoid = {each for each in self._bins if each.node in nodes} if nodes else set[Bin]()
         for shape in sorted(group.shapes, key=_size, reverse=True):
             count = 1 if is_spread else len(group.shapes) - len(taken)
             if (target := self._find(shape, count, avoid)) is None:
                 break
-            taken.append((target, shape, target.is_needed))
+            before = replace(target, free=dict(target.free), devices=dict(target.devices))
+            taken.append((target, before))
             target.take(shape, 1)
             if is_spread:
                 avoid.add(target)
@@ -121,9 +138,9 @@ class Packer:
             if is_spread:
                 self._first_fit.clear()  # The avoided bins may have room for others.
             return True
-        for target, shape, was_needed in reversed(taken):
-            target.take(shape, -1)
-            target.is_needed = was_needed
+        for target, before in reversed(taken):
+            target.free, target.devices = before.free, before.devices
+            target.is_needed = before.is_needed
         while len(self._bins) > known:
             self._headroom[self._bins.pop().node_type] += 1
         self._first_fit.clear()

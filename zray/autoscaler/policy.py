@@ -29,7 +29,8 @@ from zray.protocol.autoscaling import (
     Shape,
     TypeStatus,
 )
-from zray.protocol.units import MEMORY
+from zray.protocol.device_packing import DeviceBins
+from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS
 
 STARTING, RUNNING, STOPPING = "starting", "running", "stopping"
 DRAIN_TIMEOUT_S = 60.0
@@ -42,6 +43,7 @@ _PROBE_AFTER_FAILURES = 2
 _START_DELAY_MAX_S = 300.0
 """Bounds the estimate, or one long wait in a batch queue would prevent all later launches."""
 _DELAY_SAMPLES = 4
+_HPA_TOLERANCE_PERCENT = 10
 _STOP_RETRY_S = 10.0
 
 
@@ -216,7 +218,7 @@ class Policy:
                     commands.append(_stop(launch, launch.error))
             elif report is not None:
                 if launch.state == STARTING:
-                    _on_joined(pool, launch, now)
+                    _on_joined(pool, launch, report, now)
                 launch.node, launch.seen_at = report.node, now
                 launch.is_leaving = not report.accepts_work
             elif launch.node in silent:
@@ -278,7 +280,7 @@ class Policy:
             # The floor counts all resources, used or not, and those of needed nodes first.
             bins.sort(key=lambda each: not each.is_needed)
             for each in bins:
-                each.free = dict(each.total)
+                each.clear()
             packer.pack(floor)
         return sorted([*bins, *excess], key=lambda each: (not each.node, not each.launch))
 
@@ -292,8 +294,9 @@ class Policy:
                 stays = not name or report.node in pinned
                 free = dict(report.available)
                 each = Bin(name, report.total, free, report.labels, stays, report.node, launch)
+                each.devices |= DeviceBins.of(report.devices)
                 if name:
-                    _learn_memory(self._pools[name], report)
+                    _learn_amounts(self._pools[name], report, MEMORY)
                 load = None if stays else self._load(report)
                 share = -1.0 if load is None else sum(n / each.total[k] for k, n in load.amounts)
                 ranked.append((inf if stays else share, each, load))
@@ -309,15 +312,17 @@ class Policy:
             if load is not None and not each.is_needed:
                 while busier and not busier[0].room(load, 1):
                     busier.popleft()
-                each.free = dict(each.total)
+                each.clear()
                 (busier[0] if busier else each).take(load, 1)
         return [each for _share, each, _load in ranked]
 
     def _load(self, report: NodeReport) -> Shape | None:
         """Return the resources of a node's tasks, or None if it had none since the last poll."""
-        used = Shape.of(
-            {k: units - report.available.get(k, 0) for k, units in report.total.items()}
-        )
+        requests: list[dict[str, int]] = []
+        for name, units in report.total.items():
+            by_device = [{name: RESOURCE_UNITS - free} for free in report.devices.get(name, ())]
+            requests += by_device or [{name: units - report.available.get(name, 0)}]
+        used = Shape.sum_of(requests)
         before = self._reports.get(report.node, report)
         return used if used.amounts or before.grant_count != report.grant_count else None
 
@@ -377,7 +382,9 @@ class Policy:
             stop_errors = (each.error for each in own if each.state == STOPPING and each.error)
             row = TypeStatus(
                 *(name, pool.kind.resources, pool.kind.labels, pool.kind.max_nodes),
-                wanted=pool.wanted,
+                wanted=_beyond_tolerance(pool.wanted, running[name])
+                if pool.kind.is_external
+                else pool.wanted,
                 running=running[name],
                 starting=len(starting),
                 waiting_for=next((each.waiting_for for each in starting if each.waiting_for), ""),
@@ -398,17 +405,28 @@ def _stop(launch: Launch, reason: str) -> Stop:
     return Stop(launch.name, reason)
 
 
-def _on_joined(pool: _Pool, launch: Launch, now: float) -> None:
+def _on_joined(pool: _Pool, launch: Launch, report: NodeReport, now: float) -> None:
     launch.state, launch.error = RUNNING, ""
     pool.failures, pool.error = 0, ""
     if launch.requested_at is not None:
         took_s = min(now - launch.requested_at, _START_DELAY_MAX_S)
+        _learn_amounts(pool, report, CPU, GPU)  # An adopted node may have older settings.
         pool.joins += 1
         pool.start_delay_s += (took_s - pool.start_delay_s) / min(pool.joins, _DELAY_SAMPLES)
 
 
-def _learn_memory(pool: _Pool, report: NodeReport) -> None:
-    """Lower a type's memory to that of a real node, so that no launch is made in vain."""
-    memory = report.total.get(MEMORY, 0)
-    if memory < pool.kind.resources.get(MEMORY, 0):
-        pool.kind = replace(pool.kind, resources={**pool.kind.resources, MEMORY: memory})
+def _learn_amounts(pool: _Pool, report: NodeReport, *names: str) -> None:
+    """Lower a type's resources to those of a real node, so that no launch is made in vain."""
+    for name in names:
+        if (amount := report.total.get(name, 0)) < pool.kind.resources.get(name, 0):
+            pool.kind = replace(pool.kind, resources={**pool.kind.resources, name: amount})
+
+
+def _beyond_tolerance(wanted: int, running: int) -> int:
+    """Round a scale-up to the smallest one that a HorizontalPodAutoscaler does not skip.
+
+    Its maxReplicas clamps the result. A scale-down is never rounded, because that would remove
+    nodes that are in use.
+    """
+    smallest = running + running * _HPA_TOLERANCE_PERCENT // 100 + 1
+    return max(wanted, smallest) if wanted > running else wanted

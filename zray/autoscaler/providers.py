@@ -22,8 +22,10 @@ from typing import Any, Protocol
 import psutil
 
 from zray import errors
+from zray.autoscaler import sbatch_options
 from zray.autoscaler.config import TypeConfig
 from zray.autoscaler.ledger import LaunchRecord
+from zray.host import slurm_allocation
 from zray.host.node_directory import default_directory
 from zray.launch.config import SETTINGS
 from zray.launch.nodes import package_environment
@@ -31,8 +33,12 @@ from zray.launch.nodes import package_environment
 _COMMAND_TIMEOUT_S = 120.0
 _EXIT_TIMEOUT_S, _POLL_S = 10.0, 0.05
 _OUTPUT_BYTES = 1000
-_SHUTDOWN_S = 5
-"""The time that a node needs after its drain."""
+_HIDDEN_FROM_SLURM = (
+    *("SQUEUE_", "SCANCEL_"),  # These filters could hide a job.
+    *("SBATCH_WAIT=", "SBATCH_ARRAY_INX="),  # See sbatch_options.REFUSED.
+    *slurm_allocation.VARIABLES,  # The autoscaler itself may run in a job.
+)
+"""The prefixes of the environment entries that Slurm's commands do not get."""
 _START = (sys.executable, "-P", "-m", "zray.cli", "start")
 
 
@@ -52,7 +58,7 @@ class Provider(Protocol):
         """Have `zray-node start` run with these keys and options, now or later."""
         ...
 
-    def alive(self, names: Collection[str]) -> dict[str, str]:
+    def alive(self, launches: Collection[LaunchRecord]) -> dict[str, str]:
         """Return the launches that may still join, each with the reason why it is queued, or ""."""
         ...
 
@@ -71,8 +77,8 @@ class LocalProvider:
         child = _spawn([*command, "--dir", self._directory(launch.name)], _output_path(launch))
         threading.Thread(target=child.wait, daemon=True).start()
 
-    def alive(self, names: Collection[str]) -> dict[str, str]:
-        return {name: "" for name, _process in self._processes(names)}
+    def alive(self, launches: Collection[LaunchRecord]) -> dict[str, str]:
+        return {name: "" for name, _process in self._processes({e.name for e in launches})}
 
     def stop(self, launch: LaunchRecord) -> None:
         kill_at = time.monotonic() + _EXIT_TIMEOUT_S
@@ -110,24 +116,17 @@ class SlurmProvider:
     def start(
         self, launch: LaunchRecord, config: TypeConfig, keys: str, options: list[str]
     ) -> None:
-        settings = config.settings
-        defaults = [
-            f"--cpus-per-task={max(1, math.ceil(settings['num_cpus']))}",
-            # B: only the node gets the signal, and its workers finish their tasks.
-            f"--signal=B:TERM@{math.ceil(settings['drain_s']) + _SHUTDOWN_S}",
-        ]
-        if settings["num_gpus"] and not any(w.startswith(("--gpus", "-G")) for w in config.args):
-            defaults.append(f"--gres=gpu:{math.ceil(settings['num_gpus'])}")
-        # The last occurrence of an option wins, so the user overrides only the defaults.
-        fixed = ["--nodes=1", "--ntasks=1", "--no-requeue", f"--job-name={launch.name}"]
+        requests = sbatch_options.for_node(config.settings, config.args, os.environ)
+        # The last occurrence of an option wins, so the user cannot override these.
+        fixed = ["--no-requeue", f"--job-name={launch.name}"]
         fixed.append(f"--output={_output_path(launch).replace('%', '%%')}")
         script = f"#!/bin/sh\nexec {shlex.join([*_START, *options, '--keys', keys])}\n"
-        _run(["sbatch", *defaults, *config.args, *fixed], script)
+        _run(["sbatch", *requests, *fixed], script)
 
-    def alive(self, names: Collection[str]) -> dict[str, str]:
-        command = ["squeue", "--noheader", "--all", f"--user={os.getuid()}", "--format=%j|%i|%T|%r"]
-        jobs = {}
-        for line in _run(command).splitlines():
+    def alive(self, launches: Collection[LaunchRecord]) -> dict[str, str]:
+        names, jobs = {each.name for each in launches}, {}
+        queues = (_squeue(each, "--format=%j|%i|%T|%r") for each in {*map(_clusters_of, launches)})
+        for line in "\n".join(queues).splitlines():
             name, _bar, rest = line.partition("|")
             if name in names:
                 job, state, reason = rest.split("|", 2)
@@ -136,7 +135,28 @@ class SlurmProvider:
         return jobs
 
     def stop(self, launch: LaunchRecord) -> None:
-        _run(["scancel", f"--user={os.getuid()}", f"--name={launch.name}"])
+        name, clusters = f"--name={launch.name}", _clusters_of(launch)
+        # sbatch chooses among several clusters, but scancel addresses only one.
+        if clusters == "all":
+            rows = map(str.split, _squeue(clusters, name, "--Format=Cluster:100").splitlines())
+            targets = [row[-1] for row in rows if row]
+        else:
+            targets = clusters.split(",")
+        with contextlib.ExitStack() as calls:  # An outage of one cluster must not skip the others.
+            for each in dict.fromkeys(targets):
+                calls.callback(_run, ["scancel", *_selection(each), name])
+
+
+def _clusters_of(launch: LaunchRecord) -> str:
+    return launch.stop_command[-1].removeprefix("--clusters=") if launch.stop_command else ""
+
+
+def _selection(clusters: str) -> list[str]:
+    return [f"--user={os.getuid()}", *([f"--clusters={clusters}"] if clusters else [])]
+
+
+def _squeue(clusters: str, *options: str) -> str:
+    return _run(["squeue", "--noheader", "--all", *_selection(clusters), *options])
 
 
 class CommandProvider:
@@ -150,8 +170,8 @@ class CommandProvider:
         command = [*config.start, launch.name, keys, *options, *config.args]
         self._call(command, _output_path(launch), config.kind.start_timeout_s)
 
-    def alive(self, names: Collection[str]) -> dict[str, str]:
-        return dict.fromkeys(names, "")
+    def alive(self, launches: Collection[LaunchRecord]) -> dict[str, str]:
+        return {each.name: "" for each in launches}
 
     def stop(self, launch: LaunchRecord) -> None:
         os.makedirs(launch.directory, mode=0o700, exist_ok=True)
@@ -219,8 +239,6 @@ def _spawn(command: Sequence[str], output: str) -> subprocess.Popen[bytes]:
 
 def _run(command: list[str], text: str = "") -> str:
     """Run one of Slurm's commands, and return its output."""
-    # These variables are filters, which could hide a job.
-    filters = ("SQUEUE_", "SCANCEL_")
     try:
         done = subprocess.run(
             command,
@@ -230,7 +248,7 @@ def _run(command: list[str], text: str = "") -> str:
             env={
                 name: value
                 for name, value in _environment().items()
-                if not name.startswith(filters)
+                if not f"{name}={value}".startswith(_HIDDEN_FROM_SLURM)
             },
             timeout=_COMMAND_TIMEOUT_S,
             start_new_session=True,

@@ -21,6 +21,7 @@ spec:
           selector:
             matchLabels: {NodeType: default}
         target: {type: AverageValue, averageValue: "1"}  # One pod for each wanted node.
+  # The controller skips changes of up to 10 %. The gauge steps over that tolerance to scale up.
   behavior:
     scaleDown: {stabilizationWindowSeconds: 0}  # --idle is that window already.
 ---

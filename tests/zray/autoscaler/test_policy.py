@@ -227,3 +227,11 @@ def test_an_external_type_only_reports_its_size_which_covers_the_last_pinned_pod
     world.change("pod-2", pinned_by="actors")
     assert not world.run(2 * IDLE_S)
     assert world.policy.status()[0].wanted == 3
+
+
+def test_no_more_nodes_start_for_work_that_exceeds_their_real_allocation():
+    world, demands = World(), [actors(1, CPU=4)]
+    (start,) = world.run(demands=demands)
+    world.join(*start)
+    world.change(start.launch, total={"CPU": 2}, available={"CPU": 2})
+    assert not world.run(5, demands=demands)
