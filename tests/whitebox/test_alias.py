@@ -87,7 +87,15 @@ def test_pip_accepts_the_installed_alias_and_the_real_ray_is_left_alone(tmp_path
     assert run("-m", "zray.cli", "alias", "install", "--ray-version", "2.58.0").returncode == 0
     assert run("-m", "pip", "install", "--no-index", "ray[default]==2.58.0").returncode == 0
     assert run("-c", "import ray; ray.get; print(ray.__version__)").stdout == "2.58.0\n"
+    command = tmp_path / "env/bin/ray"
+    assert python(tmp_path, "--version", executable=command).stdout == "ray, version 2.58.0\n"
+    assert "../../../bin/ray," in (site / "ray-2.58.0.dist-info/RECORD").read_text()
     assert run("-m", "zray.cli", "alias", "remove").returncode == 0
+    assert not command.exists()
+    command.write_text("real")
+    assert "may belong to the real Ray" in run("-m", "zray.cli", "alias", "install").stderr
+    assert run("-m", "zray.cli", "alias", "remove").returncode == 0
+    assert command.read_text() == "real"
     assert not list(site.glob("ray*"))
     (site / "ray").mkdir()
     (site / "ray/__init__.py").write_text("IS_REAL = True")

@@ -63,6 +63,21 @@ context = ray.get_runtime_context()
 assert row["State"] == "ALIVE" and row["Address"]["NodeID"] == context.get_node_id()
 assert ray.state.actors(actor_id) == row and not ray.state.actors(actor_state_name="DEAD")
 assert ray.state.total_resources_per_node()[context.get_node_id()]["CPU"] == 1
+
+group = ray.util.placement_group([{"CPU": 1}])
+ray.get(group.ready())
+row = ray._private.state.state.placement_group_table(group.id)
+assert row["bundles_to_node_id"] == {0: context.get_node_id()}
+from ray.util.collective.collective import broadcast
+assert broadcast is ray.util.collective.collective.broadcast is zray.util.collective.broadcast
+large = ray.put(bytes(2**23))
+ray.get(ray.remote(num_cpus=0)(lambda value: None).remote(large))
+assert large.hex() in ray.scripts.scripts.memory_summary(num_entries=1)
+assert "for 1 objects" in ray.scripts.scripts.memory_summary(stats_only=True, num_entries=5)
+importlib.reload(ray._private.runtime_env.packaging)
+address = ray._private.worker.global_worker.gcs_client.address
+assert zray.state.ask("nodes", address=address)[0]["NodeID"] == context.get_node_id()
+assert isinstance(ray.exceptions.RpcError("lost"), ray.exceptions.RayError)
 """
 
 

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 
 import zray
-from zray.alias import activation, shims
+from zray.alias import activation, shims, variables
 from zray.alias.import_hooks import importlib_callers
 
 _LIBRARIES = ("air", "data", "llm", "rllib", "serve", "train", "tune", "workflow")
@@ -36,6 +36,7 @@ def initialize_alias(name: str) -> None:
     )
     if name == "ray":
         activation.install_as_ray()
+        variables.export_job_config()
         # The path finder would load the files of zray.util again as ray.util.*, so it comes later.
         if _FINDER not in sys.meta_path:
             sys.meta_path.insert(0, _FINDER)
@@ -110,7 +111,9 @@ def _why_missing(name: str) -> str:
 
 
 def _add_shims(module: ModuleType) -> None:
-    vars(module).update(shims.MODULES.get(module.__name__, {}))
+    values = shims.MODULES.get(module.__name__, {})
+    names = [*values, *shims.REEXPORTS.get(module.__name__, {})]
+    vars(module).update(values, __all__=[name for name in names if not name.startswith("_")])
     vars(module)["__getattr__"] = partial(_load_attribute, module)
 
 

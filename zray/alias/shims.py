@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import logging
 import os
+import pickle
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import zray
 from zray import errors
+from zray.alias.variables import JOB_CONFIG_VARIABLE
 
 _Key = str | bytes
 
@@ -34,6 +36,11 @@ class _ClientObjectRef:
 
 class _GlobalWorker:
     """Forwards to the worker of the runtime context, which is imported on first use."""
+
+    @property
+    def gcs_client(self) -> SimpleNamespace:
+        """OpenRLHF passes its address to the init() of a subprocess."""
+        return SimpleNamespace(address=zray.get_runtime_context().gcs_address)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(zray.get_runtime_context().worker, name)
@@ -75,6 +82,44 @@ def _per_node(column: str) -> dict[str, dict[str, float]]:
     return {node["NodeID"]: node[column] for node in zray.nodes() if node["Alive"]}
 
 
+def _placement_group_table(placement_group_id: Any = None) -> dict[str, Any]:
+    """Return all placement groups by id, or the row of one group ({} if it is unknown)."""
+    from zray.util.placement_group import placement_group_table
+
+    table = placement_group_table()
+    return table if placement_group_id is None else table.get(placement_group_id.hex(), {})
+
+
+class _GlobalState:
+    """The tables of Ray's GlobalState that libraries read."""
+
+    actor_table = staticmethod(_actors)
+    placement_group_table = staticmethod(_placement_group_table)
+    available_resources_per_node = staticmethod(lambda: _per_node("Available"))
+    total_resources_per_node = staticmethod(lambda: _per_node("Resources"))
+
+
+def _memory_summary(*, stats_only: bool = False, num_entries: int | None = None) -> str:
+    """Describe the object store of each node and, unless `stats_only`, the largest objects."""
+    from zray.protocol.limits import QUERY_ROWS_MAX
+    from zray.state import ask
+
+    lines = [
+        f"The object store of node {node} uses {status['store']['used_bytes']} of"
+        f" {status['store']['capacity_bytes']} bytes for"
+        f" {status['object_counts']['stored_objects']} objects, and has spilled"
+        f" {status['object_counts']['spilled_bytes']} bytes."
+        for node, status in ask("cluster_status")["status_of"].items()
+    ]
+    if not stats_only:
+        limit = QUERY_ROWS_MAX if num_entries is None else min(num_entries, QUERY_ROWS_MAX)
+        lines += [
+            f"{row['object_id']}  {row['size_bytes']} bytes  {row['state']}  {row['node_id']}"
+            for row in ask("state", of="objects", limit=limit, largest=True)["rows"]
+        ]
+    return "\n".join(lines)
+
+
 # -- the key-value store -------------------------------------------------------------------------
 
 
@@ -106,19 +151,24 @@ _WORKER = {
 }
 _STATE = {
     "actors": _actors,
-    "available_resources_per_node": lambda: _per_node("Available"),
-    "total_resources_per_node": lambda: _per_node("Resources"),
+    "state": _GlobalState(),
+    "available_resources_per_node": _GlobalState.available_resources_per_node,
+    "total_resources_per_node": _GlobalState.total_resources_per_node,
 }
 _CONSTANTS = {"REDIS_DEFAULT_PASSWORD": ""}  # Libraries pass it to init(), which ignores it.
 
 MODULES: dict[str, dict[str, Any]] = {
     "ray": {"__commit__": "", "logger": logging.getLogger("ray")},
-    "ray._private.internal_api": {},
+    "ray._private.internal_api": {"memory_summary": _memory_summary},
     "ray._private.ray_constants": _CONSTANTS,
+    "ray._private.runtime_env.constants": {"RAY_JOB_CONFIG_JSON_ENV_VAR": JOB_CONFIG_VARIABLE},
+    # NeMo-RL reloads this module to clear the cache of uploads, which zray keeps per session.
+    "ray._private.runtime_env.packaging": {},
     "ray._private.services": {},
     "ray._private.state": _STATE,
     "ray._private.worker": _WORKER,
     "ray._raylet": {},
+    "ray.cloudpickle": {"pickle": pickle},
     "ray.data": {"from_pandas_refs": _from_pandas_refs},
     "ray.experimental.internal_kv": {
         "_internal_kv_initialized": lambda: zray.is_initialized(),
@@ -128,7 +178,9 @@ MODULES: dict[str, dict[str, Any]] = {
         "_internal_kv_put": _kv_put,
         "_internal_kv_del": _kv_delete,
     },
+    "ray.job_submission": {},
     "ray.ray_constants": _CONSTANTS,
+    "ray.scripts.scripts": {"memory_summary": _memory_summary},
     "ray.state": _STATE,
     # xgboost_ray asks whether it runs in a session of Train or Tune, which it never does.
     "ray.train._internal.session": {"get_session": lambda: None},
@@ -160,6 +212,10 @@ REEXPORTS: dict[str, dict[str, str]] = {
         ),
         "zray",
     ),
+    "ray.job_submission": dict.fromkeys(
+        ("JobDetails", "JobInfo", "JobStatus", "JobSubmissionClient", "JobType"),
+        "zray.alias.job_submission",
+    ),
     "ray.worker": _WORKER_API,
 }
-"""Public names that libraries import from Ray's private modules, and zray's module of each."""
+"""The names in those modules that are imported on first use, and zray's module of each."""

@@ -10,7 +10,9 @@ from typing import Any
 
 from zray import errors
 from zray.alias.activation import is_active
+from zray.protocol.runtime_env import JOB_ENV_VARIABLE
 
+JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 _SETTING_OF = {
     "RAY_ADDRESS": "address",
     "RAY_NAMESPACE": "namespace",
@@ -43,6 +45,12 @@ def sources(environ: Mapping[str, str]) -> list[tuple[str, Mapping[str, Any]]]:
                 (variable, _split_resources(value) if setting == "resources" else {setting: value})
             )
     return found
+
+
+def export_job_config() -> None:
+    """Copy the job's runtime_env to the variable in which Ray's libraries look for it."""
+    if (text := os.environ.get(JOB_ENV_VARIABLE)) is not None:
+        os.environ[JOB_CONFIG_VARIABLE] = json.dumps({"runtime_env": json.loads(text)})
 
 
 def translate_address(address: str, environ: Mapping[str, str]) -> str:

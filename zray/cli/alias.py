@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import os
 import re
+import shlex
 import shutil
 import sys
 import sysconfig
@@ -23,10 +24,11 @@ from zray.cli.doctor_checks import OK, Finding
 app = typer.Typer(
     name="alias",
     no_args_is_help=True,
-    help="Install or remove a package `ray` that is an alias of zray.",
+    help="Install or remove a package and a command `ray` that are aliases of zray.",
 )
 
 _INSTALLER = "zray-node\n"
+_COMMAND_HEADER = "#!/bin/sh\n# This command is an alias of zray, and not Ray.\n"
 
 
 @app.command(
@@ -41,7 +43,7 @@ def install(
         str, typer.Option(metavar="VERSION", help="The version of Ray that the alias reports.")
     ] = RAY_VERSION,
 ) -> None:
-    """Make `import ray` load zray in this Python environment.
+    """Make `import ray` load zray in this Python environment, and provide the `ray` command.
 
     pip then treats Ray as installed, so libraries that require Ray do not download it. The command
     refuses to replace the real Ray.
@@ -53,17 +55,23 @@ def install(
             option="ray_version",
         )
     _refuse_real_ray("run `pip uninstall ray` first, or use `zray-node run --as-ray` instead")
-    site = _site_packages()
+    site, command = _site_packages(), _command_path()
     with _explain_os_errors(site):
+        if os.path.lexists(command) and not _has_our_command(site):
+            raise errors.UserError(
+                f"{command} exists, and may belong to the real Ray: remove it first, or use"
+                " `zray-node run --as-ray` instead"
+            )
         _delete(site)
         try:
             for name, text in _files(ray_version).items():
                 (site / name).parent.mkdir(exist_ok=True)
-                (site / name).write_text(text)
+                (site / name).write_bytes(os.fsencode(text))
+            command.chmod(0o755)
         except BaseException:
             _delete(site)
             raise
-    print(f"installed ray {ray_version}, an alias of zray, in {site}")
+    print(f"installed ray {ray_version}, an alias of zray, in {site}, and {command}")
 
 
 @app.command(
@@ -104,6 +112,18 @@ def _site_packages() -> Path:
     return Path(sysconfig.get_path("purelib"))
 
 
+def _command_path() -> Path:
+    return Path(sysconfig.get_path("scripts"), "ray")
+
+
+def _has_our_command(site: Path) -> bool:
+    """Return whether `ray` is the alias's, or the empty file of an interrupted installation."""
+    if not (command := _command_path()).is_file():
+        return False
+    content = command.read_bytes()
+    return content.startswith(_COMMAND_HEADER.encode()) if content else bool(_metadata(site))
+
+
 def _refuse_real_ray(advice: str) -> None:
     from importlib import metadata
 
@@ -135,13 +155,20 @@ def _files(version: str) -> dict[str, str]:
     files = {f"{info}/INSTALLER": _INSTALLER}
     for name, template in templates.items():
         files[name] = template.read_text().replace(RAY_VERSION, version)
+    scripts = _command_path().parent.resolve()
+    files[os.path.relpath(scripts / "ray", _site_packages().resolve())] = (
+        f'{_COMMAND_HEADER}exec {shlex.quote(sys.executable)} -P -m zray.alias "$@"\n'
+    )
     # With a RECORD, pip can uninstall the alias or replace it with the real Ray.
-    rows = [f"{name},sha256={_digest(text)},{len(text)}\n" for name, text in files.items()]
+    rows = [
+        f"{name},sha256={_digest(text)},{len(os.fsencode(text))}\n" for name, text in files.items()
+    ]
     return files | {f"{info}/RECORD": "".join(rows) + f"{info}/RECORD,,\n"}
 
 
 def _digest(text: str) -> str:
-    return base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()).decode().rstrip("=")
+    digest = hashlib.sha256(os.fsencode(text)).digest()
+    return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
 
 def _metadata(site: Path) -> list[Path]:
@@ -158,6 +185,8 @@ def _delete(site: Path) -> bool:
     """Delete the files of the alias, and return whether there were any."""
     package, infos = site / "ray", _metadata(site)
     files = [*package.glob("__init__.py"), *package.glob("__pycache__/__init__.*.pyc")]
+    if _has_our_command(site):
+        files.append(_command_path())
     for file in files:
         file.unlink()
     for directory in (package / "__pycache__", package):
@@ -174,6 +203,7 @@ def _explain_os_errors(site: Path) -> Generator[None]:
         yield
     except OSError as error:
         raise errors.UserError(
-            f"{site} cannot be changed ({error.strerror}): use a virtual environment that you can"
-            " write to, or `zray-node run --as-ray`, which installs nothing"
+            f"{error.filename or site} cannot be changed ({error.strerror}): use a virtual"
+            " environment that you can write to, or `zray-node run --as-ray`,"
+            " which installs nothing"
         ) from None
