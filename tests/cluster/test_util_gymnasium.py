@@ -4,6 +4,8 @@ import functools
 import multiprocessing
 import os
 import signal
+import subprocess
+import sys
 from typing import Any
 
 import gymnasium
@@ -247,3 +249,66 @@ def test_a_dead_worker_is_named_and_close_ends_all_actors(actors, who):
     assert f"{who} ran in that actor." in caught.value.__notes__
     environments.close()
     assert not [each for each in list_actors() if each["state"] == "ALIVE"]
+
+
+REGISTERING_SCRIPT = """
+import threading
+import gymnasium, pytest, zray
+from gymnasium.envs.classic_control import CartPoleEnv
+from zray.util.gymnasium import VectorEnv
+
+class Heavy(CartPoleEnv):
+    def __init__(self, gravity):
+        super().__init__()
+        self.gravity = gravity
+
+class Unloadable:
+    def __reduce__(self):
+        return __import__, ("only_on_the_driver",)
+
+gymnasium.register("ByClass-v0", Heavy, kwargs={"gravity": 20})
+gymnasium.register("own/ByName-v0", "__main__:Heavy", kwargs={"gravity": 30})
+gymnasium.register("CartPole-v1", lambda: Heavy(40))
+gymnasium.register("Acrobot-v1", Heavy, kwargs={"gravity": threading.Lock()})
+gymnasium.register("Unloadable-v0", Heavy, kwargs={"gravity": Unloadable()})
+
+def make(*ids):
+    return VectorEnv([lambda each=each: gymnasium.make(each) for each in ids], 1)
+
+zray.init("local")
+assert make("ByClass", "own/ByName-v0", "CartPole-v1").get_attr("gravity") == (20, 30, 40)
+for env_id, reason in [("Acrobot-v1", "lock"), ("Unloadable-v0", "only_on_the_driver")]:
+    with pytest.raises(zray.errors.SerializationError, match=f"(?s){env_id} cannot be.*{reason}"):
+        make(env_id)
+"""
+
+
+def test_actors_find_the_environments_that_the_script_registers():
+    subprocess.run([sys.executable, "-c", REGISTERING_SCRIPT], check=True, timeout=100)
+
+
+def test_the_positional_arguments_of_async_vector_env_are_accepted():
+    ours = VectorEnv(odd(2), False, True, "spawn", True, None, "same", "SameStep")
+    assert (ours.shared_memory, ours.context, ours.autoreset_mode.value) == (
+        False,
+        "spawn",
+        "SameStep",
+    )
+    ours.close()
+    with pytest.raises(ValueError, match="spoon"):
+        VectorEnv(odd(2), context="spoon")
+
+
+def test_functions_that_return_one_environment_each_get_a_copy():
+    def seeded(env, seed):
+        env.reset(seed=seed)
+        return env
+
+    shared = gymnasium.make("CartPole-v1")
+    ours = VectorEnv([functools.partial(seeded, shared, seed) for seed in range(3)], 1)
+    theirs = SyncVectorEnv(
+        [functools.partial(seeded, gymnasium.make("CartPole-v1"), seed) for seed in range(3)]
+    )
+    assert_same(ours.reset(), theirs.reset())
+    assert_same(ours.step(np.array([0, 1, 1])), theirs.step(np.array([0, 1, 1])))
+    ours.close()

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import subprocess
 import sys
 import threading
@@ -171,3 +172,21 @@ from zray.util.gymnasium import SB3VecEnv
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert done.stdout == "VectorEnv\n"
     assert "pip install stable-baselines3" in done.stderr
+
+
+def test_the_arguments_of_subproc_vec_env_are_accepted(adapter, monkeypatch):
+    from stable_baselines3.common.env_util import make_vec_env
+
+    spec = dataclasses.replace(gymnasium.spec("Pendulum-v1"), id="Moon-v0", kwargs={"g": 1.6})
+    monkeypatch.setitem(gymnasium.registry, spec.id, spec)
+    options = {"vec_env_cls": adapter, "vec_env_kwargs": {"start_method": "fork"}}
+    with contextlib.closing(make_vec_env(spec.id, 2, **options)) as ours:
+        assert ours.get_attr("g") == [1.6, 1.6]
+    shared = gymnasium.make(spec.id)
+    env_fns = [lambda: shared] * 7 + [lambda: gymnasium.wrappers.ClipAction(shared)]
+    with contextlib.closing(adapter(env_fns, "spawn")) as ours:
+        ours.reset()
+        ours.step_async(np.zeros((8, 1), np.float32))
+        assert ours.waiting
+        ours.step_wait()
+        assert ours.get_attr("_elapsed_steps") == [1] * 8

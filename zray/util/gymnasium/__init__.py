@@ -2,6 +2,7 @@
 
 vector_env.py  VectorEnv, with the API of Gymnasium
 sb3.py         SB3VecEnv, with the API of Stable-Baselines3, which is imported on first use
+factories.py   creates the environments in an actor, with the driver's registry
 """
 
 from __future__ import annotations

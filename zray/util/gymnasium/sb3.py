@@ -15,9 +15,10 @@ from gymnasium.error import ClosedEnvironmentError, NoAsyncCallError
 
 from zray import api
 from zray.decorators import remote
+from zray.util.gymnasium import factories
+from zray.util.gymnasium.factories import EnvFactory, Registry
 from zray.util.gymnasium.vector_env import (
     _CLOSE_S,
-    EnvFactory,
     _check_same,
     _concatenate,
     _partition,
@@ -40,12 +41,15 @@ class _SB3Stepper:
 
     _part: Any
 
-    def make(self, env_fns: Sequence[EnvFactory]) -> tuple[list[Any], dict[str, Any]]:
+    def make(
+        self, env_fns: Sequence[EnvFactory], registry: Registry
+    ) -> tuple[list[Any], dict[str, Any]]:
         """Create the environments, and return the spaces of each and their metadata.
 
         This is not done in __init__, where an error would become an ActorDiedError.
         """
-        self._part = part = _sb3.DummyVecEnv(env_fns)
+        factories.import_registry(registry)
+        self._part = part = _sb3.DummyVecEnv(factories.independent(env_fns))
         return [(env.observation_space, env.action_space) for env in part.envs], part.metadata
 
     def reset(self, seeds: list[int | None], options: list[dict[str, Any]]) -> tuple[Any, Any]:
@@ -70,7 +74,8 @@ class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined, unused-ignore]
     Args:
         env_fns: one function per environment that creates it. They are called only in the actors.
         num_actors: the number of actors, which share the environments evenly. The default is one
-            per CPU of the cluster.
+            per CPU of the cluster. A string in this position is the start method.
+        start_method: any start method of multiprocessing. Actors are new processes with each.
         actor_options: options for the actors, such as num_cpus=1 or scheduling_strategy="SPREAD".
 
     Raises:
@@ -78,8 +83,16 @@ class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined, unused-ignore]
     """
 
     def __init__(
-        self, env_fns: Sequence[EnvFactory], num_actors: int | None = None, **actor_options: Any
+        self,
+        env_fns: Sequence[EnvFactory],
+        num_actors: int | str | None = None,
+        *,
+        start_method: str | None = None,
+        **actor_options: Any,
     ) -> None:
+        if isinstance(num_actors, str):
+            num_actors, start_method = None, num_actors
+        factories.check_start_method(start_method)
         env_fns = list(env_fns)
         self._parts = _partition(len(env_fns), num_actors)
         self._step_refs: list[Any] = []
@@ -87,15 +100,23 @@ class SB3VecEnv(_sb3.VecEnv):  # type: ignore[misc, name-defined, unused-ignore]
         actor_class = remote(_SB3Stepper).options(**actor_options)
         self._actors: list[Any] = [actor_class.remote() for _ in self._parts]
         try:
-            made = api.get([actor.make.remote(env_fns[part]) for actor, part in self._slices()])
+            registry = factories.export_registry()
+            made = api.get(
+                [actor.make.remote(env_fns[part], registry) for actor, part in self._slices()]
+            )
             spaces = [env_spaces for of_part, _metadata in made for env_spaces in of_part]
             for index, env_spaces in enumerate(spaces):
-                _check_same((env_spaces, index), (spaces[0], 0), "different")
+                _check_same((env_spaces, index), (spaces[0], 0), "shapes")
             super().__init__(len(env_fns), *spaces[0])
             self.metadata = made[0][1]
         except BaseException:
             self._kill()
             raise
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a step has started whose result step_wait() has not returned."""
+        return bool(self._step_refs)
 
     def _slices(self) -> list[tuple[Any, slice]]:
         """Return each actor with the indices of its environments."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import partial, wraps
 from itertools import pairwise
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, SupportsIndex, cast
+from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
 try:
     import gymnasium
@@ -32,6 +32,8 @@ from zray.client import global_state
 from zray.decorators import remote
 from zray.options.timeout import seconds
 from zray.state import cluster_resources
+from zray.util.gymnasium import factories
+from zray.util.gymnasium.factories import EnvFactory, Registry
 
 if TYPE_CHECKING:
     from gymnasium.vector import AutoresetMode
@@ -42,12 +44,13 @@ else:
 
 _MODES: Any = getattr(gymnasium.vector, "AutoresetMode", None)
 """None in gymnasium 1.0, which resets at the next step and has no reset_mask."""
-_UNSUPPORTED = {
-    "context": "zray starts its workers in its own way",
-    "worker": "the environments run in actors: put that code into a gymnasium.Wrapper",
-}
+_ASYNC_PARAMETERS = (
+    *("shared_memory", "copy", "context", "daemon", "worker", "observation_mode"),
+    *("autoreset_mode", "max_concurrency"),
+)
+"""The parameters of AsyncVectorEnv after env_fns, in order."""
 
-EnvFactory = Callable[[], Any]
+_Init = TypeVar("_Init", bound=Callable[..., None])
 Info = tuple[int, dict[str, Any]]
 """The index of an environment and its info dict."""
 
@@ -144,13 +147,14 @@ class _Stepper:
         )
         return env
 
-    def make(self) -> tuple[Any, ...]:
+    def make(self, registry: Registry) -> tuple[Any, ...]:
         """Create the environments, and return their spaces, metadata and render mode.
 
         This is not done in __init__, where an error would become an ActorDiedError.
         """
-        factories = [partial(self._make, *entry) for entry in enumerate(self._env_fns, self._first)]
-        self._part = part = _EnvSlice(factories, copy=False, **self._modes)
+        factories.import_registry(registry)
+        env_fns = [partial(self._make, *entry) for entry in enumerate(self._env_fns, self._first)]
+        self._part = part = _EnvSlice(factories.independent(env_fns), copy=False, **self._modes)
         part.envs = self._envs = _TrackedEnvs(part.envs)
         self._row = _row_dtype(part.single_observation_space)
         observation_spaces = [env.observation_space for env in part.envs]
@@ -197,10 +201,13 @@ class _Stepper:
 
 
 def _check_same(checked: tuple[Any, int], reference: tuple[Any, int], mode: Any) -> None:
-    """Raise ValueError if two environments cannot be batched. Each is (spaces, index)."""
+    """Raise ValueError if two environments cannot be batched. Each is (spaces, index).
+
+    `mode` is an observation_mode, or "shapes" if the bounds of the actions may differ too.
+    """
     (env_spaces, number), (first, other) = checked, reference
     for kind, space, other_space in zip(("observation", "action"), env_spaces, first, strict=True):
-        may_differ = kind == "observation" and mode != "same"
+        may_differ = mode == "shapes" or (kind == "observation" and mode != "same")
         if not (
             is_space_dtype_shape_equiv(space, other_space) if may_differ else space == other_space
         ):
@@ -262,6 +269,20 @@ def _concatenate(space: Any, parts: Sequence[Any]) -> Any:
     return tuple(value for part in parts for value in part)
 
 
+def _with_async_order(init: _Init) -> _Init:
+    """Accept the positional arguments of AsyncVectorEnv too. They begin with a bool."""
+
+    @wraps(init)
+    def initialize(self: Any, env_fns: Any, *args: Any, **kwargs: Any) -> None:
+        if args and isinstance(args[0], bool):
+            named = dict(zip(_ASYNC_PARAMETERS[: len(args)], args, strict=True))
+            init(self, env_fns, **named, **kwargs)
+        else:
+            init(self, env_fns, *args, **kwargs)
+
+    return cast(_Init, initialize)
+
+
 class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
     """A vector environment that runs in actors, with the API of Gymnasium's AsyncVectorEnv.
 
@@ -278,6 +299,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         max_concurrency: an upper limit for num_actors.
         shared_memory: ignored. Large observations always use the object store.
         copy: ignored. Observations are always new arrays.
+        context: any start method of multiprocessing. Actors are new processes with each.
         daemon: ignored. Actors exit with the program and may start processes.
         actor_options: options for the actors, such as num_cpus=1 or scheduling_strategy="SPREAD".
 
@@ -285,6 +307,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         ValueError: the environments have different spaces. Errors of ``env_fns`` propagate too.
     """
 
+    @_with_async_order
     def __init__(
         self,
         env_fns: Sequence[EnvFactory],
@@ -295,6 +318,7 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         max_concurrency: int | None = None,
         shared_memory: bool = True,
         copy: bool = True,
+        context: str | None = None,
         daemon: bool = True,
         **actor_options: Any,
     ) -> None:
@@ -302,9 +326,13 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
         self.shared_memory, self.copy, self.daemon = shared_memory, copy, daemon
         self.observation_mode, self.max_concurrency = observation_mode, max_concurrency
         self.num_envs = len(env_fns)
-        for name, hint in _UNSUPPORTED.items():
-            if actor_options.pop(name, None) is not None:
-                raise errors.OptionError(f"{name}: {hint}", option=name)
+        factories.check_start_method(context)
+        self.context, self.worker = context, actor_options.pop("worker", None)
+        if self.worker is not None:
+            raise errors.OptionError(
+                "worker: actors have no pipe to serve: put that code into a gymnasium.Wrapper",
+                option="worker",
+            )
         modes: dict[str, Any] = {"observation_mode": observation_mode}
         if _MODES is not None:
             self.autoreset_mode = modes["autoreset_mode"] = _MODES(autoreset_mode)
@@ -321,7 +349,8 @@ class VectorEnv(gymnasium.vector.VectorEnv[Any, Any, Any]):
             actor_class.remote(env_fns[part], part.start, modes) for part in self._parts
         ]
         try:
-            self._init_spaces(api.get([actor.make.remote() for actor in self._actors]))
+            registry = factories.export_registry()
+            self._init_spaces(api.get([actor.make.remote(registry) for actor in self._actors]))
         except BaseException:
             self._kill()
             raise
