@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.timeout(300),
     pytest.mark.skipif(find_spec("torch") is None, reason="the examples need torch"),
 ]
+needs_transformers = pytest.mark.skipif(find_spec("transformers") is None, reason="GRPO needs it")
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 SHORT_RUNS = {
     "evolution_strategies": "--generations 2 --pairs 20 --target 0",
@@ -33,9 +34,9 @@ def address(request):
         yield cluster.address
 
 
-def start(name, address, directory):
+def start(name, address, directory, *arguments):
     return subprocess.Popen(
-        [sys.executable, EXAMPLES / f"{name}.py", *SHORT_RUNS[name].split()],
+        [sys.executable, EXAMPLES / f"{name}.py", *(arguments or SHORT_RUNS[name].split())],
         cwd=directory,
         env={**os.environ, "ZRAY_ADDRESS": address},
         stdout=subprocess.PIPE,
@@ -43,9 +44,9 @@ def start(name, address, directory):
     )
 
 
-def run(name, address, directory):
+def run(name, address, directory, *arguments):
     """Run an example, and return the text of its lines "ready:" and "result:"."""
-    with start(name, address, directory) as process:
+    with start(name, address, directory, *arguments) as process:
         try:
             output, _ = process.communicate(timeout=240)
         finally:
@@ -56,8 +57,8 @@ def run(name, address, directory):
 
 
 def test_every_example_has_a_short_run():
-    # tests/netns/test_order_service.py runs the order service.
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == {*SHORT_RUNS, "order_service"}
+    # tests/netns/test_order_service.py runs the order service. GRPO has its own tests below.
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == {*SHORT_RUNS, "grpo", "order_service"}
 
 
 @pytest.fixture(scope="module")
@@ -84,3 +85,49 @@ def test_ppo_resumes_after_a_kill_and_ends_with_the_same_weights(results, tmp_pa
     ready, result = run("ppo", "local", directory)
     assert re.fullmatch("the learner is at iteration [123]", ready)
     assert result == expected
+
+
+def write_tiny_model(folder):
+    """Write an untrained GPT-2 with 64 words, three of which earn a reward."""
+    program = """
+import sys, tokenizers, torch, transformers
+words = ["good", "great", "fun", *map(str, range(61))]
+vocabulary = tokenizers.models.WordLevel({word: n for n, word in enumerate(words)}, "0")
+tokenizer = tokenizers.Tokenizer(vocabulary)
+transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(sys.argv[1])
+torch.manual_seed(0)
+sizes = {"vocab_size": 64, "n_embd": 128, "n_layer": 3, "n_head": 2}
+config = transformers.GPT2Config(**sizes, bos_token_id=4, eos_token_id=4)
+transformers.GPT2LMHeadModel(config).save_pretrained(sys.argv[1])
+"""
+    subprocess.run([sys.executable, "-c", program, folder], check=True)
+    return folder
+
+
+@needs_transformers
+def test_grpo_learns_and_resumes_in_a_cluster_after_a_kill(tmp_path):
+    arguments = ("--model", write_tiny_model(tmp_path / "model"), "--target", "0.35")
+    kill_grpo_after_two_steps(tmp_path, *arguments)
+    with Cluster() as cluster:
+        for _ in range(2):
+            cluster.add_node(num_cpus=2, object_store_memory=256 << 20)
+        ready, result = run("grpo", cluster.address, tmp_path, *arguments)
+    assert int(ready.split()[-1]) >= 2
+    assert float(result.split()[1]) < 0.3, "the first reward was near the target already"
+
+
+@needs_transformers
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_grpo_ends_with_the_same_weights_of_a_real_model_after_a_kill(tmp_path):
+    _ready, expected = run("grpo", "local", tmp_path, "--directory", "whole")
+    kill_grpo_after_two_steps(tmp_path, "--directory", "killed")
+    assert run("grpo", "local", tmp_path, "--directory", "killed")[1] == expected
+
+
+def kill_grpo_after_two_steps(directory, *arguments):
+    with start("grpo", "local", directory, *arguments) as process:
+        try:
+            assert any(line.startswith("step 2:") for line in process.stdout)
+        finally:
+            process.kill()
