@@ -1,4 +1,4 @@
-"""Applications: the five PyTorch examples from launch to result, on zray and on Ray."""
+"""Applications: the PyTorch examples from launch to result, on zray and on Ray."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ Both sides run the same source with the same arguments, except for the features 
 lacks. On Ray, each worker imports torch itself. PPO calls its rollout workers round robin, and its
 learner syncs a `torch.save` checkpoint after each update. The policy server is an async actor that
 batches requests, and its client calls it directly, without a gateway. Ape-X runs a fixed number of
-updates, but the length of its evaluation episodes varies between runs."""
+updates, but the length of its evaluation episodes varies between runs. GRPO's optimizer syncs a
+checkpoint as PPO's learner does, and both sides load the model from one downloaded folder."""
+MODEL = "distilbert/distilgpt2"
+PACKAGES = ("torch", "gymnasium", "transformers")
 TIME_LIMIT_S = 900.0
 EXAMPLES = Path(__file__).resolve().parents[2] / "docs" / "examples"
 
@@ -52,6 +55,7 @@ APPLICATIONS = (
     Application("policy server", "policy_server.py", "--deadline 20", "--steps 10 --deadline 20"),
     # The score of Ape-X depends on timing, so it must not fail the benchmark.
     Application("Ape-X", "apex.py", "--target 0", "--updates 50 --explorers 1 --target 0"),
+    Application("GRPO", "grpo.py", "", "--steps 1 --generators 1 --learners 1 --target 0"),
 )
 
 
@@ -78,6 +82,16 @@ def _timing(command: list[str], directory: Path) -> Timing:
     return Timing(seen_s["ready"], seen_s["result"] - seen_s["ready"])
 
 
+def _download_model(folder: Path) -> str:
+    """Save the language model in a folder, because Ray runs without a network."""
+    import transformers
+
+    for kind in (transformers.AutoTokenizer, transformers.AutoModelForCausalLM):
+        kind.from_pretrained(MODEL).save_pretrained(folder)
+    os.sync()  # The first run must not pay for writing the model.
+    return str(folder)
+
+
 def _version(python: str, package: str) -> str | None:
     """Return the version of a package in the environment of `python`, without importing it."""
     program = f"from importlib.metadata import version; print(version({package!r}))"
@@ -87,10 +101,10 @@ def _version(python: str, package: str) -> str | None:
 
 def _reason_to_skip(ray_python: str) -> str | None:
     if not shutil.which(ray_python):
-        return f"Set {RAY_VARIABLE} to a Python that has ray, torch, gymnasium and pyzmq."
+        return f"Set {RAY_VARIABLE} to a Python that has ray, {', '.join(PACKAGES)} and pyzmq."
     for python, where, packages in (
-        (sys.executable, "zray's environment", ("torch", "gymnasium")),
-        (ray_python, f"the environment of {RAY_VARIABLE}", ("ray", "torch", "gymnasium", "pyzmq")),
+        (sys.executable, "zray's environment", PACKAGES),
+        (ray_python, f"the environment of {RAY_VARIABLE}", ("ray", *PACKAGES, "pyzmq")),
     ):
         if missing := [package for package in packages if not _version(python, package)]:
             return f"Install {' and '.join(missing)} in {where}."
@@ -108,6 +122,8 @@ def measure(bench: Bench) -> list[Curve]:
     for number, application in enumerate(APPLICATIONS):
         arguments = application.quick_arguments if bench.quick else application.arguments
         program = [str(EXAMPLES / application.file), *arguments.split()]
+        if application.file == "grpo.py":
+            program += ["--model", _download_model(bench.folder / "model")]
         ours = _timing([sys.executable, *program], bench.folder / f"zray-{number}")
         theirs = _timing([*on_ray, *program], bench.folder / f"ray-{number}")
         curve.add(

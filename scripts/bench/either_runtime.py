@@ -21,9 +21,9 @@ class Echo:
 
 
 def _median_us(step: Callable[[], object]) -> float:
-    """Repeat a step for two seconds and at least six times, and ignore the first half."""
+    """Repeat a step for a second and at least six times, and ignore the first half."""
     step()
-    times, end = list[float](), time.perf_counter() + 2.0
+    times, end = list[float](), time.perf_counter() + 1.0
     while (started := time.perf_counter()) < end or len(times) < 6:
         step()
         times.append(time.perf_counter() - started)
@@ -40,6 +40,8 @@ def _one_node(ray: Any) -> dict[str, float]:
     def pipelined_us(target: Any) -> float:
         return _median_us(lambda: ray.get([target.remote(n) for n in range(BATCH)])) / BATCH
 
+    for _ in range(20):  # The first writes to a store fault its pages in.
+        ray.put(array)
     return {
         "`init()`, ms": init_s * 1e3,
         "`put` of a 128 MiB array, ms": _median_us(lambda: ray.put(array)) / 1e3,

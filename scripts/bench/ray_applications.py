@@ -39,6 +39,33 @@ class RoundRobinGroup:
         return next(self._cycle)
 
 
+def _save(state: Any, path: Path) -> None:
+    partial = path.with_suffix(".partial")
+    with partial.open("wb") as file:
+        torch.save(state, file)
+        file.flush()
+        os.fdatasync(file)
+    partial.replace(path)
+
+
+def _port_grpo(example: Any) -> None:
+    """Replace the durable optimizer by one that syncs a checkpoint before each reply."""
+
+    class CheckpointedOptimizer(example.Optimizer):
+        def __init__(self, directory: Path, *arguments: Any) -> None:
+            super().__init__(*arguments)
+            directory.mkdir(parents=True, exist_ok=True)
+            self.path = directory / "optimizer.pt"
+
+        def update(self, *arguments: Any) -> Any:
+            weights = super().update(*arguments)
+            _save((weights, self.progress(), self.adam.state_dict()), self.path)
+            return weights
+
+    actor_class = ray.remote(CheckpointedOptimizer)
+    example.start_optimizer = lambda path, *rest: actor_class.remote(path.resolve(), *rest)
+
+
 def _port_ppo(example: Any) -> None:
     """Replace the durable learner by one that syncs a checkpoint before each reply."""
 
@@ -51,12 +78,7 @@ def _port_ppo(example: Any) -> None:
         def update(self, *rollouts: Any) -> Any:
             reply = super().update(*rollouts)
             state = self.progress(), self.optimizer.state_dict(), torch.get_rng_state()
-            partial = self.path.with_suffix(".partial")
-            with partial.open("wb") as file:
-                torch.save(state, file)
-                file.flush()
-                os.fdatasync(file)
-            partial.replace(self.path)
+            _save(state, self.path)
             return reply
 
     ray.ActorGroup = RoundRobinGroup
@@ -141,7 +163,8 @@ def main() -> None:
     example: Any = ModuleType(path.stem)
     code = compile(path.read_text(encoding="utf-8"), path, "exec", dont_inherit=True)
     exec(code, vars(example))
-    if port := {"ppo": _port_ppo, "policy_server": _port_policy_server}.get(path.stem):
+    ports = {"grpo": _port_grpo, "ppo": _port_ppo, "policy_server": _port_policy_server}
+    if port := ports.get(path.stem):
         port(example)
     example.main()
 

@@ -16,12 +16,24 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from scripts.bench import summary
 from scripts.bench.curve import Curve, Result
-from scripts.bench.report import SUBJECTS, commit, machine, pages, show
+from scripts.bench.report import (
+    QUICK,
+    SCALING,
+    SUBJECTS,
+    commit,
+    machine,
+    pages,
+    show,
+    tables,
+    with_section,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
+REPORT = ROOT / "docs/explanation/benchmarks.md"
 BENCHMARKS = tuple(name for subject in SUBJECTS for name in subject.benchmarks)
 TIME_LIMIT_S = 180.0
 """A benchmark that takes longer is considered hung. A module may set its own TIME_LIMIT_S."""
@@ -43,18 +55,24 @@ def parsed(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--json", action="store_true", help="print JSON and nothing else")
     parser.add_argument("--plots", type=Path, metavar="DIR", help="draw a png per benchmark")
     parser.add_argument(
-        "--report", type=Path, metavar="FILE", help="write the manual's pages and their data"
+        "--report",
+        type=lambda name: Path(name).resolve(),
+        metavar="FILE",
+        help="write the manual's pages and their data",
     )
     parser.add_argument(
         "--readme", action="store_true", help="write the headline figures into README.md"
+    )
+    parser.add_argument(
+        "--update", action="store_true", help="rewrite only these benchmarks' parts of the manual"
     )
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     for name in options.names:
         if name not in BENCHMARKS:
             parser.error(f"there is no benchmark {name!r}: {', '.join(BENCHMARKS)}")
-    if options.readme and options.names and summary.HEADLINES not in options.names:
-        parser.error(f"--readme needs the benchmark {summary.HEADLINES} as well")
+    if options.readme and options.names and not {*summary.HEADLINES} <= {*options.names}:
+        parser.error(f"--readme needs the benchmarks {' and '.join(summary.HEADLINES)}")
     return options
 
 
@@ -96,6 +114,14 @@ def main(arguments: list[str]) -> int:
         for path, text in texts.items():
             path.parent.mkdir(exist_ok=True)
             path.write_text(text, encoding="utf-8")
+    source = QUICK * options.quick + f"Measured on {machine()}, at commit {commit(ROOT)}."
+    for result in (each for each in results if not each.failure):
+        if options.update:
+            update_report(REPORT, result, source)
+        if result.name == SCALING and (options.update or options.report == REPORT):
+            page = REPORT.with_name("scaling.md")
+            text = summary.rewritten(page.read_text("utf-8"), f"{source}\n\n{tables(result)}")
+            page.write_text(text, encoding="utf-8")
     if options.readme:
         write_readme(ROOT / "README.md", results)
     if options.json:
@@ -105,6 +131,22 @@ def main(arguments: list[str]) -> int:
     return 1 if any(result.failure or result.missed for result in results) else 0
 
 
+def update_report(index: Path, result: Result, source: str) -> None:
+    """Replace one benchmark's section and data in an existing report."""
+    (subject,) = (each for each in SUBJECTS if result.name in each.benchmarks)
+    page, data = index.with_suffix("") / f"{subject.page}.md", index.with_suffix(".json")
+    plot = None
+    if any(curve.plotted for curve in result.curves):
+        from scripts.bench.plots import draw
+
+        plot = draw(result.name, result.curves, index.with_name("plots"))
+    text = with_section(page.read_text("utf-8"), result, source, plot, page.parent)
+    page.write_text(text, encoding="utf-8")
+    stored, new = json.loads(data.read_text("utf-8")), plain([result])
+    stored["questions"][result.name] = new.pop("questions")[result.name] | new
+    data.write_text(json.dumps(stored, indent=1) + "\n", encoding="utf-8")
+
+
 def write_readme(path: Path, results: list[Result]) -> None:
     """Replace the README's headline figures with those of this run."""
     source = f"Measured on {machine()}:"
@@ -112,7 +154,7 @@ def write_readme(path: Path, results: list[Result]) -> None:
     path.write_text(summary.rewritten(path.read_text(encoding="utf-8"), lines), encoding="utf-8")
 
 
-def plain(results: list[Result]) -> dict[str, object]:
+def plain(results: list[Result]) -> dict[str, Any]:
     """Return a whole run as JSON types."""
     return {
         "machine": machine(),

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
-from scripts.bench.curve import Result, Row, number, shown
+from scripts.bench.curve import Curve, Result, Row, number, shown
 from scripts.bench.ray_isolation import RAY_VARIABLE
 
 BEGIN, END = "<!-- numbers -->", "<!-- /numbers -->"
 MIB = 1 << 20
-HEADLINES = "beside_ray"
-"""The benchmark whose table the README shows."""
+HEADLINES = ("beside_ray", "efficiency")
+"""The benchmarks whose figures the README shows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -551,12 +551,19 @@ def table(results: Sequence[Result]) -> str:
 
 def headlines(results: Sequence[Result]) -> str:
     """Return the README's table. Raise LookupError if the run has not measured Ray."""
-    curves = [curve for each in results if each.name == HEADLINES for curve in each.curves]
-    if not curves or "Ray" not in curves[0].columns:
-        raise LookupError(f"the benchmark {HEADLINES} has not measured Ray: set {RAY_VARIABLE}")
-    (curve,) = curves
+    curve, cluster = (_with_ray(name, results) for name in HEADLINES)
     rows = [[shown(row[column]) for column in curve.columns] for row in curve.rows]
+    ours, theirs = (1 / number(cluster.rows[-1][name]) for name in ("zray", "Ray"))
+    label = "workloads on five nodes, mean time over the ideal"
+    rows.append([label, *map(shown, (ours, theirs, theirs / ours))])
     return f"{_markdown(curve.columns, [':--', '--:', '--:', '--:'], rows)}\n\n{curve.note}"
+
+
+def _with_ray(benchmark: str, results: Sequence[Result]) -> Curve:
+    curves = [curve for each in results if each.name == benchmark for curve in each.curves]
+    if not curves or "Ray" not in curves[0].columns:
+        raise LookupError(f"the benchmark {benchmark} has not measured Ray: set {RAY_VARIABLE}")
+    return curves[0]
 
 
 def rewritten(text: str, lines: str) -> str:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from scripts.bench import applications, run, summary, variations
+from scripts.bench import applications, report, run, scaling, summary, variations
 from scripts.bench.bench_node import Bench
 from scripts.bench.curve import Curve, Result
 from tests.house.sources import ROOT
@@ -84,7 +84,27 @@ def test_the_readme_needs_the_figures_of_ray():
     with pytest.raises(LookupError, match="RAY_PYTHON"):
         summary.headlines([answer("beside_ray", "", row)])
     both = answer("beside_ray", "", {**row, "Ray": 400.0, "speedup": 5.0})
-    assert "| a call, µs | 80.0 | 400 | 5.00 |" in summary.headlines([CALLS, both]).splitlines()
+    cluster = answer("efficiency", "", {"zray": 0.8, "Ray": 0.4})
+    table = summary.headlines([CALLS, both, cluster])
+    assert "| a call, µs | 80.0 | 400 | 5.00 |" in table.splitlines()
+    assert "over the ideal | 1.25 | 2.50 | 2.00 |" in table
+
+
+def test_an_update_replaces_one_section_or_appends_it():
+    first, last = "# Page\n\n## A\n\na\n", "\n## C\n\nc\n"
+    old, new = "\n## B\n\n### Table\n\nold\n", "\n## B\n\nabout\n\nsource\n"
+    update = Result("b", "B", "about", [], 1.0), "source", None, ROOT
+    assert report.with_section(first + old + last, *update) == first + new + last
+    assert report.with_section(first, *update) == first + new
+
+
+def test_the_scaling_model_predicts_the_lowest_limit():
+    idle = scaling.Usage(driver=0, head_loop=0.5, head_io=0, gcs=0, total=1)
+    cost = scaling.Usage(driver=0.0015, head_loop=0.001, head_io=0, gcs=0, total=0.01)
+    large = scaling.Run(nodes=32, task_ms=20, per_s=0, idle=idle, per_task=cost)
+    assert scaling.predict(large, cost, cores=2) == (100, "machine")
+    assert scaling.predict(large, cost, cores=64) == (500, "loop")
+    assert scaling.predict(large._replace(nodes=2), cost, cores=64) == (200, "workers")
 
 
 def test_a_page_is_rewritten_only_between_its_markers():
@@ -117,7 +137,7 @@ def test_the_readme_option_requires_all_headline_benchmarks(capsys):
     with pytest.raises(SystemExit):
         run.parsed(["--readme", "calls"])
     assert "beside_ray" in capsys.readouterr().err
-    assert run.parsed(["--readme", "beside_ray"]).readme
+    assert run.parsed(["--readme", "beside_ray", "efficiency"]).readme
     assert run.parsed(["--readme"]).readme
 
 
