@@ -7,6 +7,7 @@ owner node replies once no termination is in progress (termination.py).
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from zray import errors
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 OWNER_NODE_TIMEOUT_S = 10.0
 """The longest wait for an unreachable owner node to reconnect or to fail over."""
 _POLL_S = 0.05
+_UNREACHABLE = "its owner node is unreachable"
 
 
 class RemoteActors:
@@ -33,19 +35,34 @@ class RemoteActors:
         cluster.members.spawn_on(peer_messages.WatchActor, self._on_watch)
         cluster.members.spawn_on(peer_messages.KillActor, self._on_kill)
 
-    async def owner_node(self, actor: ActorId) -> NodeId:
-        """Wait until an actor's owner node is reachable. Return b"" if the actor has none.
+    async def at_owner_node(
+        self,
+        actor: ActorId,
+        request: Callable[[NodeId, ActorId], Awaitable[int]],
+        *,
+        is_idempotent: bool = True,
+    ) -> int:
+        """Make a request once an actor's owner node is reachable. Return 0 if the actor has none.
+
+        If the link ends before the reply, an idempotent request is repeated after that node has
+        reconnected or failed over.
 
         Raises:
             ActorUnavailableError: the node has neither reconnected nor failed over in time.
         """
         cluster, loop = self._cluster, self._node.loop
         deadline = loop.now + OWNER_NODE_TIMEOUT_S + cluster.membership.extra_wait_s
-        while (owner_node := cluster.successors.owner_node_of(actor)) is None:
+        while (owner_node := cluster.successors.owner_node_of(actor)) != b"":
+            if owner_node is not None:
+                try:
+                    return await request(owner_node, actor)
+                except errors.ActorUnavailableError as error:
+                    if error.reason != _UNREACHABLE or not is_idempotent:
+                        raise
             if loop.now >= deadline:
                 raise _unreachable_error(actor, cluster.membership.owner_node_of(actor))
             await loop.sleep(_POLL_S)
-        return owner_node
+        return 0
 
     async def incarnations(self, owner_node: NodeId, actor: ActorId) -> int:
         """Return an actor's number of incarnations, or 0 if it is dead or has no owner node.
@@ -94,6 +111,4 @@ def _unreachable_error(actor: ActorId, owner_node: NodeId) -> Exception:
         " other node knows whether the actor is alive; look at the network between the nodes, then"
         " try again"
     )
-    return errors.ActorUnavailableError(
-        text, actor_id=actor.hex(), reason="its owner node is unreachable"
-    )
+    return errors.ActorUnavailableError(text, actor_id=actor.hex(), reason=_UNREACHABLE)

@@ -140,7 +140,7 @@ class GcsTables:
         while (holder := await self._request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
                 return False
-            if holder and await remote.incarnations(await remote.owner_node(holder), holder):
+            if holder and await remote.at_owner_node(holder, remote.incarnations):
                 return False
             await loop.sleep(_RETRY_S)
         return True
@@ -266,11 +266,14 @@ class GcsTables:
             return None
         if self._is_unreachable(cluster.membership.owner_node_of(actor)):
             raise errors.ClusterError(_OTHER_DRIVER_TEXT.format(name=name))
-        owner_node = await cluster.remote_actors.owner_node(actor)
-        if not owner_node:
-            return None  # An ADD_REF to a dead node would hold up other messages.
-        add_ref(actor)  # This comes first, so that an actor that is reported alive stays alive.
-        is_alive = await cluster.remote_actors.incarnations(owner_node, actor)
+
+        async def hold(owner_node: NodeId, actor: ActorId) -> int:
+            # The reference precedes the query, so that an actor that is reported alive stays alive.
+            # It needs a reachable owner node: an ADD_REF to a dead one would block other messages.
+            add_ref(actor)
+            return await cluster.remote_actors.incarnations(owner_node, actor)
+
+        is_alive = await cluster.remote_actors.at_owner_node(actor, hold)
         return (actor, dict(record.options)) if is_alive else None
 
     def _is_unreachable(self, owner_node: NodeId) -> bool:

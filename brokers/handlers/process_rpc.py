@@ -428,14 +428,20 @@ def _kill_actor(node: Node, process: Process, rpc: messages.KillActor) -> None:
 
 async def _kill(node: Node, actor: ActorId, *, no_restart: bool) -> int:
     """Kill an actor, and wait until it has stopped and, if it is dead, until its name is free."""
-    cluster, incarnations = node.cluster, 0
-    owner_node = node.node_id if cluster is None else await cluster.remote_actors.owner_node(actor)
-    if cluster is None or owner_node == node.node_id:
-        node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
-        incarnations = await node.actor_terminations.published(actor, node.loop.now)
-    elif owner_node:
+    cluster = node.cluster
+
+    async def kill(owner_node: NodeId, actor: ActorId) -> int:
+        if cluster is None or owner_node == node.node_id:
+            node.actor_manager.kill(actor, KILLED, no_restart=no_restart)
+            return await node.actor_terminations.published(actor, node.loop.now)
         cluster.members.send(owner_node, peer_messages.KillActor(actor, no_restart))
-        incarnations = await cluster.remote_actors.incarnations(owner_node, actor)
+        return await cluster.remote_actors.incarnations(owner_node, actor)
+
+    if cluster is None:
+        incarnations = await kill(node.node_id, actor)
+    else:
+        remote = cluster.remote_actors
+        incarnations = await remote.at_owner_node(actor, kill, is_idempotent=no_restart)
     if no_restart and not incarnations:
         await node.journaled_names.end_if_lost(actor)
     return incarnations

@@ -147,6 +147,34 @@ def test_an_actor_is_found_by_name_during_the_failover_of_its_owner_node(cluster
         assert zray.get(zray.get_actor("kept").add.remote(2), timeout=30) == 2
 
 
+@pytest.mark.parametrize("operation", ["get_actor", "create", "kill", "restart"])
+def test_a_request_is_in_flight_when_the_owner_node_is_lost(cluster: Cluster, operation) -> None:
+    cluster.add_node(num_cpus=1)
+    home = cluster.add_node(num_cpus=1)
+    with zray.init(cluster.address):
+        options = {"name": "kept", "recovery": "replay", "survives": "node"}
+        log = zray.get(make.options(scheduling_strategy=near(home)).remote(options), timeout=20)
+        assert zray.get(log.add.remote(1), timeout=20) == 1
+        os.kill(home.pid, signal.SIGSTOP)  # Its link accepts requests until its lease expires.
+        try:
+            if operation == "get_actor":
+                log = zray.get_actor("kept")
+            elif operation == "create":
+                with pytest.raises(ValueError, match="kept"):
+                    Log.options(name="kept").remote()
+            elif operation == "kill":
+                zray.kill(log)
+                log = Log.options(name="kept").remote()
+            else:  # A repeated request could restart the actor twice.
+                with pytest.raises(zray.errors.ActorUnavailableError, match="can't be reached"):
+                    zray.kill(log, no_restart=False)
+        finally:
+            cluster.kill_node(home)
+        assert zray.get(log.all.remote(), timeout=30) == (
+            [] if operation == "kill" else ["made", 1]
+        )
+
+
 def test_an_actor_survives_its_owner_node_and_then_the_successor(cluster: Cluster) -> None:
     """Neither victim may be the driver's node, so nodes are added until such a pair exists."""
     first = cluster.add_node(num_cpus=1)
