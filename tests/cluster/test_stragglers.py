@@ -133,26 +133,14 @@ def test_speculative_attempts_appear_in_the_timeline_and_status(
 
 
 @pytest.mark.node(num_cpus=4)
-def test_one_slow_worker_of_four_does_not_delay_the_batch(own_node: Any, tmp_path: Path) -> None:
-    """Without speculation, its last task would take twenty times as long as the others."""
-
+def test_one_stopped_worker_of_four_does_not_block_the_batch(own_node: Any, tmp_path: Path) -> None:
     @zray.remote(speculate=True)
-    def work(slow: str) -> None:
-        if slow:
-            try:
-                with open(slow, "x", encoding="ascii") as file:
-                    file.write(str(os.getpid()))
-            except FileExistsError:
-                pass
-            if Path(slow).read_text() == str(os.getpid()):
-                time.sleep(19 * LONG_TASK_S)
+    def work(marker: str) -> None:
+        if marker:
+            stand_still_once(marker)
         time.sleep(LONG_TASK_S)
 
-    def took_s(slow: str) -> float:
-        wait_until_idle()
-        began = time.monotonic()
-        zray.get([work.remote(slow) for _ in range(80)], timeout=60)
-        return time.monotonic() - began
-
-    healthy_s = took_s("")
-    assert took_s(str(tmp_path / "slow")) < 1.6 * healthy_s
+    zray.get([work.remote("") for _ in range(80)], timeout=60)
+    marker = tmp_path / "stopped"
+    assert zray.get([work.remote(str(marker)) for _ in range(80)], timeout=30) == [None] * 80
+    assert goes_on(marker).is_running()

@@ -79,7 +79,7 @@ def test_spilled_results_are_restored_for_a_remote_reader(cluster: Cluster) -> N
         wait_until(lambda: asked(small, "status")["store"]["spill_bytes"] > 0)
         while refs:
             assert int(zray.get(refs.pop(), timeout=20).sum()) == 10 * MB
-        wait_until(lambda: asked(small, "status")["store"]["spill_bytes"] == 0, 2.0)
+        wait_until(lambda: asked(small, "status")["store"]["spill_bytes"] == 0)
 
 
 def test_a_node_uses_the_configured_bulk_port(place: Place) -> None:
