@@ -4,7 +4,7 @@ Assertions at the end keep the values in proportion. Values that users set are o
 (zray/options/table.py).
 """
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 """The first element of every header. A peer with another version is rejected at HELLO."""
 
 INLINE_BYTES_MAX = 64 * 1024

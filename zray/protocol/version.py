@@ -10,8 +10,8 @@ from . import limits
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """Pickled code loads only in the same minor version of Python."""
 
-VERSION = "0.3.0"
-_EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0", 3: "zray 0.2.0"}
+VERSION = "0.4.0"
+_EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0", 3: "zray 0.2.0", 4: "zray 0.3.0"}
 """The names of earlier releases, by protocol version."""
 
 
