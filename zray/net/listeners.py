@@ -9,7 +9,10 @@ older sockets keep their connections. libzmq receives each socket through ZMQ_US
 from __future__ import annotations
 
 import ctypes
+import errno
+import os
 import socket as sockets
+import stat
 import struct
 import sys
 
@@ -102,13 +105,40 @@ class Listeners:
         self._first.close()
 
 
+def check_path_is_free(path: str) -> None:
+    """Raise OSError unless a unix socket's path is absent or is a stale socket file.
+
+    libzmq deletes whatever has the path before it binds, which would leave a running server
+    unreachable.
+    """
+    try:
+        is_socket = stat.S_ISSOCK(os.stat(path).st_mode)
+    except FileNotFoundError:
+        return
+    if not is_socket:
+        raise OSError(errno.EEXIST, f"{path} exists and is not a socket: choose another path")
+    with sockets.socket(sockets.AF_UNIX) as probe:
+        probe.setblocking(False)  # A listener with a full backlog would block the probe.
+        status = probe.connect_ex(path)
+    if status not in (errno.ECONNREFUSED, errno.ENOENT):
+        is_in_use = status in (0, errno.EAGAIN, errno.EPROTOTYPE)
+        reason = "is in use: stop its server" if is_in_use else "may be in use: remove it"
+        raise OSError(
+            errno.EADDRINUSE if is_in_use else status, f"{path} {reason}, or choose another path"
+        )
+
+
 class PathListener:
-    """A unix socket that replaces a TCP port for local programs. A stale file is overwritten."""
+    """A unix socket that replaces a TCP port for local programs. A stale file is overwritten.
+
+    Raises OSError if the path is in use.
+    """
 
     port = 0
     is_ipv6 = False
 
     def __init__(self, path: str) -> None:
+        check_path_is_free(path)
         self._path = path
 
     def attach(self, socket: zmq.Socket[bytes]) -> None:

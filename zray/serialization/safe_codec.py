@@ -9,6 +9,7 @@ rejected.
 
 from __future__ import annotations
 
+import math
 import re
 import struct
 import sys
@@ -26,6 +27,8 @@ _TUPLE, _INTEGER, _COMPLEX, _SET, _FROZENSET, _ARRAY, _SCALAR = range(7)
 _DTYPE = re.compile(r"[<>|=]?[biufcmMSU][0-9]*(\[[0-9a-z]+\])?")
 _READ_ONLY = "read-only"
 _BUFFERS_MAX = 1 << 16
+_DIMENSIONS_MAX = 64
+"""numpy's own limit, which also bounds the time to multiply a shape."""
 _DEPTH_MAX = 32
 """The deepest nesting of tuples and sets. Each level takes 40 KB of the reader's C stack, and a
 stack overflow would kill the reader silently."""
@@ -139,7 +142,8 @@ def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: 
         buffers: the buffers that the decoded arrays will view.
         writable: make even the arrays that were sent read-only writable.
 
-    Raises ValueError, TypeError or msgpack's errors if the bytes are malformed.
+    Raises SerializationError if an array does not have the size of its buffer, and ValueError,
+    TypeError or msgpack's errors if the bytes are malformed in another way.
     """
 
     depth = 0
@@ -186,9 +190,16 @@ def _rebuild_array(fields: Any, buffers: Sequence[memoryview]) -> tuple[Any, boo
         raise ValueError("an array without its buffer")
     if type(shape) is not list or not all(type(each) is int and each >= 0 for each in shape):
         raise ValueError("an array without a shape")
+    if len(shape) > _DIMENSIONS_MAX:
+        raise ValueError(f"an array has more than {_DIMENSIONS_MAX} dimensions")
     dtype = np.dtype(name)
     if dtype.hasobject:
         raise ValueError(f"{name!r} is not a dtype of plain data")
+    if (nbytes := math.prod(shape) * dtype.itemsize) != len(buffers[index]):
+        raise SerializationError(
+            f"an array of dtype {name} and shape {shape} has {nbytes} bytes, and its buffer has"
+            f" {len(buffers[index])}: correct the dtype or the shape"
+        )
     return np.ndarray(tuple(shape), dtype, buffers[index]), bool(flags)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import select
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -94,3 +96,22 @@ def test_a_gateway_with_its_own_key_presents_that_key(keys: ClusterKeys, tmp_pat
         assert door.port.server_key.encode() == web.pair(Role.GATEWAY).public
     finally:
         door.close()
+
+
+def test_a_path_that_another_port_listens_on_is_refused(tmp_path: Path):
+    address = f"ipc://{tmp_path}/calls"
+    with contextlib.closing(GatewayRouter(None, address)):
+        inode = (tmp_path / "calls").stat().st_ino
+        with pytest.raises(OSError, match="is in use"):
+            GatewayRouter(None, address)
+        assert (tmp_path / "calls").stat().st_ino == inode
+
+
+def test_a_stale_socket_file_is_replaced_and_another_file_is_kept(tmp_path: Path):
+    with socket.socket(socket.AF_UNIX) as stale:
+        stale.bind(str(tmp_path / "stale"))
+    GatewayRouter(None, f"ipc://{tmp_path}/stale").close()
+    (tmp_path / "notes").write_text("kept")
+    with pytest.raises(OSError, match="is not a socket"):
+        GatewayRouter(None, f"ipc://{tmp_path}/notes")
+    assert (tmp_path / "notes").read_text() == "kept"
