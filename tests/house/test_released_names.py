@@ -26,7 +26,7 @@ MODULES = (
     *("zray.experimental.tqdm_ray", "zray.util.annotations", "zray.util.check_serialize"),
     *("zray.util.collective", "zray.util.collective.types", "zray.util.debug"),
     *("zray.util.executor", "zray.util.gymnasium", "zray.util.joblib", "zray.util.metrics"),
-    *("zray.util.serialization", "zray.autoscaler.sdk"),
+    *("zray.util.serialization", "zray.autoscaler.sdk", "zray.alias.job_submission"),
 )
 
 

@@ -1,22 +1,32 @@
-"""Writes release_0_3.tar.xz: python -m tests.multinode.release_0_3_writer.
+"""Wrote release_0_3.tar.xz. Only zray 0.3 (commit fc43bf7b) may run it, in an empty directory.
 
-The archive has the folder "killed" of release_0_2_writer.py, in the formats of release 0.3, and a
-backup with the shard of KEYS.
+The archive has three folders, each from after a SIGKILL of all processes:
 
-Run this with Python 3.11 after each change of a stored format, but never after that release.
+- "killed" is that folder of release_0_2_writer.py, and a backup with the shard of KEYS.
+- "unfinished" has a durable directory whose keys and actors were in the middle of calls.
+- "cluster" has two nodes with replicated shards, subscriptions and a running job with retries. It
+  also has their backup and an exported journal.
 """
 
+import json
 import os
 import subprocess
-import sysconfig
 import tarfile
 import tempfile
 import venv
 from functools import partial
 from pathlib import Path
 
-from tests.multinode.release_0_2_writer import without_owner_and_logs
+import psutil
 
+import zray
+
+PROGRAM = Path(__file__).with_name("release_0_3_program.py")
+JOB = """
+import os, threading
+print("attempt with", os.environ["WORD"], flush=True)
+os.environ.get("IS_LATER_RELEASE") or threading.Event().wait()
+"""
 WRITE = """
 import pathlib
 from tests.multinode.release_0_2_writer import write
@@ -59,9 +69,12 @@ def write_backup(python, folder):
 
 
 def linked_python(folder):
-    """Return a Python that reaches this checkout through links, so that no file has its path."""
+    """Return a Python that reaches the release through links, so that no file has its path."""
     venv.create(folder / "venv", symlinks=True)
-    links = {"source": Path(__file__).parents[2], "libraries": sysconfig.get_path("purelib")}
+    links = {
+        "source": Path(zray.__file__).parents[1],
+        "libraries": Path(psutil.__file__).parents[1],
+    }
     for name, target in links.items():
         (folder / name).symlink_to(target)
     (site,) = folder.glob("venv/lib/*/site-packages")
@@ -72,10 +85,54 @@ def linked_python(folder):
     return python
 
 
+def kill(*roots):
+    processes = [each for root in roots for each in (root, *root.children(recursive=True))]
+    for process in processes:
+        process.suspend()
+    for process in reversed(processes):
+        process.kill()
+
+
+def write_killed(python, folder, step, *names):
+    """Run a step of the program on nodes with these names, and kill all their processes."""
+    (project := folder / "project").mkdir(parents=True)
+    env, nodes = os.environ | {"ZRAY_ADDRESS": str(folder / names[0])}, []
+
+    def command(*words):
+        line = [python.with_name("zray-node"), *map(str, words)]
+        return subprocess.check_output(line, cwd=project, env=env, text=True).strip()
+
+    for name in names:
+        role = ["--join", nodes[0]["address"]] if nodes else ["--head"]
+        options = ["--keys", "none", "--num-cpus", "2", "--dir", folder / name, "--json"]
+        nodes.append(json.loads(command("start", *role, *options)))
+    with PROGRAM.open() as source:  # Code from stdin names no file.
+        line = [python, "-", step]
+        driver = psutil.Popen(line, cwd=folder, env=env, stdin=source, stdout=subprocess.PIPE)
+    assert driver.stdout.readline() == b"null\n"
+    if step == "write_cluster":
+        (project / "job.py").write_text(JOB)
+        job = command("run", "--detach", "--retries", "2", "--env", "WORD=stored", "job.py")
+        (folder / "job").write_text(job)
+        while "attempt with stored" not in command("logs", "--job", job):
+            pass
+        head = ("--dir", folder / names[0])
+        command("gcs", "backup", folder / "tables.backup", *head)
+        command("replay", "logged", "--export", folder / "exported.journal", *head)
+    kill(driver, *(psutil.Process(each["pid"]) for each in nodes))
+
+
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix="zray-") as folder:
-        python = linked_python(Path(folder))
+    from release_0_2_writer import without_owner_and_logs
+
+    assert zray.__version__ == "0.3.0", "a later release would write its own formats"
+    with tempfile.TemporaryDirectory(prefix="zray-") as name:
+        python = linked_python(folder := Path(name))
         subprocess.run([python, "-c", WRITE], cwd=folder, check=True)
         write_backup(python, folder)
-        with tarfile.open(Path(__file__).with_name("release_0_3.tar.xz"), "w:xz") as archive:
-            archive.add(Path(folder, "killed"), "killed", filter=without_owner_and_logs)
+        write_killed(python, folder / "unfinished", "write_directory", "node")
+        write_killed(python, folder / "cluster", "write_cluster", "node", "other")
+        with tarfile.open("release_0_3.tar.xz", "w:xz") as archive:
+            for part in ("killed", "unfinished", "unfinished/durable", "cluster"):
+                is_whole = part != "unfinished"
+                archive.add(folder / part, part, is_whole, filter=without_owner_and_logs)

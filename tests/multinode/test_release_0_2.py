@@ -1,7 +1,7 @@
 """Everything that release 0.2 has stored opens whole.
 
 release_0_2_writer.py wrote the fixture with that release. Never write it with a later one.
-release_0_3_writer.py stores the data of the same program in the current formats.
+release_0_3_writer.py has stored the data of the same program with release 0.3.
 """
 
 import json

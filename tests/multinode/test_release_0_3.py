@@ -1,0 +1,71 @@
+"""The formats that release 0.3 has added open whole.
+
+release_0_3_writer.py wrote the fixture with that release. Never write it with a later one.
+test_release_0_2.py opens the folder "killed", which has the data of its own program.
+"""
+
+import json
+import sys
+
+import pytest
+
+from tests.multinode.release_0_3_program import KEYS
+from tests.multinode.test_release_0_2 import HEAD, HERE, extract
+from tests.multinode.test_voters import start
+
+pytestmark = pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
+)
+
+PROGRAM = (HERE / "release_0_3_program.py").read_text()
+HEARD = [["kept", 1], ["kept", 2]]
+
+
+def stored_keys_and_timers(place, directory):
+    report = json.loads(place.run("state", directory, "--verify", "--json").stdout)
+    assert report["is_verified"], report["problems"]
+    return [sum(row[name] or 0 for row in report["actors"]) for name in ("keys", "key_timers")]
+
+
+def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place):
+    extract(place, "unfinished", "durable", release="0_3")
+    assert stored_keys_and_timers(place, "durable") == [8, 2]
+    assert json.loads(place.drive(PROGRAM, "read_directory", env={"ZRAY_ADDRESS": "local"})) == {
+        "tellers": [[1, 11], [1, 11]],
+        "absent": 1001,
+        "totals": {
+            **{"listener": 0, "sender": 0, "queuer": 0, "payer": 1008, "payee": 101},
+            **{"key": 11, "state": 11, "('key', 'later')": 100, "('state', 'later')": 100},
+        },
+        "listener": [0, "HIGH", HEARD[:1], "listener"],
+    }
+
+
+@pytest.mark.parametrize("source", ["directories", "backup"])
+def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place, source):
+    place.env["IS_LATER_RELEASE"] = "1"
+    if source == "backup":
+        extract(place, "cluster", "tables.backup", "job", release="0_3")
+        head = place.start(*HEAD, "--restore", "tables.backup")
+    else:
+        extract(place, "cluster", "node", "other", "job", release="0_3")
+        for copy in ("node", "other"):
+            assert stored_keys_and_timers(place, copy) == [KEYS, 2]
+        head = place.start(*HEAD)
+    start(place, "other", "--join", head["address"], "--keys", "none")
+    assert json.loads(place.drive(PROGRAM, "read_cluster")) == {
+        "keys": [[key, "HIGH", [] if key else HEARD, str(key)] for key in range(KEYS)],
+        "kept": [0, "HIGH", HEARD, "None"],
+    }
+    job, node = (place.folder / "job").read_text(), ("--dir", str(place.node))
+    code, attempts = (1, 1) if source == "backup" else (0, 2)  # A restore ends all jobs.
+    assert place.run("wait", job, *node).returncode == code
+    assert place.run("logs", "--job", job, *node).stdout.count("attempt with stored") == attempts
+
+
+def test_an_exported_journal_of_format_2_replays(place):
+    extract(place, "cluster", "exported.journal", release="0_3")
+    done = place.run("replay", "exported.journal")
+    assert done.returncode == 0, done.stdout + done.stderr
+    calls = [line.split(None, 1)[1] for line in done.stdout.splitlines() if "add(" in line]
+    assert calls == ["add(3) -> 3", "add(4) -> 7"]
