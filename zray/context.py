@@ -274,6 +274,17 @@ class RuntimeContext:
         return place.is_restarted
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether the current actor repeats a call or an ``__init__`` that had completed.
+
+        That happens in a restart with recovery="replay", and in ``zray-node replay``. Use it to
+        skip an effect outside zray, such as a send on a socket. It is False for the call that a
+        crash has interrupted, in ``__zray_start__``, and in tasks and drivers.
+        """
+        execution = global_state.execution()
+        return global_state.in_stepper if execution is None else execution.info.is_replaying
+
+    @property
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
         place = self._require_actor("current_actor").info

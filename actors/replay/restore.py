@@ -30,7 +30,7 @@ from zray.protocol.specs import REPLAY
 from zray.serialization import bindings, earlier_run, sources, stored_code
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
-from zray.store.journal import DONE, DamagedJournalError
+from zray.store.journal import CREATED, DONE, DamagedJournalError
 from zray.store.journal_reader import CREATION, JournalContents, JournaledCall
 
 from ..actor_call import ActorCall
@@ -132,11 +132,13 @@ class Restorer:
         rng = rng_state.dump_rng_state() if rng_state.TORCH_RNG_MODULE in sys.modules else b""
         origin = version.origin(parts.deduplicator.identity, instance.actor)
         creation = (seed, start.class_id, start.arguments, rng, origin)
+        self._log.journal.cells[CREATED] = 0
         self._log.journal.append(CREATION, packb(creation))
         self._log.archive.write_code()
         self._log.interactions.reset()
         parts.determinants.load(record=True)
         instance.value = construct(version.cls, start.arguments)
+        self._log.journal.cells[CREATED] = 1
         self._finish_creation()
 
     def _finish_creation(self) -> None:
@@ -268,8 +270,13 @@ class Restorer:
                 rng_state.load_rng_state(contents.rng_state)
             # The previous incarnation may have died in __init__, so new values can follow.
             parts.determinants.load(contents.values, record=not contents.calls)
-            with log_prefix.silent() if instance.incarnation else nullcontext():
+            had_returned = bool(contents.calls or log.journal.cells[CREATED])
+            with (
+                log_prefix.silent() if instance.incarnation else nullcontext(),
+                self._shown_as_replay() if had_returned else nullcontext(),
+            ):
                 instance.value = construct(version.cls, contents.arguments)
+            log.journal.cells[CREATED] = 1
             self._hook.run()
         else:
             self._load_checkpoint(version, is_resumed=is_resumed)
@@ -280,10 +287,23 @@ class Restorer:
         # Later checkpoints must keep the classes of the outcomes, which are not unpickled here.
         stored_code.used.update(stored_code.named_in(chain(*map(dict.values, tables))))
         has_calls = bool(self._replayer.finished_calls())
-        with self._hook.undone(contents.checkpoint, has_calls=has_calls), log_prefix.silent():
+        with (
+            self._hook.undone(contents.checkpoint, has_calls=has_calls),
+            log_prefix.silent(),
+            self._shown_as_replay(),
+        ):
             self._replayer.run(self._context, instance)
         if not is_resumed:
             log.replies.restore(self._replayer.replies)
+
+    @contextmanager
+    def _shown_as_replay(self) -> Generator[None]:
+        """Make RuntimeContext.is_replaying true in this actor."""
+        self._instance.place.is_replaying = True
+        try:
+            yield
+        finally:
+            self._instance.place.is_replaying = False
 
     def _load_checkpoint(self, version: ClassVersion, *, is_resumed: bool) -> None:
         contents, instance, parts, log = self._contents, self._instance, self._parts, self._log

@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray import errors
+from zray.client import global_state
 from zray.protocol.method_names import name_of
 from zray.serialization import bindings, blob, stored_code
 from zray.serialization.start_hook import run_start_hook
@@ -74,10 +75,11 @@ class Stepper:
         self.value: Any = None
         """The instance in its state after the last step."""
         self._determinants: deque[Any] = deque()
-        self._is_running = False
 
     def __iter__(self) -> Iterator[ReplayStep]:
-        recorded_clocks.install(self._read_determinant, lambda: self._is_running, lambda: None)
+        recorded_clocks.install(
+            self._read_determinant, lambda: global_state.in_stepper, lambda: None
+        )
         segments = [*self._segments]
         stored_code.provide(segments[-1].code)
         if not segments[0].class_id:  # The journal has been truncated.
@@ -167,13 +169,14 @@ class Stepper:
             step.differs = call.digest not in _digests(step, is_legacy=is_legacy)
 
     def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
-        self._determinants, self._is_running = deque(determinants), True
+        self._determinants = deque(determinants)
+        global_state.in_stepper = True
         try:
             step.value = self._run(step.number, method, step.args, step.kwargs or {})
         except Exception as error:
             step.error = error
         finally:
-            self._is_running = False
+            global_state.in_stepper = False
 
 
 def _digests(step: ReplayStep, *, is_legacy: bool) -> list[int]:

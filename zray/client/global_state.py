@@ -36,6 +36,8 @@ session_options: _SessionOptions | None = None
 _HELLO_OVERHEAD_BYTES = 64 * 1024
 """The space that the handshake needs in addition to the arguments of init()."""
 in_worker = False
+in_stepper = False
+"""Whether `zray-node replay` is running a call of an actor in this process."""
 before_implicit_init: Callable[[], None] | None = None
 """Raises if a call without a session must not start one."""
 

@@ -29,6 +29,7 @@ class ExecutionInfo:
         "group",
         "has_ended",
         "incarnation",
+        "is_replaying",
         "is_restarted",
         "journal_path",
         "key",
@@ -52,6 +53,8 @@ class ExecutionInfo:
         """The prefix of the actor's output in the driver: its class name or its repr()."""
         self.incarnation = 0
         self.is_restarted = False
+        self.is_replaying = False
+        """Whether the actor repeats a call or an __init__ that an earlier incarnation completed."""
         self.has_ended = False
         """Whether this incarnation of the actor has ended, which its timers then do too."""
         self.methods: Mapping[str, Sequence[Any]] = {}

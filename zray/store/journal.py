@@ -17,6 +17,7 @@ never tears it.
     1, 2    The offsets of the first live record and of the end of the last record.
     3-7     The writer's progress: RUNNING, DONE, SENT, FATAL and FATAL_COUNT.
     8       A random file id.
+    16      CREATED, a hint that journals of release 0.3 and earlier lack.
     64-127  A ring of the checksums of the latest outcomes.
 
 Records follow, each with a 12-byte header: the length's low 32 bits, the kind (1 byte), the
@@ -74,6 +75,8 @@ RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
 whose reply has been sent, and the call whose replay last killed the actor, with how often it did.
 With recovery="state", FATAL has the id of the running call (actors/replay/attempts.py).
 """
+CREATED = 16
+"""The cell that is 1 once __init__ has returned. It matters only before the first checkpoint."""
 DIGESTS, DIGESTS_MAX = 64, 64
 """The first cell and the size of the ring of outcome checksums that are in no record yet."""
 
