@@ -21,13 +21,14 @@ from zray.protocol import legacy_arguments, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import client_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef
 from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
+from zray.serialization.plain_values import encode_for_gateway
 from zray.session.reference_counter import Key
 
 from .load_failures import missing_module_note
@@ -60,6 +61,13 @@ def _args_and_kwargs(call: list[Any], writable: bool) -> tuple[tuple[Any, ...], 
         call = legacy_arguments.with_arrays(call, arrays.array, writable=writable)
     args, kwargs = call
     return tuple(args), kwargs
+
+
+def encode_result(value: Any, method: str | bytes) -> blob.Encoded:
+    """Serialize the result of the call with this method field, in a form that its caller reads."""
+    if type(method) is bytes and client_of(method) is not None:
+        return encode_for_gateway(value)
+    return blob.encode(value)
 
 
 class ValueIO:
@@ -416,7 +424,7 @@ class ValueIO:
             data = _dumps(value, 5)
             if len(data) <= INLINE_BYTES_MAX:
                 return data
-        encoded = blob.encode(value)
+        encoded = encode_result(value, method)
         nested_ids: list[bytes] = []
         runtime = self.runtime
         if encoded.refs:

@@ -83,7 +83,7 @@ PARTS = (
     Part(
         "The current task or actor",
         "zray",
-        _plain("get_runtime_context", "fencing_token", "get_gpu_ids"),
+        _plain("get_runtime_context", "GatewayClient", "fencing_token", "get_gpu_ids"),
     ),
     Part(
         "The runtime context",
@@ -94,6 +94,7 @@ PARTS = (
                 *("get_task_name", "get_task_function_name", "get_actor_id", "get_actor_name"),
                 *("current_actor", "was_current_actor_reconstructed", "is_canceled", "namespace"),
                 *("get_assigned_resources", "get_accelerator_ids", "get_placement_group_id"),
+                *("get_gateway_client", "get_gateway_clients"),
             ),
         },
     ),

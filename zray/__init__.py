@@ -103,7 +103,7 @@ _MODULE_OF = {
     "LoggingConfig": "zray.logging_config",
     "RestartPolicy": "zray.options.restart_policy",
     "embed": "zray.embedding.embed",
-    "fencing_token": "zray.context",
+    **dict.fromkeys(("GatewayClient", "fencing_token"), "zray.context"),
     "get_runtime_context": "zray.context",
     "install_as_ray": "zray.alias.activation",
     "timeline": "zray.util.timeline",
@@ -134,7 +134,7 @@ if TYPE_CHECKING:
     from zray.alias.activation import install_as_ray
     from zray.api import cancel
     from zray.client.global_state import init, is_initialized, shutdown
-    from zray.context import fencing_token, get_runtime_context
+    from zray.context import GatewayClient, fencing_token, get_runtime_context
     from zray.embedding.embed import embed
     from zray.groups.group import ActorGroup
     from zray.keyed_actors import KeyedActors
@@ -162,6 +162,7 @@ __all__ = [
     "Actor",
     "ActorEnd",
     "ActorGroup",
+    "GatewayClient",
     "KeyedActors",
     "LoggingConfig",
     "ObjectRef",

@@ -11,15 +11,17 @@ import os
 import time
 import warnings
 from collections import defaultdict
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.actor import ActorHandle, exit_actor, restore_handle
+from zray.actor import ActorHandle, exit_actor, named_handle, restore_handle
 from zray.client import global_state
 from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
+from zray.client.task_context import MethodField, stepped_method
 from zray.protocol import messages
 from zray.protocol.accelerators import device_kind, devices_of
-from zray.protocol.method_names import SHARD_SUFFIX
+from zray.protocol.method_names import SHARD_SUFFIX, client_of
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
@@ -28,6 +30,7 @@ from zray.protocol.runtime_env import (
     PY_EXECUTABLE_CWD,
     parts_of,
 )
+from zray.protocol.specs import GATEWAYS_NAMESPACE
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -54,6 +57,43 @@ def _runtime_unreplayable() -> CoreWorker:
 
 def _warn_deprecated(replacement: str) -> None:
     warnings.warn(f"Use {replacement}() instead", DeprecationWarning, stacklevel=3)
+
+
+@dataclass(frozen=True)
+class GatewayClient:
+    """The client of a gateway that has made a call. The gateway states it, and not the client.
+
+    Attributes:
+        key_name: the name under which the client's key was issued, or None if the gateway admits
+            clients without a key.
+        connection_id: the id of the client's connection. No other connection of any gateway has it.
+    """
+
+    key_name: str | None
+    connection_id: str
+
+    @property
+    def gateway_id(self) -> str:
+        """The id of the gateway's process, which all its connections share."""
+        return self.connection_id.partition("-")[0]
+
+    def get_gateway(self) -> ActorHandle | None:
+        """Return an actor that ends with the gateway, for zray.watch().
+
+        The result is None if the gateway has ended, or if its key has the role ``gateway``, which
+        may create no actor.
+        """
+        return named_handle(self.gateway_id, GATEWAYS_NAMESPACE)
+
+
+def _method_field() -> MethodField:
+    execution = global_state.execution()
+    return stepped_method.get() if execution is None else execution.method
+
+
+def _client_in(method: str | bytes) -> GatewayClient | None:
+    fields = client_of(method)
+    return None if fields is None else GatewayClient(*fields)
 
 
 class _Worker:
@@ -194,6 +234,26 @@ class RuntimeContext:
     def namespace(self) -> str:
         """The default namespace for named actors in this job."""
         return _runtime().job.namespace
+
+    # -- callers ---------------------------------------------------------------------------------
+
+    def get_gateway_client(self) -> GatewayClient | None:
+        """Return the gateway client that has made the current call, or None for any other caller.
+
+        Raises:
+            UserError: the method has ``batch_size``, and so has several callers.
+        """
+        if isinstance(method := _method_field(), list):
+            raise errors.UserError(
+                "this method has batch_size, so each of its calls has its own client: use"
+                " get_gateway_clients()"
+            )
+        return _client_in(method)
+
+    def get_gateway_clients(self) -> list[GatewayClient | None]:
+        """Return get_gateway_client() for each call of a batch, in the order of its arguments."""
+        method = _method_field()
+        return [*map(_client_in, method if isinstance(method, list) else [method])]
 
     # -- resources and environment ---------------------------------------------------------------
 
@@ -354,4 +414,4 @@ def fencing_token() -> int:
 
 
 # exit_actor() is listed because stored pickles may name it here.
-__all__ = ["RuntimeContext", "exit_actor", "fencing_token", "get_runtime_context"]
+__all__ = ["GatewayClient", "RuntimeContext", "exit_actor", "fencing_token", "get_runtime_context"]

@@ -30,6 +30,7 @@ ZrayError
 │   │   │       └── DurabilityError a durable actor's files cannot be used
 │   │   ├── UpgradeError            zray.upgrade() has failed; the old class still runs
 │   │   └── ActorUnavailableError
+│   ├── GatewayStoppingError    the reply of a gateway that drains
 │   ├── TaskCancelledError
 │   ├── TaskPlacementGroupRemovedError
 │   ├── GetTimeoutError         also a TimeoutError
@@ -492,6 +493,16 @@ class ActorUnavailableError(ActorError):
 
     Who acts: the caller. What to do: if the call is idempotent, repeat it, or set max_task_retries
     so that zray does.
+    """
+
+    retryable: ClassVar[bool] = True
+
+
+class GatewayStoppingError(ClusterError):
+    """A gateway is stopping. It has refused a call, which has not run, or has ended a stream.
+
+    Who acts: the gateway's client. What to do: repeat the call after the gateway has restarted, or
+    at another gateway.
     """
 
     retryable: ClassVar[bool] = True

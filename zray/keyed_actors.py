@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import fields
 from typing import Any
 
@@ -185,8 +185,14 @@ class KeyedActors:
         return f"KeyedActors({class_name}, name={self._name!r}, shards={len(self._shards)})"
 
 
-def find_keyed(name: str, namespace: str | None) -> KeyedActors | None:
-    """Return the KeyedActors with a name, if all its shards are alive."""
+def find_keyed(
+    name: str, namespace: str | None, counts: Mapping[bytes, int] = {}
+) -> KeyedActors | None:
+    """Return the KeyedActors with a name, if all its shards are alive.
+
+    Args:
+        counts: the known numbers of shards, by the id of the first.
+    """
     first = named_handle(f"{name}/0", namespace)
     if first is None and namespace is None and is_anonymous(global_state.runtime().job.namespace):
         first = named_handle(f"{name}/0", namespace := "default")  # See _with_cluster_defaults().
@@ -196,7 +202,7 @@ def find_keyed(name: str, namespace: str | None) -> KeyedActors | None:
         return None
     found = KeyedActors.__new__(KeyedActors)
     found._name, found._shards = name, [first]
-    for index in range(1, wait_for_shard(_ask_count(first))):
+    for index in range(1, counts.get(first._actor_id) or wait_for_shard(_ask_count(first))):
         if (shard := named_handle(f"{name}/{index}", namespace)) is None:
             return None
         found._shards.append(shard)

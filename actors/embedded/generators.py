@@ -68,6 +68,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         assert caller is not None, "a generator is started outside of a method"
         # It needs its own execution, because the actor's is reused for the next call.
         running = Execution(client, number, caller.name, caller.info)
+        running.method = call.method
         key = client, number
         stream = _Stream(iterator_of(generator), call, running, backlog)
         self.outbound.begin_stream(client, number)

@@ -97,6 +97,7 @@ class CallExecutor:
         client = running.submitter = call.client
         number = running.number = call.number
         running.children, running.cancelled = None, -1
+        running.method = call.method
         call.execution = running  # From here on, a cancellation marks the execution too.
         if call.deadline is not None:
             running.deadline = self.context.local_deadline(call.deadline, call.since)
@@ -159,6 +160,7 @@ class CallExecutor:
         """Run one call in the current asyncio task and reply."""
         client, number, label, yielded = call.client, call.number, method.label, _NO_VALUES
         call.execution, running.started_at = running, _now()
+        running.method = call.method
         if call.deadline is not None:
             running.deadline = self.context.local_deadline(call.deadline, call.since)
         try:
@@ -224,6 +226,8 @@ class CallExecutor:
                 members.remove(member)
         if not members:
             raise errors.TaskCancelledError(f"no call of this batch of {method.label} can run")
+        assert call.execution is not None
+        call.execution.method = [member.method for member in members]
         return columns_of(method.function, loaded)
 
     # -- replies -----------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.options.table import MethodOptions
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
+from zray.protocol.method_names import client_of, without_client
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
@@ -298,8 +299,11 @@ class Instance:
         """
         method = self.methods.get(wire_name)
         if method is None:
-            method = self._resolve(wire_name)
-            method.writable = self.writable
+            if isinstance(wire_name, bytes) and client_of(wire_name) is not None:
+                method = self.method(without_client(wire_name))  # All callers share its batches.
+            else:
+                method = self._resolve(wire_name)
+                method.writable = self.writable
             if len(self.methods) >= METHOD_CACHE_MAX:
                 self.methods.clear()
             self.methods[wire_name] = method

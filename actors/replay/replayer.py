@@ -20,6 +20,7 @@ from zray.store.journal_reader import JournalContents, JournaledCall
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.call_executor import CallExecutor
+from ..values import encode_result
 from .attempts import POISON_CRASHES, call_id_of
 from .checksums import ChecksummedValues
 from .deduplication import Reply
@@ -170,9 +171,9 @@ class Replayer:
         if self._keeps_reply:
             self.replies.append((client, number, result, special))
 
-    def _encode(self, value: Any, _client: bytes, _number: int, _method: str | bytes) -> bytes:
+    def _encode(self, value: Any, _client: bytes, _number: int, method: str | bytes) -> bytes:
         """Encode a result without storing or registering it, because it may never be needed."""
-        encoded = blob.encode(value)
+        encoded = encode_result(value, method)
         if encoded.nbytes > INLINE_BYTES_MAX or encoded.refs:
             return DEFERRED + (blob.to_bytes(encoded) if self._keeps_reply else b"")
         return blob.to_bytes(encoded)

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from zray import errors
 from zray.client import global_state
+from zray.client.task_context import stepped_method
 from zray.protocol.method_names import name_of
 from zray.serialization import bindings, blob, stored_code
 from zray.serialization.start_hook import run_start_hook
@@ -164,7 +165,10 @@ class Stepper:
         loaded = [self._values.load_arguments(each.arguments) for each in members_of(logged)]
         returns = logged.returns
         step.args, step.kwargs = columns_of(method, loaded) if returns == BATCHED else loaded[0]
+        fields = [each.method for each in members_of(logged)]
+        token = stepped_method.set(fields if returns == BATCHED else logged.method)
         self._call(step, method, call.values)
+        stepped_method.reset(token)
         if call.digest is not None and (returns == 1 or step.error is not None):
             step.differs = call.digest not in _digests(step, is_legacy=is_legacy)
 

@@ -20,7 +20,7 @@ from zray.protocol.ids import (
     NodeId,
     return_number,
 )
-from zray.protocol.method_names import IF_EXISTS
+from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS
 from zray.protocol.packing import unpackb
 from zray.protocol.relay import check_envelope
 from zray.protocol.roles import Role
@@ -28,10 +28,10 @@ from zray.protocol.rows import MethodCall
 
 from .validation import RoleError
 
-_SAFE_METHODS = ("__call__", "__ray_ready__")
+_SAFE_METHODS = ("__call__", "__ray_ready__", DISCONNECT_HOOK)
 """The dunder methods that a gateway may call. The others give access to the instance's internals.
 """
-_SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS))
+_SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS, CLIENT))
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = 1 << 16
 _OF_GATEWAYS = Decoder[messages.ToWorker]([messages.Call, messages.Consumed])
@@ -116,6 +116,11 @@ def _method_name(method: Any) -> str:
             raise RoleError("a method of a gateway's call with options that may be code")
         if type(options.get("key", b"")) is not bytes:
             raise RoleError("a method of a gateway's call with a malformed key")
+        match options.get(CLIENT, ["", ""]):
+            case [str() | None, str()]:
+                pass
+            case _:
+                raise RoleError("a method of a gateway's call with a malformed client")
     else:
         name = method
     if type(name) is not str:

@@ -197,6 +197,11 @@ def test_the_gateway_binds_to_an_ipc_path(
     assert client.call("shop.quote", "tea") == 3.5
     with pytest.raises(RuntimeError, match="ActorNotFoundError"):
         client.call("shop.two")
+    second = place.run("gateway", "--dir", str(place.node), "--bind", address, "--export", "shop")
+    assert (second.returncode, "is in use" in second.stderr) == (2, True)
+    assert connect(address).call("shop.quote", "tea") == 3.5
+    warnings = place.run("stop", "--dir", str(place.node)).stderr.splitlines()
+    assert ["until the node is back" in line for line in warnings if " gateway " in line] == [True]
 
 
 def test_members_are_authenticated_by_key_and_limited_to_allowed_methods(
@@ -244,7 +249,7 @@ def test_calls_of_a_disconnected_client_time_out(
     wait_until(lambda: other.call("shop.waits") == 0, what="its end")
 
 
-def test_a_client_that_does_not_read_is_disconnected_and_uses_bounded_memory(
+def test_a_client_that_does_not_read_uses_bounded_memory_and_loses_nothing(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
     gateway, address = start_gateway(place, "--bind", "tcp://127.0.0.1:0", "--export", "shop")
@@ -253,22 +258,11 @@ def test_a_client_that_does_not_read_is_disconnected_and_uses_bounded_memory(
     assert other.call("shop.quote", "tea") == 3.5
     before = process.memory_full_info().uss
     silent = connect(address, RCVHWM=1, RCVBUF=1 << 16)
-    monitor = silent.socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-    try:
-        for _ in range(100):
-            silent.send("shop.much", 1 << 20)
-            assert other.call("shop.quote", "tea") == 3.5
-            assert process.memory_full_info().uss - before < 150 << 20
-
-        def reads_to_the_end() -> bool:
-            if silent.socket.poll(0):
-                silent.receive()
-            return bool(monitor.poll(0))
-
-        wait_until(reads_to_the_end, what="the cut")
-    finally:
-        silent.socket.disable_monitor()
-        monitor.close(0)
+    for _ in range(200):
+        silent.send("shop.much", 1 << 20)
+        assert other.call("shop.quote", "tea") == 3.5
+    assert process.memory_full_info().uss - before < 80 << 20
+    assert {silent.receive()[1] for _ in range(200)} == {"ok"}
 
 
 def test_a_generator_waits_for_its_reader(

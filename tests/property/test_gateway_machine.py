@@ -42,6 +42,7 @@ class Clients(RuleBasedStateMachine):
         self.limits = [
             mock.patch.object(calls, "GATEWAY_CLIENT_CALLS_MAX", CALLS_MAX),
             mock.patch.object(calls, "GATEWAY_UNREAD_BYTES_MAX", UNREAD_BYTES_MAX),
+            mock.patch.object(clients, "WINDOW_MIN", 2),
             mock.patch.object(clients, "GATEWAY_UNREAD_BYTES_MAX", UNREAD_BYTES_MAX),
         ]
         for limit in self.limits:
@@ -132,6 +133,13 @@ class Clients(RuleBasedStateMachine):
         else:
             self.gateway.on_returned(call, object() if way == "no data" else "much " * 10)
 
+    @precondition(lambda self: self.running)
+    @rule(data=st.data())
+    def actor_restarts(self, data: Any) -> None:
+        call = data.draw(st.sampled_from(self.running))
+        self.running.remove(call)
+        self.gateway.on_restarted(call, b"")
+
     # -- the I/O layer ---------------------------------------------------------------------------
 
     @rule()
@@ -165,12 +173,13 @@ class Clients(RuleBasedStateMachine):
         for connection in self.connections.values():
             connection.reads = True
         self.take_commands()
-        while self.running or self.lookups:
+        while self.running or self.lookups or any(c.held for c in self.gateway.clients.values()):
             while self.lookups:
                 name = self.lookups.pop()
                 self.gateway.on_actor_found(name, METHODS[name])
             while self.running:
                 self.gateway.on_returned(self.running.pop())
+            self.gateway.deliver(self.send)
             self.take_commands()
         while self.gateway.has_backlog:
             self.gateway.flush_backlogs(self.send)

@@ -12,6 +12,8 @@ import inspect
 from functools import partial
 from typing import Any, TypeVar
 
+from zray.protocol.method_names import DISCONNECT_HOOK
+
 C = TypeVar("C", bound=type)
 
 _NOT_REMOTE = frozenset(
@@ -34,6 +36,8 @@ SHADOWED = frozenset(
 
 def is_remote(name: str, member: Any) -> bool:
     """Return whether handles offer a callable member of a class whose name begins with "__"."""
+    if name == DISCONNECT_HOOK:
+        return True
     if name in _NOT_REMOTE or name.startswith("__zray_") or inspect.isclass(member):
         return False
     return member is not getattr(object, name, None)

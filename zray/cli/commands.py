@@ -953,6 +953,12 @@ def gateway(
             min=0, metavar="SECONDS", help="Cancel a disconnected client's calls after this time."
         ),
     ] = 60.0,
+    drain: Annotated[
+        float,
+        typer.Option(
+            min=0, metavar="SECONDS", help="Let accepted calls finish for this long after SIGTERM."
+        ),
+    ] = 10.0,
     namespace: Annotated[str, typer.Option(help="Namespace of the exported actors.")] = "default",
     directory: Dir = None,
     address: Address = None,
@@ -960,8 +966,9 @@ def gateway(
 ) -> None:
     """Let programs in any language call named actors, over ZeroMQ and MessagePack.
 
-    The gateway runs until SIGTERM or Ctrl-C. On a local endpoint, every program on this machine may
-    call the exports. If other machines can reach --bind, or with --allow, clients need a key from
+    The gateway runs until SIGTERM or Ctrl-C, and then answers the calls that it has accepted. A
+    second signal ends that drain. On a local endpoint, every program on this machine may call the
+    exports. If other machines can reach --bind, or with --allow, clients need a key from
     `zray-node keys issue NAME --role caller`.
     """
     from zray.cli import gateway
@@ -974,6 +981,7 @@ def gateway(
             published=publish or [],
             subscribed=subscribe or [],
             timeout_s=timeout,
+            drain_s=drain,
             namespace=namespace,
             directory=directory,
             address=address,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -34,6 +35,8 @@ _STOP_TIMEOUT_S = SHUTDOWN_GRACE_S + 10.0
 _FORCE_AFTER_S = 3.0
 """A responsive node flushes its tables in less time than this."""
 _POLL_S = 0.01
+_GATEWAY = re.compile(r"(.*/)?(zray-node|zray/cli/__main__\.py) gateway ")
+"""Matches the command line of a gateway, which reconnects to a restarted node."""
 
 
 class NoNodeError(errors.NodeStartError):
@@ -303,13 +306,19 @@ def _check_connected_programs(directories: Sequence[str], *, force: bool) -> Non
     from zray.launch.admin_client import AdminClient
 
     programs: list[str] = []
+    gateways: list[str] = []
     for path in () if force else directories:
         if node_directory.running_pid(path) is not None:
             with contextlib.suppress(errors.NodeStartError, errors.NodeDiedError):
                 with AdminClient(path) as client:
                     jobs = client.query("jobs")
                 running = [job for job in jobs if job["state"] == "running"]
-                programs += [f"{job['entrypoint']} (pid {job['pid']})" for job in running]
+                for job in running:
+                    label = f"{job['entrypoint']} (pid {job['pid']})"
+                    (gateways if _GATEWAY.match(job["entrypoint"]) else programs).append(label)
+    if gateways:
+        message = "these gateways answer calls with an error until the node is back"
+        print(f"zray-node: {message}: {', '.join(gateways)}", file=sys.stderr)
     if programs:
         message = f"these programs are connected, and fail without it: {', '.join(programs)}"
         if sys.stdin.isatty():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import object_id
@@ -13,6 +14,12 @@ if TYPE_CHECKING:
     import asyncio
 
     from zray.store.journal_reader import DatabaseAnchor
+
+MethodField = str | bytes | list[str | bytes]
+"""The method field of an actor call, or that of each call in a batch."""
+
+stepped_method: ContextVar[MethodField] = ContextVar("zray_stepped_method", default="")
+"""That of the call which `zray-node replay` runs. No worker runs it, so it has no Execution."""
 
 
 class ExecutionInfo:
@@ -95,7 +102,7 @@ class Execution:
 
     __slots__ = (
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
-        *("children_to_cancel", "deadline", "started_at", "task", "thread", "values"),
+        *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
@@ -105,6 +112,7 @@ class Execution:
         self.number = number
         self.name = name
         self.info = place
+        self.method: MethodField = ""
         self.cancelled = -1
         """The number of the cancelled task. Comparing it is cheaper than resetting a flag."""
         self.exit_request: SystemExit | None = None

@@ -15,6 +15,7 @@ from zray import errors
 from zray.actor import ActorClass, ActorHandle, ClassInfo
 from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions
+from zray.protocol.method_names import DISCONNECT_HOOK
 from zray.protocol.replicas import replica_name, replica_namespace
 from zray.protocol.specs import ActorSpec, MethodSpec
 from zray.refs import ObjectRef
@@ -186,7 +187,7 @@ def _callable_methods(value: Any, options: ActorOptions) -> tuple[ClassInfo, dic
     methods = {
         name: spec
         for name, spec in facts.method_specs(options).items()
-        if name == "__call__" or not name.startswith("_")
+        if name in ("__call__", DISCONNECT_HOOK) or not name.startswith("_")
     }
     if not methods:
         raise errors.OptionError(

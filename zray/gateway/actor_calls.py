@@ -7,26 +7,35 @@ counts as dead once that session is lost.
 
 from __future__ import annotations
 
+import logging
 import queue
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 from zray import errors
 from zray.actor import ActorMethod, named_handle
 from zray.client import global_state
+from zray.client.core_worker import CoreWorker
 from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import number_of, return_number
+from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS, with_options
+from zray.protocol.packing import packb
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of
-from zray.session.routes import DEAD
+from zray.session.reference_counter import Key
+from zray.session.routes import DEAD, ActorRoute
 
 from .calls import Gateway
-from .clients import Call, Method
+from .clients import Call, Client, Method
 from .group_targets import GroupTarget, methods_of
 from .keyed_targets import KeyedTarget, keyed_methods
+from .values import call_blob
+
+_log = logging.getLogger("zray.gateway")
 
 
 class ActorCalls:
@@ -48,8 +57,15 @@ class ActorCalls:
         self._route_count = 0
         self._arrived: deque[Call] = deque()
         """The calls for which a result or an item has arrived."""
-        self._paused: list[Call] = []
+        self._paused: dict[Call, None] = {}
         """The generator calls that are paused by backpressure from their client."""
+        self._parked: dict[Client, dict[Call, None]] = {}
+        """The finished calls whose results wait for room in their client's backlog, in order. The
+        gateway has not read those results, so the object store may spill them."""
+        self._stopping: dict[Call, ObjectRef[Any]] = {}
+        """The completion of each dropped stream whose generator may still run."""
+        self._notices: list[tuple[Client, ActorMethod]] = []
+        """The disconnect hooks that wait for the session to reconnect."""
         self.delivered_refs: list[ObjectRef[Any]] = []
         """The refs of delivered results. The event loop drops them after the session's iteration,
         because a ref that is dropped during it causes an extra flush."""
@@ -76,6 +92,10 @@ class ActorCalls:
             cancels, commands.cancels = commands.cancels, []
             for call in cancels:
                 self._cancel(call)
+        if commands.notices or self._notices:
+            notices = [*self._notices, *commands.notices]
+            commands.notices = []
+            self._notices = [each for each in notices if not self._notify(*each)]
 
     # -- calls -------------------------------------------------------------------------------------
 
@@ -88,6 +108,13 @@ class ActorCalls:
         if type(target) is GroupTarget:
             call.method = Method(call.method.actor, call.method.target, target.choose())
         method: ActorMethod = call.method.handle
+        actor, route = call.method.actor, method._route
+        known = actor.incarnations.get(route, -1)
+        if actor.methods is None or -1 < known < route.incarnation:
+            self._gateway.on_restarted(call, data)
+            return
+        if known != route.incarnation:
+            actor.incarnations[route] = route.incarnation
         runtime, returns, timeout_s = method._runtime, method._returns, method._timeout_s
         if call.expires_at is not None:
             left_s = call.expires_at - time.monotonic()
@@ -96,9 +123,11 @@ class ActorCalls:
                 return
             timeout_s = left_s if timeout_s is None else min(timeout_s, left_s)
         try:
+            if (hook := actor.methods.get(DISCONNECT_HOOK)) is not None:
+                self._add_callee(call, method, hook)
             number = runtime.actors.call_packed(
-                method._route,
-                method._call_name,
+                route,
+                _method_field(call.client, method._call_name),
                 returns,
                 data,
                 keepalive=method._ref,
@@ -113,8 +142,10 @@ class ActorCalls:
             self._gateway.on_returned(call)
             return
         self._awaited[call] = result
-        if method._route.is_served:
+        if route.is_served:
             self._resendable[call] = data
+        if isinstance(result, ObjectRefGenerator):
+            self._gateway.on_stream_opened(call)
 
     def _await(self, call: Call) -> None:
         """Queue a call for settle() as soon as any part of its result is ready."""
@@ -137,9 +168,15 @@ class ActorCalls:
     def _cancel(self, call: Call) -> None:
         result = self._awaited.get(call)
         if result is None:
+            if call not in self._stopping:
+                call.client.stopping.discard(call)
             return  # The call has finished.
         assert call.method is not None
-        call.method.handle._runtime.tasks.cancel(_first_ref(result), force=False, recursive=True)
+        runtime = call.method.handle._runtime
+        if runtime.connection.node_died is None:
+            runtime.tasks.cancel(_first_ref(result), force=False, recursive=True)
+        if isinstance(result, ObjectRefGenerator):
+            self._drop_stream(call, result)
 
     def settle(self) -> None:
         """Pass the results that have arrived to the state machine."""
@@ -147,15 +184,63 @@ class ActorCalls:
         while arrived:
             call = arrived.popleft()
             result = self._awaited.get(call)
-            if type(result) is ObjectRef:
-                del self._awaited[call]
-                self._report_result(call, result)
-                self.delivered_refs.append(result)
-            elif isinstance(result, ObjectRefGenerator):
+            if result is None:
+                if (end := self._stopping.get(call)) is not None and _is_ready(end):
+                    end.client.getter.mark_retrieved(self._stopping.pop(call).key)
+                    call.client.stopping.discard(call)
+            elif call.is_stream:
                 self._forward_items(call, result)
-            elif result is not None and all(map(_is_ready, result)):
-                del self._awaited[call]
-                self._report_result(call, result)
+            elif call.client in self._parked or call.client.is_full:
+                refs = result if type(result) is list else (result,)
+                if all(ref.key in ref.client.results or _is_ready(ref) for ref in refs):
+                    self._parked.setdefault(call.client, {})[call] = None
+            else:
+                self._take_result(call, result)
+
+    def _take_result(self, call: Call, result: Any) -> bool:
+        """Report a call's result. Return False if it is unfinished, or must be restored first."""
+        if type(result) is ObjectRef:
+            if not self._is_readable(call, result):
+                return False
+            self.delivered_refs.append(result)
+        elif not all([self._is_readable(call, ref) for ref in result]):
+            return False
+        del self._awaited[call]
+        self._report_result(call, result)
+        return True
+
+    def _is_readable(self, call: Call, ref: ObjectRef[Any]) -> bool:
+        """Return whether a value is in this node's memory, and otherwise await it."""
+        runtime = ref.client
+        if runtime.waiter.is_ready(ref.key) or runtime.connection.node_died is not None:
+            return True
+        self._await_key(call, runtime, ref.key)
+        return False
+
+    def _await_key(self, call: Call, runtime: CoreWorker, key: Key) -> None:
+        is_awaited = key in runtime.session.callbacks
+        if not is_awaited and runtime.waiter.add_callback(key, partial(self._arrived.append, call)):
+            self._arrived.append(call)
+
+    def resume(self) -> bool:
+        """Go on with the calls whose clients have caught up; return whether settle() has work."""
+        if self._parked:
+            for client, calls in list(self._parked.items()):
+                while calls and not client.is_full:
+                    call = next(iter(calls))
+                    if not self._take_result(call, self._awaited[call]):
+                        break
+                    del calls[call]
+                if not calls:
+                    del self._parked[client]
+        if self._paused:
+            paused, self._paused = self._paused, {}
+            for call in paused:
+                if self._gateway.must_pause(call):
+                    self._paused[call] = None
+                else:
+                    self._arrived.append(call)
+        return bool(self._arrived)
 
     def _report_result(self, call: Call, result: Any) -> None:
         data = self._resendable.pop(call, None)
@@ -186,58 +271,111 @@ class ActorCalls:
     # -- generators --------------------------------------------------------------------------------
 
     def _await_item(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
-        stream = generator._stream
-        item = return_number(stream.number, stream.consumed + 1)
-        if generator._client.waiter.add_callback(item, partial(self._arrived.append, call)):
-            self._arrived.append(call)
+        item, _end = generator.next_keys()
+        self._await_key(call, generator._client, item)
 
     def _forward_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
         """Pass on the available items, until the client applies backpressure."""
         gateway, runtime, stream = self._gateway, generator._client, generator._stream
-        has_yielded = False
-        while stream.arrived > stream.consumed:
+        while stream.arrived > stream.consumed and not call.is_cancelled:
+            item, end_key = generator.next_keys()
             if gateway.must_pause(call):
-                self._paused.append(call)
+                is_expired = call.expires_at is not None and call.expires_at <= time.monotonic()
+                if is_expired and runtime.waiter.has_error(end_key):
+                    self._drop_stream(call, generator)
+                    self._report_result(call, generator.completed())
+                else:
+                    self._paused[call] = None
+                return
+            if not runtime.waiter.is_ready(item) and runtime.connection.node_died is None:
+                self._await_item(call, generator)  # The item is spilled, or on another node.
                 return
             try:
                 value = runtime.getter.get_one(next(generator), None)
             except Exception as error:
-                self._end_items(call, generator)
+                self._drop_stream(call, generator)
                 gateway.on_failed(call, error)
                 return
             gateway.on_yielded(call, value)
-            has_yielded = True
+        if call.is_cancelled:
+            return  # _cancel() drops the stream.
         end = generator.completed()
         if _is_ready(end):
             try:
                 count = runtime.getter.get_one(end, None)
             except Exception as error:
                 data = self._resendable.get(call)
-                self._end_items(call, generator)
+                self._drop_stream(call, generator)
                 self._report_error(call, end, error, data)
                 return
             if stream.consumed >= count:
                 self._end_items(call, generator)
                 gateway.on_returned(call)
                 return
-        if has_yielded:
-            self._await_item(call, generator)
+        self._await_item(call, generator)
+
+    def _drop_stream(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
+        """Drop a stream's unread items, and make its generator stop at its next yield."""
+        self._end_items(call, generator)
+        generator.close()
+        if not _is_ready(end := generator.completed()):
+            self._stopping[call] = end
+        else:
+            end.client.getter.mark_retrieved(end.key)
+            call.client.stopping.discard(call)
 
     def _end_items(self, call: Call, generator: ObjectRefGenerator[Any]) -> None:
         del self._awaited[call]
         self._resendable.pop(call, None)
+        self._paused.pop(call, None)
         stream, runtime = generator._stream, generator._client
         with runtime.lock:  # No item follows the last one, so drop its callback.
             runtime.session.callbacks.pop(return_number(stream.number, stream.consumed + 1), None)
 
-    def resume_generators(self) -> bool:
-        """Resume the generators whose clients have caught up; return whether settle() has work."""
-        if self._paused:
-            paused, self._paused = self._paused, []
-            for call in paused:
-                is_blocked = self._gateway.must_pause(call)
-                (self._paused if is_blocked else self._arrived).append(call)
-        return bool(self._arrived)
+    # -- disconnect hooks ------------------------------------------------------------------------
+
+    def _add_callee(self, call: Call, method: ActorMethod, hook: Any) -> None:
+        """Record the hook of the actor, the member of a group or the key that a call goes to."""
+        route, key = method._route, method._key
+        callee = route.identity, key
+        if callee in call.client.callees:
+            hook = call.client.callees[callee]
+        elif key is not None:
+            hook = getattr(hook.actors._handle_of(key), DISCONNECT_HOOK, None)
+        elif type(hook) is GroupTarget:
+            member = next(each for each in hook.handles if each._route is route)
+            hook = getattr(member, DISCONNECT_HOOK, None)
+        if hook is not None:  # An upgrade may not have reached this shard or member yet.
+            self._gateway.add_callee(call, callee, hook)
+
+    def _notify(self, client: Client, hook: ActorMethod) -> bool:
+        """Call a disconnect hook one way. Return False if that must wait for a new session."""
+        if hook._runtime.connection.node_died is not None:
+            if hook._route.name is None:
+                return True  # The actor cannot be found again.
+            if (renewed := hook._in_current_session()) is None:
+                return False
+            hook = renewed
+        runtime, field = hook._runtime, _method_field(client, hook._call_name)
+        if hook._route.state == DEAD:
+            return True
+        if hook._key is not None:
+            field = with_options(field, {IF_EXISTS: True})
+        data = call_blob(packb([client.connection_id]))
+        try:
+            number = runtime.actors.call_packed(
+                hook._route, field, 1, data, keepalive=hook._ref, retries=hook._retries
+            )
+        except (errors.NodeDiedError, errors.PendingCallsLimitError):
+            return False
+        except errors.ZrayError as error:
+            _log.warning(
+                "%s of %s was not called: %s", DISCONNECT_HOOK, hook._route.class_name, error
+            )
+            return True
+        refs_of(runtime, number, 1)  # An error of a dropped reference is logged as unhandled.
+        runtime.sender.flush()
+        return True
 
     # -- names -------------------------------------------------------------------------------------
 
@@ -251,23 +389,48 @@ class ActorCalls:
 
     def _lookup_loop(self) -> None:
         """Look up the queued actor names one by one. This runs in its own thread."""
+        shard_counts: defaultdict[str, dict[bytes, int]] = defaultdict(dict)
         while (name := self._names.get()) is not None and not self._is_closed:
             try:
                 handle = named_handle(name, self._namespace)
-                if handle is not None and handle._route.is_served:
-                    handle._route.name = None  # The gateway follows names itself, with new methods.
-                methods = (
-                    keyed_methods(name, self._namespace) if handle is None else methods_of(handle)
-                )
+                is_served = handle is not None and handle._route.is_served
+                if handle is None:
+                    methods = keyed_methods(name, self._namespace, shard_counts[name])
+                else:
+                    if is_served:
+                        handle._route.name = None  # The gateway follows names, with new methods.
+                    methods = methods_of(handle)
             except Exception as error:
                 self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
             else:
-                self._loop.call_soon(self._gateway.on_actor_found, name, methods)
+                found = (name, methods, _incarnations_of(methods or {}), is_served)
+                self._loop.call_soon(self._gateway.on_actor_found, *found)
 
     def close(self) -> None:
         """Stop the lookup thread."""
         self._is_closed = True  # A lookup without a session would start a node.
         self._names.put(None)
+        if self._notices:
+            text = "%d calls of %s are lost, because the node is lost or their actors are full"
+            _log.warning(text, len(self._notices), DISCONNECT_HOOK)
+
+
+def _method_field(client: Client, field: str | bytes) -> bytes:
+    """Add the client to a call's method field. Only the fields without a key are cached."""
+    if (named := client.method_fields.get(field)) is None:
+        named = with_options(field, {CLIENT: (client.member or None, client.connection_id)})
+        if isinstance(field, str):
+            client.method_fields[field] = named
+    return named
+
+
+def _incarnations_of(methods: Mapping[str, Any]) -> dict[ActorRoute, int]:
+    """Return the current incarnation of each actor behind these methods, or -1 if it is unknown."""
+    target = next(iter(methods.values()), None)
+    if target is None:
+        return {}
+    handles = target.handles if isinstance(target, (GroupTarget, KeyedTarget)) else [target]
+    return {each._route: each._route.incarnation for each in handles}
 
 
 def _is_dead(method: ActorMethod | GroupTarget | KeyedTarget) -> bool:

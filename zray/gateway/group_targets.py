@@ -6,6 +6,7 @@ and looks the name up again in its thread, so the event loop never waits for the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor import ActorHandle, ActorMethod
@@ -24,8 +25,14 @@ class GroupTarget(NamedTuple):
 
     def choose(self) -> ActorMethod:
         (member,) = least_busy(self.view)
+        if self.name not in member._specs:  # An upgrade has removed it from some members.
+            member = self.view.members[-1]
         method: ActorMethod = getattr(member, self.name)
         return method
+
+    @property
+    def handles(self) -> Sequence[ActorHandle]:
+        return self.view.members
 
     @property
     def is_outdated(self) -> bool:
@@ -39,5 +46,5 @@ def methods_of(handle: ActorHandle) -> dict[str, Any]:
         return {name: getattr(handle, name) for name in handle._specs}
     membership = Membership(handle, None, ())
     membership.choose(least_busy)  # If all members are dead, this waits for a replacement.
-    view = membership.view()
-    return {name: GroupTarget(view, name) for name in view.members[0]._specs}
+    view = membership.fetch([])  # An upgrade does not outdate the cached view.
+    return {name: GroupTarget(view, name) for name in membership.methods}

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from zray.actor import ActorMethod
+from zray.actor import ActorHandle, ActorMethod
 from zray.errors import OptionError
 from zray.keyed_actors import KeyedActors, find_keyed
 from zray.serialization.routing_keys import pack_key
@@ -23,6 +24,10 @@ class KeyedTarget(NamedTuple):
         return method
 
     @property
+    def handles(self) -> Sequence[ActorHandle]:
+        return self.actors._shards
+
+    @property
     def is_outdated(self) -> bool:
         return any(
             each._route.end_reason is not None or each._runtime.connection.node_died is not None
@@ -30,10 +35,17 @@ class KeyedTarget(NamedTuple):
         )
 
 
-def keyed_methods(name: str, namespace: str) -> dict[str, Any] | None:
-    """Return the methods of the KeyedActors with a name, or None. This may wait."""
-    if (actors := find_keyed(name, namespace)) is None:
+def keyed_methods(name: str, namespace: str, counts: dict[bytes, int]) -> dict[str, Any] | None:
+    """Return the methods of the KeyedActors with a name, or None. This may wait.
+
+    Args:
+        counts: the number of shards by the id of the first, from the last lookup of this name. It
+            saves a call that would queue behind the calls of that shard's keys.
+    """
+    if (actors := find_keyed(name, namespace, counts)) is None:
         return None
+    counts.clear()
+    counts[actors._shards[0]._actor_id] = len(actors._shards)
     return {method: KeyedTarget(actors, method) for method in actors._shards[0]._specs}
 
 

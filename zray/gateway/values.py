@@ -16,7 +16,7 @@ import msgpack
 
 from zray.errors import SerializationError, TaskError
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
-from zray.serialization.safe_codec import data_blob
+from zray.serialization.safe_codec import NotData, data_blob
 
 Buffer = bytes | memoryview
 
@@ -124,11 +124,11 @@ def _refuse(part: Any) -> NoReturn:
             f"an int of {part.bit_length()} bits exceeds MessagePack's 64: return text or a float"
         )
     kind = type(part)
+    name = part.class_name if kind is NotData else f"{kind.__module__}.{kind.__qualname__}"
     if getattr(part, "tzinfo", kind) is None:
         raise SerializationError(f"{part!r} has no time zone, so it can't be sent: give it one")
     raise SerializationError(
-        f"{kind.__module__}.{kind.__qualname__} is not plain data: return numbers, text,"
-        " bytes, lists, dicts or numpy arrays"
+        f"{name} is not plain data: return numbers, text, bytes, lists, dicts or numpy arrays"
     )
 
 

@@ -21,7 +21,7 @@ from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 from .addresses import is_loopback
 from .curve import ClusterKeys, Role
 from .curve_router import CurveRouter, Socket
-from .tcp_connections import Connection
+from .tcp_connections import Connection, unsent_bytes
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """The size limit of a client's frame (ZMQ_MAXMSGSIZE). A larger one closes the connection."""
@@ -220,9 +220,22 @@ class GatewayRouter:
         """The number of rejected connections and handshakes, by reason."""
         return self._port.refused
 
-    def close(self) -> None:
-        """Close the port, and drop unsent messages."""
-        self._port.close()
+    def unsent(self) -> set[bytes]:
+        """Return the connections with a large frame in libzmq, or with any bytes in the kernel.
+
+        libzmq's linger does not cover the kernel's buffer, which a client with a full queue loses
+        if its connection closes.
+        """
+        return {
+            routing_id
+            for routing_id, connection in self._connections.items()
+            if any(not tracker.done for tracker, _size in self._large.get(routing_id, ()))
+            or unsent_bytes(connection.descriptor)
+        }
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Close the port, and drop the messages that libzmq cannot send within this time."""
+        self._port.close(linger_ms)
         self._context.destroy(0)
 
 

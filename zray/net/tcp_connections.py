@@ -8,10 +8,13 @@ disconnect by the peer.
 
 from __future__ import annotations
 
+import fcntl
 import itertools
 import os
 import socket as sockets
 import struct
+import sys
+import termios
 from collections import Counter, deque
 
 import zmq
@@ -323,6 +326,14 @@ def _peer_address(descriptor: int) -> str:
         return ""
     finally:
         connection.detach()
+
+
+def unsent_bytes(descriptor: int) -> int:
+    """Return the size of a connection's send queue in the kernel; zero if it has closed."""
+    try:
+        return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except OSError:
+        return 0
 
 
 def _traffic(descriptor: int) -> tuple[int, int]:

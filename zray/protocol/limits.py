@@ -298,8 +298,18 @@ bulk port."""
 GATEWAY_CLIENT_CALLS_MAX = 1000
 """The maximum number of pending calls of one gateway client. Further calls are rejected."""
 
+GATEWAY_BACKLOG_BYTES_MAX = 16 * 1024 * 1024
+"""A gateway takes no further result for a client that has this many bytes of unsent replies."""
+
 GATEWAY_UNREAD_BYTES_MAX = 64 * 1024 * 1024
-"""A gateway disconnects a client that has more unread replies than this."""
+"""A gateway disconnects a client whose unsent replies, apart from the largest, exceed this. Only a
+client that goes on sending calls that the gateway refuses can reach it."""
+
+GATEWAY_STALL_S = 300.0
+"""A gateway disconnects a client that has a full backlog and accepts no reply for this long."""
+
+GATEWAY_CALLEES_MAX = 65_536
+"""The maximum number of actors and keys with __zray_disconnect__ that one connection may call."""
 
 GATEWAY_REDEPLOY_S = 5.0
 """After an exported actor has died, calls wait this long for a new actor with its name."""

@@ -5,6 +5,7 @@ have an idempotency key (actors/replay/idempotency_keys.py). The functions trust
 brokers/peers/authorization.py validates the calls of gateways.
 """
 
+from functools import lru_cache
 from typing import Any
 
 from .packing import packb, unpackb
@@ -13,6 +14,10 @@ DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_wa
 """The system methods of a key of KeyedActors. A watch returns an ActorEnd when the key ends."""
 IF_EXISTS = "if exists"
 """The option of a call that must not create its key, unless that key has subscribed to a topic."""
+CLIENT = "client"
+"""The option with which a gateway names the client of a call, as [key name, connection id]."""
+DISCONNECT_HOOK = "__zray_disconnect__"
+"""The method that a gateway calls after the connection of a client has ended."""
 SHARD_CODE = "__zray_code__"
 """A method that only the shards of KeyedActors have, so it identifies their handles."""
 SHARD_SUFFIX = "Shard"
@@ -27,6 +32,20 @@ def options_of(method: Any) -> dict[str, Any]:
 def key_of(method: Any) -> bytes | None:
     """Return the packed key of a call to KeyedActors, or None for a call to any other actor."""
     return options_of(method).get("key")
+
+
+@lru_cache(maxsize=4096)
+def client_of(method: Any) -> list[Any] | None:
+    """Return the CLIENT option of a call, or None if its caller is not a gateway."""
+    return options_of(method).get(CLIENT)
+
+
+def without_client(method: bytes) -> str | bytes:
+    """Return the method field that a caller other than a gateway would have sent."""
+    name, group, options = unpackb(method)
+    del options[CLIENT]
+    plain: str | bytes = f"{name}@{group}" if group else name
+    return packb((name, group, options)) if options else plain
 
 
 def with_options(method: str | bytes, options: dict[str, Any]) -> bytes:

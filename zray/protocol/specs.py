@@ -20,6 +20,8 @@ from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
 from .limits import BUNDLES_MAX
 
+GATEWAYS_NAMESPACE = "zray-gateways"
+"""The namespace in which each gateway serves an object under its id."""
 GROUP_CLASS_PREFIX = "ActorGroup["
 """The start of the class name of a group's coordinator. No class statement can produce it."""
 

@@ -10,6 +10,7 @@ Values:
     enum_members.py       enum members, by name
     definitions.py        type variables, cached properties and weak dictionaries
     safe_codec.py         a codec without pickle, for clients that may not send code
+    plain_values.py       results for a gateway, without the application's classes
 
 Code that is pickled by value:
     functions.py          exports a function or class under its digest

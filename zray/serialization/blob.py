@@ -170,7 +170,7 @@ def encode(value: Any) -> Encoded:
         return _encode_by_value(value)
     inband, buffers, refs = sent
     if buffers:
-        return _assemble(inband, buffers, refs)
+        return assemble(inband, buffers, refs)
     return _tuple(Encoded, (inband, (), refs, len(inband), _PICKLED))
 
 
@@ -303,7 +303,7 @@ def _encode_by_value(value: Any) -> Encoded:
     refs = contained_refs.start()
     try:
         inband = dump_with_cloudpickle(value, output.take_buffer)
-        return _assemble(inband, output.buffers, tuple(refs))
+        return assemble(inband, output.buffers, tuple(refs))
     except (NotInitializedError, NodeDiedError):
         raise  # The value holds a reference from a session that has ended.
     except Exception as error:
@@ -327,7 +327,7 @@ def _pickling_error(value: Any, error: Exception) -> ZrayError:
     return pickling_error({"value": value}, f"a value of type {type(value).__qualname__}", error)
 
 
-def _assemble(
+def assemble(
     inband: bytes, buffers: Sequence[memoryview], refs: tuple[Any, ...], codec: int = _PICKLED
 ) -> Encoded:
     """Return an Encoded with the size of its blob computed."""
@@ -356,13 +356,13 @@ def _padded_header(inband: bytes, codec: int, buffer_bytes: int) -> bytes:
 def _encode_bytes(value: bytes) -> Encoded:
     if len(value) < _DIRECT_BYTES_MIN:
         return encode_plain(value)
-    return _assemble(b"", [memoryview(value)], (), _BYTES)
+    return assemble(b"", [memoryview(value)], (), _BYTES)
 
 
 def _encode_bytearray(value: bytearray) -> Encoded:
     if len(value) < _DIRECT_BYTES_MIN:
         return encode_plain(value)
-    return _assemble(b"", [memoryview(value)], (), _BYTEARRAY)
+    return assemble(b"", [memoryview(value)], (), _BYTEARRAY)
 
 
 _DIRECT: dict[type[Any], Callable[[Any], Encoded]] = {

@@ -27,6 +27,7 @@ from zray.serialization.exception_fields import one_line
 from . import blob, contained_refs
 
 _VERSION = 1
+_MESSAGE_LEN_MAX = 10_000
 _CHAIN_LEN_MAX = 16
 """The most chained exceptions that are sent as objects. The traceback text has all of them."""
 
@@ -50,12 +51,14 @@ def encode_exception(error: BaseException, *, where: str, pid: int = 0, node_id:
             return pickle.dumps((_VERSION, where, system, None, ""), 5)
         error = _unpicklable_substitute(error, reason)
     report = TaskError.from_exception(error, function_name=where, pid=pid, node_id=node_id)
-    fields = (report.summary, report.function_name, report.traceback_text, pid, node_id)
+    fields = [report.summary, report.function_name, report.traceback_text, pid, node_id]
+    if report.cause is not None and (rest := _rest_of_message(report.cause)):
+        fields.append(rest)
     chain: list[tuple[bool, bytes]] = []
     reason = ""
     if report.cause is not None:
         chain, reason = _encode_chain(report.cause)
-    return pickle.dumps((_VERSION, where, chain, fields, reason), 5)
+    return pickle.dumps((_VERSION, where, chain, (*fields,), reason), 5)
 
 
 def decode_exception(data: bytes | memoryview) -> BaseException:
@@ -88,9 +91,9 @@ def decode_exception(data: bytes | memoryview) -> BaseException:
             report = TaskError(one_line(cause), function_name=where, cause=cause)
             return report.as_instanceof_cause()
         return cause
-    summary, function_name, traceback_text, pid, node_id = fields
+    summary, function_name, traceback_text, pid, node_id, *rest = fields
     report = TaskError(
-        summary,
+        summary if cause is not None else "".join([summary, *rest]),
         function_name=function_name,
         traceback_text=traceback_text,
         cause=cause,
@@ -114,12 +117,21 @@ def report_of(data: bytes | memoryview) -> ZrayError:
         if fields is None:  # One of zray's own errors, whose causes may be user exceptions.
             own = _decode_chain(chain[:1])
             return own if isinstance(own, ZrayError) else ZrayError(f"{where} failed")
-        summary, function_name, text, pid, node_id = fields
+        summary, function_name, text, pid, node_id, *_rest = fields
     except Exception as error:
         raise SerializationError(f"an exception arrived garbled: {error}") from error
     return TaskError(
         summary, function_name=function_name, traceback_text=text, pid=pid, node_id=node_id
     )
+
+
+def _rest_of_message(error: BaseException) -> str:
+    """Return what one_line() omits of a message, for a caller that lacks the exception's class."""
+    try:
+        text = str(error)[:_MESSAGE_LEN_MAX]
+    except Exception:
+        return ""  # one_line() has reported it.
+    return text.removeprefix(text.splitlines()[0]) if text else ""
 
 
 def _encode_chain(error: BaseException) -> tuple[list[tuple[bool, bytes]], str]:

@@ -38,6 +38,13 @@ _PLAIN = (
 )
 
 
+class NotData:
+    """Stands for an object that is not plain data, and has the name of its class."""
+
+    def __init__(self, class_name: str) -> None:
+        self.class_name = class_name
+
+
 # -- Encoding ------------------------------------------------------------------------------------
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest import mock
 
 import msgpack
 import pytest
@@ -11,8 +12,9 @@ import pytest
 from tests.zray.gateway.world import World
 from zray import errors
 from zray.gateway.calls import Gateway
+from zray.gateway.clients import WINDOW_MIN
 from zray.gateway.exports import Exports
-from zray.protocol.limits import GATEWAY_BUFFERS_MAX, GATEWAY_UNREAD_BYTES_MAX
+from zray.protocol.limits import GATEWAY_BUFFERS_MAX, GATEWAY_STALL_S, GATEWAY_UNREAD_BYTES_MAX
 
 TEA, RICE = b"tea's client", b"rice's client"
 NOTHING = msgpack.packb([])
@@ -111,15 +113,12 @@ def test_a_queued_reply_is_not_sent_to_a_new_client_with_the_same_routing_id(wor
 # -- clients that do not read ----------------------------------------------------------------------
 
 
-def test_a_client_that_does_not_read_is_disconnected_and_others_are_served(world: World):
+def test_a_client_that_fills_its_backlog_with_errors_is_disconnected(world: World):
     world.takes = lambda routing_id: routing_id != TEA
-    megabytes = GATEWAY_UNREAD_BYTES_MAX >> 20
-    for number in range(megabytes + 3):
-        world.say(TEA, call("shop.much", 1 << 20, identity=b"%d" % number))
+    for _ in range((GATEWAY_UNREAD_BYTES_MAX >> 20) + 3):
+        world.say(TEA, call("cellar.sell", identity=bytes(1 << 20)))
         world.say(RICE, call("shop.sell"))
         assert statuses(world.hear(RICE)) == [(b"1", b"ok")]
-        unread = sum(client.backlog_bytes for client in world.gateway.clients.values())
-        assert unread <= GATEWAY_UNREAD_BYTES_MAX
     assert world.cuts == [TEA]
     assert any("disconnected" in note for note in world.notes)
     world.say(TEA, call("shop.sell"))
@@ -128,6 +127,43 @@ def test_a_client_that_does_not_read_is_disconnected_and_others_are_served(world
     world.gateway.on_disconnected(TEA, 0.0)
     world.say(TEA, call("shop.sell"))
     assert statuses(world.hear(TEA)) == [(b"1", b"ok")]
+
+
+def test_a_full_backlog_disconnects_its_client_only_if_it_does_not_advance(world: World):
+    world.takes = lambda routing_id: False
+    world.say(TEA, *[call("shop.much", 20 << 20, identity=b"%d" % number) for number in range(3)])
+    world.work()
+    world.gateway.tick(GATEWAY_STALL_S - 1)
+    answers = iter([True, False])
+    world.gateway.flush_backlogs(lambda _frames: next(answers))
+    world.gateway.tick(2 * GATEWAY_STALL_S - 2)
+    world.work()
+    assert not world.cuts
+    world.gateway.tick(2 * GATEWAY_STALL_S - 1)
+    world.work()
+    assert world.cuts == [TEA]
+
+
+def test_the_window_opens_only_while_its_client_keeps_up(world: World):
+    world.takes = lambda routing_id: routing_id != TEA
+    world.say(TEA, call("shop.sell"))
+    for client in (TEA, RICE):
+        world.say(client, *[call("shop.wait", identity=b"w%d" % number) for number in range(200)])
+    for second in range(1, 5):
+        world.work()
+        world.gateway.tick(second)
+    world.work()
+    clients = [each.client.routing_id for each in world.running]
+    assert (clients.count(TEA), clients.count(RICE)) == (WINDOW_MIN, 200)
+
+
+def test_a_held_call_can_be_cancelled_and_can_expire(world: World):
+    world.say(TEA, *[call("shop.wait", identity=b"w%d" % number) for number in range(WINDOW_MIN)])
+    world.say(TEA, call("shop.sell"), call("shop.sell?timeout=1", identity=b"2"))
+    world.say(TEA, [b"ZR1", b"1", b""])
+    world.gateway.tick(1.0)
+    assert [*map(kind, world.hear(TEA))] == ["TaskCancelledError", "DeadlineExceededError"]
+    assert world.actors["shop"].sold == 0
 
 
 def test_a_client_that_resumes_reading_gets_all_replies_in_order(world: World):
@@ -182,6 +218,31 @@ def test_a_generator_pauses_after_a_large_item_until_it_is_delivered(world: Worl
 
 
 # -- names -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("target", ["shop.steal", "bank.pay"])
+def test_unknown_names_cause_one_lookup_in_each_interval(world: World, target: str):
+    world.gateway = Gateway(Exports(["shop", "bank"]), timeout_s=60, lookup_interval_s=1.0)
+    replies = []
+    with mock.patch.object(world, "find", wraps=world.find) as find:
+        for number in range(500):
+            world.gateway.tick(number / 100)
+            world.say(TEA, call(target, identity=b"%d" % number))
+            world.say(RICE, call("shop.sell"))
+            assert statuses(world.hear(RICE)) == [(b"1", b"ok")]
+        for now in (6.0, 7.0):
+            world.gateway.tick(now)
+            replies += world.hear(TEA)
+    assert find.call_count <= 8
+    assert [*map(kind, replies)] == ["ActorNotFoundError"] * 500
+
+
+def test_a_new_method_is_found_and_no_later_call_overtakes_its_call(world: World):
+    world.say(TEA, call("shop.sell"))
+    world.hear(TEA)
+    world.actors["shop"].added = world.actors["shop"].sell
+    world.say(TEA, call("shop.added"), call("shop.sell", identity=b"2"))
+    assert [(each[1], each[3]) for each in world.hear(TEA)] == [(b"1", b"\2"), (b"2", b"\3")]
 
 
 def test_the_log_explains_a_rejected_name_and_the_client_gets_a_uniform_error(world: World):

@@ -60,6 +60,8 @@ class World:
                 self.cancel(call)
             gateway.check()
         gateway.deliver(self.send)
+        if gateway.has_work:  # The replies have made room for held calls.
+            self.work()
         self.notes += commands.log_lines
         self.cuts += commands.disconnects
         commands.log_lines, commands.disconnects = [], []
