@@ -19,6 +19,7 @@ from typing import Any
 from zray import errors
 from zray.actor import ActorMethod, named_handle
 from zray.client import global_state
+from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import number_of, return_number
@@ -110,10 +111,10 @@ class ActorCalls:
         method: ActorMethod = call.method.handle
         actor, route = call.method.actor, method._route
         known = actor.incarnations.get(route, -1)
-        if actor.methods is None or -1 < known < route.incarnation:
-            self._gateway.on_restarted(call, data)
-            return
-        if known != route.incarnation:
+        if known != route.incarnation or actor.methods is None:
+            if actor.methods is None or -1 < known < route.incarnation:
+                self._gateway.on_restarted(call, data)
+                return
             actor.incarnations[route] = route.incarnation
         runtime, returns, timeout_s = method._runtime, method._returns, method._timeout_s
         if call.expires_at is not None:
@@ -123,11 +124,12 @@ class ActorCalls:
                 return
             timeout_s = left_s if timeout_s is None else min(timeout_s, left_s)
         try:
-            if (hook := actor.methods.get(DISCONNECT_HOOK)) is not None:
-                self._add_callee(call, method, hook)
+            if DISCONNECT_HOOK in actor.methods:
+                self._add_callee(call, method, actor.methods[DISCONNECT_HOOK])
+            client, field = call.client, method._call_name
             number = runtime.actors.call_packed(
                 route,
-                _method_field(call.client, method._call_name),
+                client.method_fields.get(field) or _method_field(client, field),
                 returns,
                 data,
                 keepalive=method._ref,
@@ -144,7 +146,7 @@ class ActorCalls:
         self._awaited[call] = result
         if route.is_served:
             self._resendable[call] = data
-        if isinstance(result, ObjectRefGenerator):
+        if returns == STREAMING:
             self._gateway.on_stream_opened(call)
 
     def _await(self, call: Call) -> None:
@@ -190,17 +192,18 @@ class ActorCalls:
                     call.client.stopping.discard(call)
             elif call.is_stream:
                 self._forward_items(call, result)
-            elif call.client in self._parked or call.client.is_full:
+            elif (client := call.client) in self._parked or client.is_full:
                 refs = result if type(result) is list else (result,)
                 if all(ref.key in ref.client.results or _is_ready(ref) for ref in refs):
-                    self._parked.setdefault(call.client, {})[call] = None
+                    self._parked.setdefault(client, {})[call] = None
             else:
                 self._take_result(call, result)
 
     def _take_result(self, call: Call, result: Any) -> bool:
         """Report a call's result. Return False if it is unfinished, or must be restored first."""
         if type(result) is ObjectRef:
-            if not self._is_readable(call, result):
+            is_ready = result.client.waiter.is_ready(result.key)  # Inlines the usual case.
+            if not (is_ready or self._is_readable(call, result)):
                 return False
             self.delivered_refs.append(result)
         elif not all([self._is_readable(call, ref) for ref in result]):
@@ -417,10 +420,9 @@ class ActorCalls:
 
 def _method_field(client: Client, field: str | bytes) -> bytes:
     """Add the client to a call's method field. Only the fields without a key are cached."""
-    if (named := client.method_fields.get(field)) is None:
-        named = with_options(field, {CLIENT: (client.member or None, client.connection_id)})
-        if isinstance(field, str):
-            client.method_fields[field] = named
+    named = with_options(field, {CLIENT: (client.member or None, client.connection_id)})
+    if isinstance(field, str):
+        client.method_fields[field] = named
     return named
 
 
