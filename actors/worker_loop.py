@@ -37,6 +37,7 @@ from .actor_call import ActorCall, attach_arguments, deliveries_of
 from .methods import exit_requests
 from .methods.actor_executor import ActorExecutor
 from .methods.instance import Instance
+from .methods.upgrade import with_new_executor
 from .process import forked_children
 from .process.reaper import end_own_subprocesses
 from .process.worker_process import DRAIN_S, WorkerProcess
@@ -288,6 +289,7 @@ class WorkerLoop(Worker):
             item()
 
     def _start_actor(self, start: ActorStart) -> None:
+        start = with_new_executor(start)
         exit_requests.install()
         self.runtime.allow_pipelining()
         if start.details["isolation"] == "shared":

@@ -11,6 +11,7 @@ from zray import errors
 from zray.client.global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
 from zray.protocol import messages
+from zray.protocol.limits import UPGRADE_DRAIN_S
 from zray.protocol.outcome import REMOTE
 from zray.protocol.specs import GROUP_CLASS_PREFIX
 from zray.refs import ObjectRef, ObjectRefGenerator, RefSequence
@@ -315,7 +316,7 @@ def get_actor(name: str, namespace: str | None = None) -> Any:
     return handle
 
 
-def upgrade(actor: Any, cls: Any) -> None:
+def upgrade(actor: Any, cls: Any, *, drain_timeout: float = UPGRADE_DRAIN_S) -> None:
     """Move a running actor, a group or KeyedActors to a new class, and wait for that.
 
     The actor first runs the calls that this process has already sent. Its state is then pickled,
@@ -323,12 +324,19 @@ def upgrade(actor: Any, cls: Any) -> None:
     queued calls, its options and all handles stay valid. This handle and later ones have the new
     methods. A group also gives the new class to the members that it creates later.
 
+    An async or threaded actor finishes its running calls, while later calls wait. Its background
+    tasks and threads are stopped, and the new class starts them again.
+
+    Args:
+        drain_timeout: the upgrade of an async or threaded actor fails if none of its running calls
+            finishes for this many seconds. KeyedActors run such calls again with the new class.
+
     Raises:
         UpgradeError: the upgrade has failed, and the actor goes on with its old class.
     """
     from zray.actor.upgrade import upgrade_actor
 
-    upgrade_actor(actor, cls)
+    upgrade_actor(actor, cls, drain_timeout)
 
 
 # init(), is_initialized() and shutdown() are listed because stored pickles may name them here.

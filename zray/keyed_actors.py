@@ -158,13 +158,14 @@ class KeyedActors:
         for shard in self._shards:
             kill(shard, no_restart=False, delete_state=delete_state)
 
-    def _upgrade_group(self, cls: Any) -> None:
+    def _upgrade_group(self, cls: Any, drain_timeout_s: float) -> None:
         """Upgrade one shard after the other, so that faulty code stops at the first that fails."""
         from zray.actor.upgrade import apply_upgrade, prepare_upgrade
         from zray.actors.keyed.shard import shard_class
 
         self._shards = [each._renewed() for each in self._shards]
-        spec, _captured = prepare_upgrade(self._shards[0], shard_class(_plain_class(cls)))
+        new_class = shard_class(_plain_class(cls))
+        spec, _captured = prepare_upgrade(self._shards[0], new_class, drain_timeout_s)
         for index, shard in enumerate(self._shards):
             try:
                 apply_upgrade(shard, spec)

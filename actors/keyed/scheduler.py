@@ -53,8 +53,6 @@ if TYPE_CHECKING:
 _SLICE_S, _STARTING_MAX = 0.01, 128
 _CONGESTED_S = 0.01
 _HOLES_S = 3600.0
-_UPGRADE_WAIT_S = 10.0
-"""An upgrade waits this long for the running turns. The new code then runs those again."""
 
 
 class Scheduler:
@@ -224,7 +222,9 @@ class Scheduler:
                 self._run_unkeyed(Skip(call, Reason.DUPLICATE))
         elif packed is None and name == "__zray_upgrade__":
             self._upgrades.append(call)
-            self._upgrade_at = _now() + _UPGRADE_WAIT_S
+            # After this wait for the running turns, the new code runs them again.
+            (spec,), _kwargs = self.context.values.load_arguments(call.arguments)
+            self._upgrade_at = _now() + spec.drain_timeout_s
             self.hub.at(self._upgrade_at, self._run)
         elif packed is None:
             self._run_unkeyed(call)

@@ -36,6 +36,7 @@ from ..replay.recovery import Recovery
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
 from . import exit_requests
+from .background_work import Arguments, ConstructionRecorder
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
@@ -161,8 +162,19 @@ class ActorExecutor:
             self._finish_start(instance, start, started, raised)
             return
         self._initializing[start.actor, start.incarnation] = None
-        finish = partial(self._finish_start, instance, start, started)
+        finish = partial(self._finish_async_start, instance, start, started)
         loop.start_hook(instance.init_coroutine, instance.running, finish)
+
+    def _finish_async_start(
+        self, instance: Instance, start: ActorStart, started: float, raised: BaseException | None
+    ) -> None:
+        change = None if raised is None else self._upgrades.after_failed_start(instance, raised)
+        if change is None:
+            self._finish_start(instance, start, started, raised)
+            return
+        del self._initializing[start.actor, start.incarnation]
+        self._unregister(instance)
+        self._reload(instance, change, has_served=False)
 
     def _give_back(self, instance: Instance, error: BaseException) -> None:
         """Return an actor that this node cannot load. Its callers resend or fail their calls."""
@@ -322,10 +334,13 @@ class ActorExecutor:
 
     @calls_user_code
     def _instantiate(self, instance: Instance, start: ActorStart) -> None:
+        loaded: list[Any] = []
+
         @calls_user_code
         def construct(cls: Any, arguments: bytes) -> Any:
             try:
                 args, kwargs = self.context.values.load_arguments(arguments, instance.writable)
+                loaded.append((args, kwargs))
             except errors.SerializationError as error:
                 self.context.load_failed(error)
                 raise
@@ -345,15 +360,36 @@ class ActorExecutor:
                 instance.executor = instance.keys = schedule(instance.value, self, instance)
             return
         if instance.code_changes.current.handover:
-            restore_handover(self.context, instance, start)
-            return
-        cls = self.context.load_code(start.class_id)
-        instance.value = construct(cls, start.arguments)
-        hook = getattr(cls, START_HOOK, None)
-        if hook is not None and (instance.init_coroutine or inspect.iscoroutinefunction(hook)):
-            instance.init_coroutine = _start_async(instance.init_coroutine, instance.value)
+            starting = restore_handover(self.context, instance, start)
+            is_async = instance.details["async"]
         else:
-            instance.run_start_hook()
+            cls = self.context.load_code(start.class_id)
+            recorder = None if instance.mailbox.is_serial else ConstructionRecorder()
+            instance.value = construct(cls, start.arguments)
+            init = instance.init_coroutine
+            starting = self._finish_creation(instance, init, recorder, loaded.pop())
+            is_async = bool(init) or inspect.iscoroutinefunction(getattr(cls, START_HOOK, None))
+        if is_async:
+            instance.init_coroutine = starting
+        else:
+            with suppress(StopIteration):
+                starting.send(None)  # It has nothing to wait for.
+
+    @calls_user_code
+    async def _finish_creation(
+        self,
+        instance: Instance,
+        init: Coroutine[Any, Any, None] | None,
+        recorder: ConstructionRecorder | None,
+        arguments: Arguments,
+    ) -> None:
+        """Await an async __init__, note what an upgrade must create again, and run the hook."""
+        if init is not None:
+            await init
+        if recorder is not None:
+            is_shared = self.context.shared
+            instance.construction = recorder.finish(instance.value, arguments, is_shared=is_shared)
+        await instance.await_start_hook()
 
     @contextmanager
     def _switched_to(self, instance: Instance) -> Generator[None]:
@@ -542,6 +578,7 @@ class ActorExecutor:
                 instance.recovery.before_exit()
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
         value, instance.value = instance.value, None
+        instance.construction = None
         instance.methods.clear()  # They refer to the instance.
         hook: Any = getattr(value, "__ray_shutdown__", None)
 
@@ -604,11 +641,3 @@ def _occupied(instance: Instance) -> Generator[None]:
 @calls_user_code
 async def _await_hook(hook: Callable[[], Awaitable[object]]) -> None:
     await hook()
-
-
-@calls_user_code
-async def _start_async(init: Coroutine[Any, Any, None] | None, value: Any) -> None:
-    if init is not None:
-        await init
-    if inspect.iscoroutine(result := getattr(value, START_HOOK)()):
-        await result

@@ -11,11 +11,13 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
-from threading import get_ident
+from threading import Thread, get_ident
 
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.client.deadlines import deadline_exceeded
+from zray.client.task_context import Execution
+from zray.net.retry import start_thread
 from zray.protocol import outcome
 from zray.protocol.method_names import name_of
 from zray.serialization.exceptions import encode_exception
@@ -52,7 +54,8 @@ class Dispatcher:
         self._items, self._started_calls = context.queue.items, context.started_calls
         self._transport = context.runtime.connection.transport
         self._reply_cache = context.outbound.reply_cache
-        self.callers = Callers(context.runtime.connection.node, self._reply_cache.running)
+        connection = context.runtime.connection
+        self.callers = Callers(connection.node, self._reply_cache.running, connection.process)
         self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
 
@@ -250,10 +253,27 @@ class Dispatcher:
             if not call.members:
                 return False
 
+    def _run_barrier(self, instance: Instance, call: ActorCall) -> None:
+        """Run a call that waits for all others, in a thread that none of them needs."""
+        running = Execution(call.client, call.number, "", instance.place)
+        with self.calls.entered(running):
+            self.calls.execute(instance, call, running)
+        with instance.lock:
+            instance.mailbox.lift_barrier()
+        self.context.runtime.sender.flush()
+        if instance.ended:
+            self.on_stopped(instance)
+        else:
+            self.context.call_soon(partial(self.dispatch, instance))
+
     # -- Calls that do not run -------------------------------------------------------------------
 
     def _skip(self, instance: Instance, skip: Skip) -> None:
         call, recovery = skip.call, instance.recovery
+        if skip.reason is Reason.BARRIER:
+            run = partial(self._run_barrier, instance, call)
+            start_thread(Thread(target=run, name="zray-barrier", daemon=True))
+            return
         if skip.reason is Reason.DUPLICATE:
             if recovery is not None:
                 recovery.executor.skip(call, cancelled=False)
@@ -279,8 +299,7 @@ class Dispatcher:
         client, number, outbound = call.client, call.number, self.context.outbound
         recovery = instance.recovery
 
-        def lost() -> bytes:
-            reason = "the link to its node ended before the result had arrived"
+        def lost(reason: str = "the link to its node ended before the result had arrived") -> bytes:
             text = (
                 f"{instance.description} may have run this call, and does not run it"
                 f" twice: {reason}."
@@ -289,6 +308,9 @@ class Dispatcher:
             error = errors.ActorUnavailableError(text, actor_id=instance.actor.hex(), reason=reason)
             return outcome.error(encode_exception(error, where="actor", pid=os.getpid()))
 
+        is_local = client not in self._reply_cache.running
+        if is_local and number <= instance.handed_over.get(client, 0):
+            self.calls.reply_all(call, lost("an upgrade has overtaken the result"))
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost
         ):

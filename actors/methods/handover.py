@@ -2,27 +2,33 @@
 
 The state and the source of its modules are one object, which the node pins until the actor has
 started again. The actor's timers and its unfinished submissions go with it, as from a journal.
+So do the numbers of the calls that have run, and callers can therefore resend all unanswered ones.
 """
 
 from __future__ import annotations
 
+import inspect
 import time
 from math import inf
 from typing import Any, NamedTuple
 
+from zray import errors
 from zray.client.prepared_calls import PreparedCall, Target
+from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart
 from zray.refs import ObjectRef, restore
 from zray.serialization import stored_code
 from zray.serialization.module_sources import imported, stored_sources
+from zray.serialization.start_hook import Transient, has_start_hook
 
 from ..execution_context import ExecutionContext
 from ..replay import rng_state
 from ..replay.object_archive import Ref
 from ..replay.pending_refs import PendingSubmissions, Row, load_arguments, refs_in
 from ..replay.sent_calls import SentCalls
+from .background_work import ConstructionRecorder, keeping_attributes
 from .instance import Instance
 from .versions import ClassVersion
 
@@ -32,6 +38,29 @@ class _Snapshot(NamedTuple):
     rng_state: bytes
     code: dict[bytes, bytes]
     sources: dict[str, bytes]
+    arguments: bytes
+    last_numbers: dict[bytes, int]
+    late_numbers: list[tuple[bytes, list[int]]]
+
+
+class SavedState(NamedTuple):
+    """The encoded state of an actor, and the objects that it refers to."""
+
+    state: bytes
+    arguments: bytes
+    """The arguments of __init__ if that must run again to create resources, or else b""."""
+    refs: list[Ref]
+
+
+def save_state(instance: Instance, transient: Transient) -> SavedState:
+    """Encode an actor's state, or raise SerializationError."""
+    codec = (instance.version or ClassVersion(type(instance.value), b"")).codec
+    encoded = codec.encode(instance.value, transient)
+    state = b"".join(encoded.parts)
+    if instance.construction is None:
+        return SavedState(state, b"", [*encoded.refs])
+    arguments = codec.dumps(instance.construction.arguments)
+    return SavedState(state, b"".join(arguments.parts), [*encoded.refs, *arguments.refs])
 
 
 class _TimerRow(NamedTuple):
@@ -48,17 +77,18 @@ class _TimerRow(NamedTuple):
 
 
 class Handover:
-    """Saves an actor's state, and ends its incarnation. If that raises, the actor can go on."""
+    """Stores an actor's state, and ends its incarnation. If that raises, the actor can go on."""
 
-    def __init__(self, context: ExecutionContext, instance: Instance) -> None:
+    def __init__(self, context: ExecutionContext, instance: Instance, saved: SavedState) -> None:
         self._context, runtime = context, context.runtime
-        version = instance.version or ClassVersion(type(instance.value), b"")
-        encoded = version.codec.encode(instance.value, instance.transient)
         sources = imported.store()
         rng = b"" if context.shared else rng_state.dump_rng_state()
-        snapshot = _Snapshot(b"".join(encoded.parts), rng, stored_code.used.copy(), sources)
+        with instance.lock:
+            calls = instance.mailbox.last_numbers.copy(), instance.mailbox.late_numbers()
+        code = stored_code.used.copy()
+        snapshot = _Snapshot(saved.state, rng, code, sources, saved.arguments, *calls)
         self._snapshot: Ref = runtime.objects.put((*snapshot,), lambda key: ObjectRef(runtime, key))
-        self.refs: list[Ref] = [self._snapshot, *encoded.refs]
+        self.refs: list[Ref] = [self._snapshot, *saved.refs]
         """The objects that the next incarnation needs."""
         with runtime.call_timers.paused():
             self._timers = [
@@ -100,8 +130,14 @@ class Handover:
         return packed
 
 
-def restore_handover(context: ExecutionContext, instance: Instance, start: ActorStart) -> None:
-    """Load a Handover into the class of the upgrade, or into the old class if that has failed."""
+@calls_user_code
+async def restore_handover(
+    context: ExecutionContext, instance: Instance, start: ActorStart
+) -> None:
+    """Load a Handover into the class of the upgrade, or into the old class if that has failed.
+
+    This coroutine waits only in an async __init__ or __zray_start__.
+    """
     runtime, changes = context.runtime, instance.code_changes
     snapshot_id, rows, timer_rows = unpackb(changes.current.handover)
     snapshot = _Snapshot(*runtime.getter.get_one(restore(snapshot_id), None))
@@ -116,8 +152,10 @@ def restore_handover(context: ExecutionContext, instance: Instance, start: Actor
     pending, sent = PendingSubmissions(runtime), SentCalls(has_replica=False)
     held = pending.resubmit([*map(Row._make, rows)], context.values, sent)
     timers = [(row, _add_timer(context, row)) for row in map(_TimerRow._make, timer_rows)]
-    instance.value = version.decode(snapshot.state)
-    instance.run_start_hook()
+    instance.mailbox.set_admitted(snapshot.last_numbers, snapshot.late_numbers)
+    instance.handed_over = instance.mailbox.highest_admitted()
+    await _restore_instance(context, instance, version, snapshot)
+    await instance.await_start_hook()
     if snapshot.rng_state:
         rng_state.load_rng_state(snapshot.rng_state)
     for row, timer in timers:
@@ -127,6 +165,37 @@ def restore_handover(context: ExecutionContext, instance: Instance, start: Actor
             runtime.call_timers.schedule_on(timer, restore(row.trigger))
     held.clear()  # The state has its own references now.
     changes.is_upgraded = upgrade is not None
+
+
+@calls_user_code
+async def _restore_instance(
+    context: ExecutionContext, instance: Instance, version: ClassVersion, snapshot: _Snapshot
+) -> None:
+    """Decode the state, and have __init__ create the resources that it lacks."""
+    recorder = ConstructionRecorder()
+    value = instance.value = version.decode(snapshot.state)
+    if not snapshot.arguments:
+        return
+    args, kwargs = arguments = version.codec.loads(snapshot.arguments)
+    instance.construction = recorder.finish(value, arguments, is_shared=context.shared)
+    if instance.construction is not None:
+        return  # Its __setstate__ has created them.
+    if version.cls.__init__ is object.__init__:  # type: ignore[misc]
+        if has_start_hook(value):
+            return
+        raise errors.UserError(
+            "the old __init__ has created tasks, threads or sockets, and the new class has neither"
+            " __init__ nor __zray_start__ to create them again"
+        )
+    tasks, timers = context.runtime.session.tasks, context.runtime.call_timers
+    first = tasks.next_number
+    with keeping_attributes(value):
+        if inspect.iscoroutine(result := value.__init__(*args, **kwargs)):
+            await result
+    for timer in timers.timers.copy().values():  # The actor still has those of the first run.
+        if timer.number >= first and timer.owner is instance.place:
+            timers.cancel(timer)
+    instance.construction = recorder.finish(value, arguments, is_shared=context.shared)
 
 
 def _add_timer(context: ExecutionContext, row: _TimerRow) -> PreparedCall:

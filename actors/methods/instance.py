@@ -18,18 +18,27 @@ from zray import errors
 from zray.actor import ActorExit, ClassInfo
 from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
-from zray.protocol.method_names import client_of, without_client
+from zray.protocol.method_names import UPGRADE, client_of, without_client
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import bindings
-from zray.serialization.start_hook import START_HOOK, Transient, has_start_hook, run_start_hook
+from zray.serialization.start_hook import (
+    START_HOOK,
+    Transient,
+    attributes_of,
+    has_start_hook,
+    run_start_hook,
+    transient_since,
+)
 
 from ..actor_call import ActorCall
 from ..replay.idempotency_keys import split_key
 from ..work_queue import group_of
+from .background_work import Construction
 from .code_changes import CodeChanges
 from .mailbox import Callers, Mailbox
 from .serial_loop import SerialLoop
@@ -38,6 +47,7 @@ from .versions import ClassVersion
 _PRINTED_NAME_LEN_MAX = 100
 """The longest name that prefixes the actor's output lines."""
 
+_NO_CALLS: Mapping[bytes, int] = {}
 _METHOD_OPTIONS = "__zray_method_options__"
 TERMINATE = "__ray_terminate__"
 TIMER_METHODS = frozenset(("__zray_timer__", "__zray_end_timer__"))
@@ -103,11 +113,13 @@ class Instance:
         "actor",
         "busy",
         "code_changes",
+        "construction",
         "crashes",
         "created_at",
         "details",
         "error",
         "executor",
+        "handed_over",
         "has_started",
         "incarnation",
         "init_coroutine",
@@ -151,6 +163,10 @@ class Instance:
         self.start_numbers = range(0)
         """The numbers of the timers and actors that __zray_start__ has created."""
         self.transient = Transient()
+        self.construction: Construction | None = None
+        """Set if the creation of a concurrent actor has made tasks, threads or sockets."""
+        self.handed_over: Mapping[bytes, int] = _NO_CALLS
+        """Each caller's highest call that ran before an upgrade, if the actor has no journal."""
         self.init_coroutine: Coroutine[Any, Any, None] | None = None
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
@@ -173,6 +189,8 @@ class Instance:
         limits = {"": details["concurrency"], **details["groups"]}
         is_serial = limits == {"": 1} and not details["async"]
         self.mailbox = Mailbox(callers, limits, is_serial=is_serial)
+        if details["isolation"] != "service":
+            self.mailbox.barrier_method = UPGRADE
         self.lock = threading.RLock()
         """Guards `mailbox` and `busy`. It is reentrant because a finalizer may kill the actor."""
         self.busy = False
@@ -219,7 +237,7 @@ class Instance:
 
     def prepare_loop(self, cls: type) -> None:
         """Give a serial actor a loop if its class needs one. A change of code may add that need."""
-        if self.loop is None and _is_async(cls):
+        if self.loop is None and not self.details["async"] and _is_async(cls):
             if self.make_loop is None:
                 raise errors.OptionError(
                     f"{cls.__name__} has async methods, which run one at a time only with"
@@ -252,6 +270,20 @@ class Instance:
         self.start_numbers = range(first, tasks.next_number)
         self.has_started = True
         return has_start_hook(self.value)
+
+    @calls_user_code
+    async def await_start_hook(self) -> None:
+        """Do as run_start_hook() does for an actor without a journal, and await an async hook."""
+        tasks, value = global_state.runtime().session.tasks, self.value
+        if not has_start_hook(value):
+            self.run_start_hook()  # The class may declare transient attributes.
+            return
+        first, before = tasks.next_number, attributes_of(value)
+        if inspect.iscoroutine(result := getattr(value, START_HOOK)()):
+            await result
+        self.transient = transient_since(before, value)
+        self.start_numbers = range(first, tasks.next_number)
+        self.has_started = True
 
     def stop_started(self) -> None:
         """Let an instance that is being replaced release what its __zray_start__ has acquired."""

@@ -12,6 +12,9 @@ A call passes three stages::
   full, another method is called, or `batch_wait` is over. They are then admitted as one call.
 - Cancellation and deadlines. A cancelled or expired call keeps its place, and take() returns a Skip
   at its turn. A journal therefore sees all calls in one order.
+- Barriers. The upgrade of a concurrent actor must run alone. Later calls are held until the
+  barrier is lifted. Only the actor's own process may pass it, while a call ahead of it is
+  unfinished, because that call may be waiting for them.
 
 The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 """
@@ -42,6 +45,8 @@ class Reason(Enum):
     DUPLICATE = auto()
     CANCELLED = auto()
     EXPIRED = auto()
+    BARRIER = auto()
+    """It runs outside the groups, and the I/O layer calls lift_barrier() afterwards."""
 
 
 class Skip(NamedTuple):
@@ -56,6 +61,17 @@ class BatchTimer(NamedTuple):
 
     first: ActorCall
     due_at: float
+
+
+class Barrier:
+    """The calls on both sides of a barrier."""
+
+    def __init__(self, call: ActorCall, ahead: Iterable[CallId]) -> None:
+        self.call = call
+        self.ahead = set(ahead)
+        self.held: deque[ActorCall] = deque()
+        self.is_passable = True
+        """False once it holds a call of the actor's own process, which none may overtake."""
 
 
 class MethodPolicy(Protocol):
@@ -73,10 +89,14 @@ class Callers:
     Args:
         node: the node of this process, whose clock the deadlines are converted to.
         unanswered: ReplyCache.running, to which admission adds the calls of remote callers.
+        process: this process.
     """
 
-    def __init__(self, node: bytes, unanswered: Mapping[bytes, dict[int, None]]) -> None:
+    def __init__(
+        self, node: bytes, unanswered: Mapping[bytes, dict[int, None]], process: bytes = b""
+    ) -> None:
         self.node, self.unanswered = node, unanswered
+        self.process = process
         self.early_cancels: OrderedDict[CallId, None] = OrderedDict()
         """The cancellations that may have overtaken their calls. They do not name an actor."""
 
@@ -145,7 +165,7 @@ class Mailbox:
     __slots__ = (
         *("_admitted", "_batch_len", "_callers", "_due_len", "_late", "default", "groups", "inbox"),
         *("is_closed", "is_draining", "is_repeat", "is_serial", "last_numbers", "policy_of"),
-        "timer",
+        *("barrier", "barrier_method", "timer"),
     )
 
     def __init__(self, callers: Callers, limits: Mapping[str, int], *, is_serial: bool) -> None:
@@ -169,11 +189,16 @@ class Mailbox:
         self.timer: BatchTimer | None = None
         """A command for the I/O layer, which resets it."""
         self.is_draining = self.is_closed = False
+        self.barrier_method: str | None = None
+        """The method whose calls are barriers, if the actor is concurrent and can be upgraded."""
+        self.barrier: Barrier | None = None
 
     # -- Events ----------------------------------------------------------------------------------
 
     def put(self, calls: Delivery) -> None:
-        if not self.is_closed:
+        if self.barrier is not None:
+            self._put_behind(self.barrier, calls)
+        elif not self.is_closed:
             self.inbox += calls
 
     def take(self, group: Group | None, now: float) -> ActorCall | Skip | None:
@@ -205,6 +230,8 @@ class Mailbox:
             if may_skip and (reason := self._reason_to_skip(call, now)):
                 return Skip(call, reason)
             if not self.is_serial:
+                if call.method == self.barrier_method:
+                    return self._raise_barrier(call)
                 self._admitted[call.client, call.number] = call
             if has_room and target is group:
                 target.running[call] = ()
@@ -275,6 +302,7 @@ class Mailbox:
     def close(self) -> None:
         """Drop the waiting calls and all later ones. The node notifies their callers."""
         self.is_closed, self.timer = True, None
+        self.barrier = None
         self.inbox = deque()  # A journal may be reading the old one.
         self._batch_len = self._due_len = 0
         self.policy_of = self.is_repeat = None  # They refer to the actor.
@@ -292,7 +320,7 @@ class Mailbox:
 
     @property
     def is_drained(self) -> bool:
-        return self.is_draining and not self.inbox and not self.admitted_count
+        return self.is_draining and not (self.inbox or self.barrier or self.admitted_count)
 
     def is_filling(self, first: ActorCall) -> bool:
         """Return whether the batch that starts with this call is waiting for more calls."""
@@ -300,7 +328,7 @@ class Mailbox:
 
     def waiting(self) -> list[ActorCall]:
         calls = [call for group in self.groups.values() for call in group.waiting]
-        return [each for call in (*calls, *self.inbox) for each in members_of(call)]
+        return [each for call in (*calls, *self._unadmitted()) for each in members_of(call)]
 
     def running(self) -> list[ActorCall]:
         """Return the running calls. A batch counts as one."""
@@ -309,7 +337,7 @@ class Mailbox:
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         if (call := self._find_admitted(client, number)) is not None:
             return None if self._is_running(call) else _member(call, client, number)
-        for call in self.inbox:
+        for call in self._unadmitted():
             if call.number == number and call.client == client:
                 return call if self.is_new(call) else None
         return None
@@ -339,6 +367,9 @@ class Mailbox:
         assert self._batch_len + self._due_len <= len(self.inbox)
         assert not (self.is_closed and self.waiting()), "a closed mailbox has waiting calls"
 
+    def _unadmitted(self) -> Iterable[ActorCall]:
+        return self.inbox if self.barrier is None else (*self.inbox, *self.barrier.held)
+
     def _find_admitted(self, client: bytes, number: int) -> ActorCall | None:
         if not self.is_serial:
             return self._admitted.get((client, number))
@@ -349,6 +380,45 @@ class Mailbox:
 
     def _is_running(self, call: ActorCall) -> bool:
         return any(call in group.running for group in self.groups.values())
+
+    # -- Barriers --------------------------------------------------------------------------------
+
+    def _raise_barrier(self, call: ActorCall) -> Skip:
+        self.barrier = Barrier(call, self._admitted)
+        later, self.inbox = self.inbox, deque()
+        self._put_behind(self.barrier, later)
+        return Skip(call, Reason.BARRIER)
+
+    def _put_behind(self, barrier: Barrier, calls: Iterable[ActorCall]) -> None:
+        for call in calls:
+            if barrier.is_passable and call.client == self._callers.process:
+                is_needed = not self._admitted.keys().isdisjoint(barrier.ahead)
+                if is_needed and call.method != self.barrier_method:
+                    self.inbox.append(call)
+                    continue
+                barrier.is_passable = False
+            barrier.held.append(call)
+
+    def settle(self) -> int:
+        """Return a number that falls as the calls ahead of the barrier finish.
+
+        It is 0 if no call runs. None starts after that, until the barrier is lifted.
+        """
+        barrier = self.barrier
+        if barrier is None:
+            return 0
+        barrier.ahead &= self._admitted.keys()
+        if self.admitted_count:
+            return 1 + len(barrier.ahead)
+        barrier.held.extendleft(reversed(self.inbox))  # They were waiting for a batch to fill.
+        self.inbox.clear()
+        self._batch_len = self._due_len = 0
+        return 0
+
+    def lift_barrier(self) -> None:
+        if self.barrier is not None:
+            self.inbox += self.barrier.held
+            self.barrier = None
 
     # -- Admission -------------------------------------------------------------------------------
 
@@ -362,9 +432,12 @@ class Mailbox:
         self._late = {client: LateCalls(numbers) for client, numbers in late}
 
     def is_new(self, call: ActorCall) -> bool:
-        if call.oldest is not None:
-            return call.number not in self._late.get(call.client, ())
-        return call.number > self.last_numbers.get(call.client, 0)
+        return not self.has_admitted(call.client, call.number, is_late=call.oldest is not None)
+
+    def has_admitted(self, client: bytes, number: int, *, is_late: bool) -> bool:
+        if is_late:
+            return number in self._late.get(client, ())
+        return number <= self.last_numbers.get(client, 0)
 
     def admit(self, call: ActorCall, *, is_replayed: bool = False) -> bool:
         """Record the number of a call, and return False if it is a duplicate."""

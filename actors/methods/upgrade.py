@@ -1,7 +1,8 @@
 """The worker's side of zray.upgrade(), and of every other reload (see code_changes.py).
 
 __zray_upgrade__ saves the state and ends the incarnation. The caller's next call,
-__zray_upgrade_failure__, therefore reaches the incarnation that knows the result.
+__zray_upgrade_failure__, therefore reaches the incarnation that knows the result. An async or
+threaded actor first comes to rest (quiescence.py).
 """
 
 from __future__ import annotations
@@ -11,20 +12,33 @@ import gc
 import sys
 import time
 
+from msgspec.structs import replace
+
 from zray import errors
 from zray.protocol import messages
-from zray.protocol.specs import NEW, ROLLBACK, CodeChange, UpgradeSpec
+from zray.protocol.rows import ActorStart
+from zray.protocol.specs import NEW, ROLLBACK, CodeChange, MethodSpec, UpgradeSpec
 from zray.serialization.exception_fields import one_line
+from zray.session.routes import ActorRoute
 
 from ..execution_context import ExecutionContext
 from .code_changes import Reload
-from .handover import Handover
+from .handover import Handover, save_state
 from .instance import Instance
+from .quiescence import NotUpgradableError, Quiescence
 
 _SUBMISSIONS_WAIT_S = 5.0
 """The longest wait of the old process for the tasks and calls that it has submitted."""
 _DRAIN_S, _REPORT_S = 1.0, 0.02
 _FAILURE_LEN_MAX = 2000
+
+
+def with_new_executor(start: ActorStart) -> ActorStart:
+    """Return the start of an incarnation, with the executor that a pending upgrade needs."""
+    change = CodeChange(*start.details.get("code_change", ()))
+    if change.upgrade is None or change.failure or not change.is_pending:
+        return start
+    return replace(start, details=UpgradeSpec(*change.upgrade).with_concurrency(start.details))
 
 
 class Upgrades:
@@ -39,8 +53,9 @@ class Upgrades:
     def begin(self, instance: Instance, spec: UpgradeSpec) -> str:
         """Implement __zray_upgrade__. Return the reason if the actor cannot be upgraded."""
         recovery, changes = instance.recovery, instance.code_changes
-        if not instance.mailbox.is_serial:
-            return "it runs several calls at a time, so there is no moment between two calls"
+        groups = {MethodSpec(*each).concurrency_group for each in spec.methods.values()}
+        if unknown := groups - instance.mailbox.groups.keys():
+            return f"it has no concurrency group {min(unknown)!r}, and an upgrade keeps its options"
         is_recovering = recovery is not None and (not recovery.is_restored or recovery.log.is_rerun)
         if is_recovering or self.failure(instance, spec.request) is not None:
             return ""  # The caller asks for the result, and tries again if there is none.
@@ -48,13 +63,27 @@ class Upgrades:
         change = changes.to(NEW, upgrade=spec, revision=revision, failure="", is_pending=True)
         if recovery is None:
             try:
-                self._handovers[instance] = Handover(self._context, instance)
+                change = self._hand_over(instance, change, spec.drain_timeout_s)
+            except NotUpgradableError as error:
+                return str(error)
             except errors.ZrayError as error:
                 return f"its state can't be saved: {error}"
         elif recovery.parts.checkpointer.encode() is None:
             return str(recovery.parts.checkpointer.failure)
         changes.next = change
         return ""
+
+    def _hand_over(self, instance: Instance, change: CodeChange, timeout_s: float) -> CodeChange:
+        """Save the state of an actor without a journal, and return the change that follows."""
+        if instance.mailbox.is_serial:
+            saved = save_state(instance, instance.transient)
+        else:
+            saved = (quiescence := Quiescence(self._context, instance, timeout_s)).run()
+            instance.has_started = False  # Its __ray_shutdown__ has run.
+            if failure := quiescence.failure[:_FAILURE_LEN_MAX]:
+                change = change._replace(stage=ROLLBACK, failure=failure)
+        self._handovers[instance] = Handover(self._context, instance, saved)
+        return change
 
     @staticmethod
     def failure(instance: Instance, request: bytes) -> str | None:
@@ -111,7 +140,7 @@ class Upgrades:
                     instance.loop.close()
             except BaseException as error:
                 self._context.report_failure(f"{instance.class_name}.__ray_shutdown__", error)
-            instance.value = None
+            instance.value = instance.construction = None
             instance.methods.clear()
             gc.collect()
 
@@ -120,14 +149,16 @@ class Upgrades:
         context, runtime = self._context, self._context.runtime
         numbers, process = context.started_calls.numbers, runtime.connection.process
         started = {caller: numbers[slot] for caller, slot in list(instance.slots.items())}
-        own_calls = self._own_calls(instance, started.get(process, 0))
+        own_calls = self._own_calls(instance)
         runtime.sender.flush()
         if has_served and not context.shared:
             self._await_submissions(instance, len(own_calls))
         handover, pins = self._handovers.pop(instance, None), list[bytes]()
         if handover is not None:
-            own_calls = self._own_calls(instance, started.get(process, 0))
-            change = change._replace(handover=handover.pack(own_calls))
+            change = change._replace(handover=handover.pack(self._own_calls(instance)))
+            # The next incarnation drops duplicates. One number for each caller could not say that
+            # an overtaken call, such as that of a timer, has not started.
+            started = {}
             pins = [ref.id for ref in handover.refs]
         if not instance.slots:  # The node keeps a dead worker's objects for the actors with a slot.
             instance.slots[process] = context.started_calls.open(instance.actor, process)
@@ -140,12 +171,22 @@ class Upgrades:
         fields = (change, started if has_served else None, pins, self._submissions() > 0)
         runtime.sender.notify(messages.ReloadActor(instance.actor, instance.incarnation, *fields))
 
-    def _own_calls(self, instance: Instance, last_started: int) -> list[int]:
+    def _own_calls(self, instance: Instance) -> list[int]:
         """Return this process's calls to the actor that have not started."""
-        if instance.recovery is not None:
-            last_started = 0  # Its checkpoint has all of them.
-        calls = self._context.runtime.session.actors.by_number.copy().items()
-        return sorted(n for n, route in calls if route.actor == instance.actor and n > last_started)
+        runtime, mailbox = self._context.runtime, instance.mailbox
+
+        def has_started(number: int, route: ActorRoute) -> bool:
+            if instance.recovery is not None:
+                return False  # Its checkpoint has all of them.
+            call = route.pending.get(number)
+            return call is None or (
+                call.arguments is not None
+                and mailbox.has_admitted(runtime.connection.process, number, is_late=call.is_late)
+            )
+
+        calls = runtime.session.actors.by_number.copy().items()
+        own = ((number, route) for number, route in calls if route.actor == instance.actor)
+        return sorted(number for number, route in own if not has_started(number, route))
 
     def _submissions(self) -> int:
         session = self._context.runtime.session

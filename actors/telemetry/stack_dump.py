@@ -84,7 +84,8 @@ class WorkerInspector:
             row["name"] = row["name"] or f"{instance.class_name}.__init__"
             yield instance.running, {**row, "task": instance.actor}
         for instance in list(self._actors.instances.values()):
-            for call in instance.running_calls():
+            barrier = instance.mailbox.barrier
+            for call in (*instance.running_calls(), *([barrier.call] if barrier else ())):
                 if (running := call.execution) is not None and running.started_at:
                     yield running, _running_row(running, now - running.started_at, direct=True)
 

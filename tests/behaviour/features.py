@@ -256,6 +256,6 @@ def _upgrade(case):
         case.actor = case.keyed["key"]
 
 
-@feature("`upgrade`", attach=_upgrade, refused_by=(*SERVED, *CONCURRENT))
+@feature("`upgrade`", attach=_upgrade, refused_by=SERVED)
 def upgrade(_case, actor):
     assert get(actor.count.remote()) == 1

@@ -69,8 +69,10 @@ def test_a_constructor_is_shown_as_replayed_only_if_it_had_returned(node, tmp_pa
             if is_first:
                 os._exit(1)
 
-    actor = Unpicklable.remote(path := tmp_path / "notes")
-    wait_until(lambda: state.get_actor(actor._actor_id.hex())["state"] == "ALIVE")
+    actor = Unpicklable.options(name="unpicklable").remote(path := tmp_path / "notes")
+    wait_until(
+        lambda: state.list_actors(filters=[("name", "=", "unpicklable"), ("state", "=", "ALIVE")])
+    )
     zray.kill(actor, no_restart=False)
     get(actor.__ray_ready__.remote())
     assert path.read_text().split() == ["init:False", "init:False", "init:True"]

@@ -147,10 +147,8 @@ def test_what_cannot_be_upgraded_is_refused(node):
         async def add(self):
             pass
 
-    with pytest.raises(UpgradeError, match="several calls at a time"):
-        zray.upgrade(Euros.options(max_concurrency=2).remote(), Cents)
     with pytest.raises(UpgradeError, match="async methods"):
-        zray.upgrade(Euros.remote(), Async)
+        zray.upgrade(Euros.options(recovery="replay").remote(), Async)
     with pytest.raises(OptionError, match="takes a class"):
         zray.upgrade(Euros.remote(), Cents())
     with pytest.raises(OptionError, match="takes an actor handle"):

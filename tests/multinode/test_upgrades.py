@@ -23,6 +23,10 @@ def test_an_actor_keeps_its_node_its_objects_and_every_call(no_leaks):
             self.is_done = is_done
             return len(zray.get(zray.get(self.data)[0])), zray.get_runtime_context().get_node_id()
 
+    class Async(Counter):
+        async def add(self):
+            return super().add()
+
     class Crashing(Counter):
         def __zray_start__(self):
             os._exit(1)
@@ -46,5 +50,7 @@ def test_an_actor_keeps_its_node_its_objects_and_every_call(no_leaks):
             caller = has_no_gap.remote(counter)
             with pytest.raises(UpgradeError, match="its worker died"):
                 zray.upgrade(counter, Crashing)
+            if counter is counters[0]:
+                zray.upgrade(counter, Async)
             zray.upgrade(counter, Counter)
             assert zray.get([counter.check.remote(is_done=True), caller]) == [expected, True]

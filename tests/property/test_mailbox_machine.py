@@ -161,3 +161,27 @@ class MailboxMachine(RuleBasedStateMachine):
 
 TestMailbox = MailboxMachine.TestCase
 TestMailbox.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+
+
+def test_a_barrier_holds_all_but_the_own_calls_that_a_call_ahead_may_need():
+    mailbox = Mailbox(Callers(NODE, {}, LOCAL), {"": 9}, is_serial=False)
+    mailbox.barrier_method = "upgrade"
+
+    def send(client, number, method="plain"):
+        mailbox.put([ActorCall(client, 0, b"actor", number, method, 1, b"")])
+        return mailbox.take(mailbox.default, 0.0)
+
+    ahead = send(REMOTE, 1)
+    assert send(REMOTE, 2, "upgrade").reason is Reason.BARRIER
+    assert send(REMOTE, 3) is None
+    own = send(LOCAL, 4)
+    assert mailbox.settle() == 2
+    mailbox.finish(mailbox.default, ahead)
+    assert send(LOCAL, 5) is None
+    assert mailbox.settle() == 1
+    mailbox.finish(mailbox.default, own)
+    mailbox.drain()
+    assert (mailbox.settle(), mailbox.is_drained) == (0, False)
+    mailbox.lift_barrier()
+    assert [mailbox.take(mailbox.default, 0.0).number for _ in range(2)] == [3, 5]
+    mailbox.check()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 from typing import Any
 
@@ -10,28 +11,35 @@ from zray import errors
 from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.client import global_state
 from zray.options.table import ActorOptions
-from zray.protocol.method_names import SHARD_CODE
+from zray.options.timeout import FOREVER_S, seconds
+from zray.protocol.method_names import SHARD_CODE, UPGRADE
 from zray.protocol.specs import WORKER_DIED, MethodSpec, UpgradeSpec
 from zray.serialization import script_catalog
 
 _ATTEMPTS_MAX = 3
+_SILENT_WAIT_S = 30.0
+_log = logging.getLogger("zray")
 
 
-def upgrade_actor(actor: Any, cls: Any) -> None:
+def upgrade_actor(actor: Any, cls: Any, drain_timeout: Any) -> None:
+    drain_timeout_s = seconds(drain_timeout, "drain_timeout")
+    drain_timeout_s = FOREVER_S if drain_timeout_s is None else drain_timeout_s
     if hasattr(type(actor), "_upgrade_group"):
-        actor._upgrade_group(cls)
+        actor._upgrade_group(cls, drain_timeout_s)
     elif isinstance(actor, ActorHandle):
         if SHARD_CODE in actor._specs:
             message = f"all keys share their class: pass the KeyedActors, and not {actor!r}"
             raise errors.OptionError(message, option="actor")
-        spec, _captured = prepare_upgrade(actor, cls)
+        spec, _captured = prepare_upgrade(actor, cls, drain_timeout_s)
         apply_upgrade(actor, spec)
     else:
         message = f"zray.upgrade() takes an actor handle, a group or KeyedActors, not {actor!r}"
         raise errors.OptionTypeError(message, option="actor")
 
 
-def prepare_upgrade(actor: ActorHandle, cls: Any) -> tuple[UpgradeSpec, list[Any]]:
+def prepare_upgrade(
+    actor: ActorHandle, cls: Any, drain_timeout_s: float
+) -> tuple[UpgradeSpec, list[Any]]:
     """Export a class and its modules. Also return the references that the class captures."""
     cls = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
     if not inspect.isclass(cls):
@@ -45,6 +53,7 @@ def prepare_upgrade(actor: ActorHandle, cls: Any) -> tuple[UpgradeSpec, list[Any
     methods = info.method_specs(default)
     class_id, captured = runtime.functions.export(script_catalog.attach(cls))
     spec = UpgradeSpec(class_id, cls.__name__, methods, os.urandom(8))
+    spec = spec._replace(is_async=info.asynchronous, drain_timeout_s=drain_timeout_s)
     options = global_state.session_options
     if options is not None and (packed := options.pack_modules(runtime.connection.directory)):
         runtime.functions.put(packed.modules.code_id, packed.data)
@@ -57,12 +66,18 @@ def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
 
     def call(name: str, argument: object) -> Any:
         method = ActorMethod(actor._runtime, actor._ref, actor._route, name, 1, _ATTEMPTS_MAX, "")
-        return method.remote(argument).result()
+        ref = method.remote(argument)
+        try:
+            return actor._runtime.getter.get_one(ref, _SILENT_WAIT_S)
+        except errors.GetTimeoutError:
+            text = "zray: the upgrade of %r has waited %g s: `zray-node why %s` says for what"
+            _log.warning(text, actor, _SILENT_WAIT_S, ref.hex())
+        return ref.result()
 
     failure = None
     for attempt in range(_ATTEMPTS_MAX):
         own = spec._replace(request=spec.request + bytes([attempt]))
-        failure = call("__zray_upgrade__", own) or call("__zray_upgrade_failure__", own.request)
+        failure = call(UPGRADE, own) or call("__zray_upgrade_failure__", own.request)
         if failure not in (None, WORKER_DIED):
             break
     if failure is None:

@@ -168,10 +168,11 @@ class ActorGroup:
         """Return the actor whose end is the end of the group, for zray.watch()."""
         return self._membership.coordinator
 
-    def _upgrade_group(self, cls: Any) -> None:
+    def _upgrade_group(self, cls: Any, drain_timeout_s: float) -> None:
         """Do the work of zray.upgrade()."""
         membership = self._membership
-        membership.request("upgrade", *prepare_upgrade(membership.view().members[0], cls))
+        member = membership.view().members[0]
+        membership.request("upgrade", *prepare_upgrade(member, cls, drain_timeout_s))
         membership.fetch([])
         self._attach(membership)  # The group caches its methods.
 

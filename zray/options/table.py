@@ -19,7 +19,7 @@ from zray.errors import OptionError, OptionTypeError
 from zray.protocol.accelerators import DEVICE_RESOURCES
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
 from zray.protocol.sizes import check_size, size_of
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, default_concurrency
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
 from . import placement, timeout, validators
@@ -90,7 +90,6 @@ AUTO = "auto"
 JOURNALED = ("replay", "state")
 """The recovery modes that restore an actor's state from its journal."""
 
-_ASYNC_CONCURRENCY = 1000
 _NO_FALLBACK = "a request that fits no node waits for one"
 _NO_MODELS = "GPU models are not detected: give the nodes a label, and use label_selector"
 
@@ -624,10 +623,12 @@ class ActorOptions(_PlacedOptions):
             "placement": self.placement_request(),
             "learns": self.auto_resources,
             "restarts": self.restarts,
-            "concurrency": self.max_concurrency or (_ASYNC_CONCURRENCY if is_async else 1),
+            "concurrency": self.max_concurrency or default_concurrency(is_async),
             "groups": dict(self.concurrency_groups or {}),
             "detached": self.lifetime == "detached",
         }
+        if self.max_concurrency:
+            derived["has_max_concurrency"] = True
         return cast("ActorSpec", unchanged | derived)
 
     def resource_request(self) -> dict[str, int]:

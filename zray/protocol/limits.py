@@ -413,6 +413,9 @@ JOB_LOG_BYTES_MAX = 4 * 1024 * 1024
 DETACHED_JOBS_KEPT = 100
 """The number of ended detached jobs that the GCS keeps, with their output."""
 
+UPGRADE_DRAIN_S = 10.0
+"""The default of an upgrade's drain_timeout: its longest wait for a running call to finish."""
+
 JOB_CANCEL_GRACE_S = 10.0
 """The time between SIGTERM and SIGKILL for the driver of a cancelled job."""
 

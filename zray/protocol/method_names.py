@@ -12,6 +12,7 @@ from .packing import packb, unpackb
 
 DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_watch__"
 """The system methods of a key of KeyedActors. A watch returns an ActorEnd when the key ends."""
+UPGRADE = "__zray_upgrade__"
 IF_EXISTS = "if exists"
 """The option of a call that must not create its key, unless that key has subscribed to a topic."""
 CLIENT = "client"

@@ -18,7 +18,7 @@ from .codec import Row, convert
 from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
 from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
-from .limits import BUNDLES_MAX
+from .limits import BUNDLES_MAX, UPGRADE_DRAIN_S
 
 GATEWAYS_NAMESPACE = "zray-gateways"
 """The namespace in which each gateway serves an object under its id."""
@@ -96,6 +96,11 @@ class DurableSpec(NamedTuple):
         return str(zlib.crc32(self.token.encode(), 1))
 
 
+def default_concurrency(is_async: bool) -> int:
+    """Return the max_concurrency of an actor that has not set that option."""
+    return 1000 if is_async else 1
+
+
 class UpgradeSpec(NamedTuple):
     """The class that zray.upgrade() moves an actor to."""
 
@@ -107,10 +112,24 @@ class UpgradeSpec(NamedTuple):
     """The random id of one call of zray.upgrade()."""
     script_modules: Sequence[str] | None = None
     """A row of ScriptModules with the caller's current source files."""
+    is_async: bool | None = None
+    """Whether the class has async methods. It is None in the rows of release 0.3."""
+    drain_timeout_s: float = UPGRADE_DRAIN_S
+    """How long the upgrade waits for one of the running calls to finish."""
+
+    def with_concurrency(self, old: "ActorSpec") -> "ActorSpec":
+        """Return the spec with the executor that this class needs. A journal keeps it serial."""
+        if self.is_async in (None, old["async"]) or old.get("recovery") in ("replay", "state"):
+            return old
+        limit = old["concurrency"]
+        if not old.get("has_max_concurrency") and limit == default_concurrency(old["async"]):
+            limit = default_concurrency(not old["async"])
+        return {**old, "async": not old["async"], "concurrency": limit}
 
     def applied_to(self, old: "ActorSpec") -> "ActorSpec":
         """Return the spec of an actor that runs this class."""
-        new: ActorSpec = {**old, "class": self.class_name, "methods": self.methods}
+        new = self.with_concurrency(old)
+        new = {**new, "class": self.class_name, "methods": self.methods}
         if self.script_modules is not None:
             new["script_modules"] = self.script_modules
         return new
@@ -190,6 +209,7 @@ class ActorSpec(HandleSpec):
     restarts: int
     restart_policy: NotRequired[Sequence[Any]]  # A row of RestartSpec.
     groups: dict[str, int]
+    has_max_concurrency: NotRequired[bool]  # The option was set, so an upgrade keeps its value.
     writable: bool
     checkpoint_every: NotRequired[int | None]
     survives: NotRequired[str | None]

@@ -133,19 +133,24 @@ def run_start_hook(value: Any, wait: Callable[[Any], object] | None = None) -> T
     Args:
         wait: runs the coroutine of an async hook to its end.
     """
-    transient, declared = Transient(), getattr(type(value), DECLARATION, ())
-    if not (declared or has_start_hook(value)):
-        return transient
-    declared = [declared] if isinstance(declared, str) else declared
-    before = _attributes_of(value)
+    if not (has_start_hook(value) or hasattr(type(value), DECLARATION)):
+        return Transient()
+    before = attributes_of(value)
     if has_start_hook(value):
         result = getattr(value, START_HOOK)()
         if wait is not None and isinstance(result, CoroutineType):
             wait(result)
+    return transient_since(before, value)
+
+
+def transient_since(before: dict[str, Any], value: Any) -> Transient:
+    """Return the transient attributes of an instance, given those from before __zray_start__."""
+    transient, declared = Transient(), getattr(type(value), DECLARATION, ())
+    declared = [declared] if isinstance(declared, str) else declared
     for name in declared:
         earlier = before.get(name, UNSET)
         transient.substitutes[name] = earlier if type(earlier) in PLAIN else UNSET
-    for name, new in _attributes_of(value).items():
+    for name, new in attributes_of(value).items():
         earlier = before.get(name, UNSET)
         if earlier is new:
             continue
@@ -156,7 +161,7 @@ def run_start_hook(value: Any, wait: Callable[[Any], object] | None = None) -> T
     return transient
 
 
-def _attributes_of(value: Any) -> dict[str, Any]:
+def attributes_of(value: Any) -> dict[str, Any]:
     names: list[str] = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
     slots = {name: getattr(value, name) for name in names if hasattr(value, name)}
     return {**getattr(value, "__dict__", {}), **slots}
@@ -167,5 +172,5 @@ def set_attributes(value: Any, attributes: dict[str, Any]) -> None:
     for name, each in attributes.items():
         if each is not UNSET:
             object.__setattr__(value, name, each)
-        elif name in _attributes_of(value):
+        elif name in attributes_of(value):
             object.__delattr__(value, name)

@@ -1,0 +1,257 @@
+"""Brings an async or threaded actor to rest for an upgrade, and saves its state.
+
+The upgrade's call is a barrier in the mailbox, and runs in a thread of its own:
+
+1. The calls ahead of the barrier finish. So does background work that nothing would start again.
+2. A trial shows that the state can be saved. Up to here a failure leaves the actor as it was.
+3. __ray_shutdown__ runs, and the remaining asyncio tasks are cancelled.
+4. The state is saved, with everything that the background work has received until its end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from zray import errors
+from zray.client.task_context import Execution
+from zray.interrupts.reentrancy import calls_user_code
+from zray.net.retry import start_thread
+from zray.protocol.method_names import name_of
+from zray.serialization.exception_fields import one_line
+from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_start_hook
+
+from .. import current_task
+from ..execution_context import ExecutionContext
+from .background_work import Work, describe, is_running, live_work, owned_by
+from .concurrency_groups import GroupLoops
+from .event_loop import EventLoop
+from .handover import SavedState, save_state
+from .instance import Instance
+from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, is_resource
+
+_POLL_S = 0.005
+_STOP_S = 1.0
+"""The time that cancelled tasks and signalled threads get to end."""
+_NAMES_SHOWN = 5
+_START_ADVICE = "Start such work in __zray_start__, and stop it in __ray_shutdown__"
+
+
+class NotUpgradableError(Exception):
+    """The upgrade has been refused, and the actor is unchanged."""
+
+
+class Quiescence:
+    """One attempt to stop an actor. Each wait gives up after `timeout_s` without progress."""
+
+    def __init__(self, context: ExecutionContext, instance: Instance, timeout_s: float) -> None:
+        self._context, self._instance, self._timeout_s = context, instance, timeout_s
+        self._value = instance.value
+        self.failure = ""
+        """Set if the actor has stopped, but only the state of the trial could be saved."""
+
+    def run(self) -> SavedState:
+        """Return the state of the stopped actor, or raise NotUpgradableError."""
+        self._await_calls()
+        construction, hook = self._instance.construction, self._shutdown_hook()
+        if construction is None and not has_start_hook(self._value):
+            self._await_work()
+            return self._save_while_running(is_restarted=False)[0]
+        threads = [each for each in self._work() if isinstance(each, threading.Thread)]
+        if threads and hook is None and self._context.shared:
+            raise NotUpgradableError(
+                f"its {describe(threads[0])} would go on in the shared worker. {_START_ADVICE}"
+            )
+        trial, substitutes = self._save_while_running(is_restarted=True)
+        if hook is not None:  # A stop flag that the hook sets must not stop the new loop.
+            flags = {name: each for name, each in self._saved().items() if type(each) is bool}
+            substitutes = flags | substitutes
+            self._run_shutdown_hook(hook)
+        self._stop_work(waits_for_threads=hook is not None)
+        try:
+            return self._save(self._substitutes(is_restarted=True) | substitutes)
+        except errors.ZrayError as error:
+            self.failure = (
+                f"its state can't be saved after its background work has stopped: {error}. The old"
+                " class goes on with the state from just before that stop"
+            )
+            return trial
+
+    # -- Waiting ---------------------------------------------------------------------------------
+
+    def _wait(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
+        until = time.monotonic() + timeout_s
+        while not is_done():
+            if self._instance.ended:
+                raise NotUpgradableError("it has ended")
+            if time.monotonic() >= until:
+                return False
+            time.sleep(_POLL_S)
+        return True
+
+    def _await_calls(self) -> None:
+        instance, mailbox = self._instance, self._instance.mailbox
+        left = -1
+
+        def has_advanced() -> bool:
+            with instance.lock:
+                return mailbox.settle() != left
+
+        while left:
+            if not self._wait(has_advanced, self._timeout_s):
+                counts = Counter(name_of(call.method) for call in instance.running_calls())
+                names = ", ".join(name for name, _count in counts.most_common(_NAMES_SHOWN))
+                raise NotUpgradableError(
+                    f"its running calls ({names}) have not finished within {self._timeout_s:g} s."
+                    " If they only take longer, raise drain_timeout. If one is a receive loop or an"
+                    " open stream, or waits for a later call, end it or zray.cancel() it, upgrade,"
+                    " and call it again. A loop that __zray_start__ starts needs no such step"
+                )
+            with instance.lock:
+                left = mailbox.settle()
+        if instance.ended:
+            raise NotUpgradableError("it has ended")
+
+    def _await_work(self) -> None:
+        if not self._wait(lambda: not self._work(), self._timeout_s):
+            names = ", ".join(map(describe, self._work()[:_NAMES_SHOWN]))
+            raise NotUpgradableError(
+                f"a method has started background work ({names}) that has not ended within"
+                f" {self._timeout_s:g} s, and nothing would start it again. Stop it with a call"
+                f" first, or raise drain_timeout. {_START_ADVICE}"
+            )
+
+    # -- Background work -------------------------------------------------------------------------
+
+    def _loops(self) -> list[EventLoop]:
+        executor = self._instance.executor
+        if isinstance(executor, GroupLoops):
+            return [executor.default, *executor.loops()]
+        return [executor] if isinstance(executor, EventLoop) else []
+
+    def _work(self) -> list[Work]:
+        alive = live_work(each.loop for each in self._loops())
+        return owned_by(self._value, alive, is_shared=self._context.shared)
+
+    def _shutdown_hook(self) -> Any:
+        return getattr(self._value, "__ray_shutdown__", None)
+
+    def _run_shutdown_hook(self, hook: Callable[[], Any]) -> None:
+        instance, has_returned = self._instance, threading.Event()
+        running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
+
+        @calls_user_code
+        async def run_on_loop() -> None:
+            if inspect.isawaitable(result := hook()):
+                await result
+
+        def ended(error: BaseException | None) -> None:
+            # A hook that awaits the task which it has cancelled ends with that CancelledError.
+            if error is not None and not isinstance(error, asyncio.CancelledError):
+                self._context.report_failure(running.name, error)
+            has_returned.set()
+
+        @calls_user_code
+        def run_in_thread() -> None:
+            current_task.local.set(running)
+            try:
+                hook()
+            except BaseException as error:
+                ended(error)
+            else:
+                ended(None)
+
+        if loops := self._loops():
+            loops[0].start_hook(run_on_loop(), running, ended)
+        else:
+            start_thread(threading.Thread(target=run_in_thread, name="zray-method", daemon=True))
+        if not has_returned.wait(self._timeout_s):
+            self._warn(f"its __ray_shutdown__ has not returned within {self._timeout_s:g} s")
+
+    def _stop_work(self, *, waits_for_threads: bool) -> None:
+        work = self._work()
+        threads = [each for each in work if isinstance(each, threading.Thread)]
+        if not self._context.shared:  # No task may change the state after it is saved.
+            work = [*live_work(each.loop for each in self._loops())]
+        tasks = [each for each in work if isinstance(each, asyncio.Task)]
+        for task in tasks:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+        awaited: list[Work] = [*tasks, *(threads if waits_for_threads else ())]
+        self._wait(lambda: not any(map(is_running, awaited)), _STOP_S)
+        stopped: list[Work] = [*tasks, *threads]
+        for each in [*filter(is_running, stopped)][:_NAMES_SHOWN]:
+            self._warn(
+                f"its {describe(each)} is still running, and what that receives from now on is"
+                " lost. Stop it in __ray_shutdown__"
+            )
+
+    def _warn(self, text: str) -> None:
+        print(f"{self._instance.description} is being upgraded, and {text}", file=sys.stderr)
+
+    # -- Saving ----------------------------------------------------------------------------------
+
+    def _saved(self) -> dict[str, Any]:
+        """Return the attributes that neither __zray_start__ nor __getstate__ takes care of."""
+        transient, state = self._instance.transient, self._value.__getstate__()
+        parts = state if type(state) is tuple else (state,)
+        names = {name for part in parts if type(part) is dict for name in [*part]}
+        names -= {*transient.substitutes, *transient.replaced}
+        return {name: each for name, each in attributes_of(self._value).items() if name in names}
+
+    def _substitutes(self, *, is_restarted: bool) -> dict[str, Any]:
+        """Return what the state has in place of the primitives and the resources."""
+        construction, substitutes = self._instance.construction, dict[str, Any]()
+        for name, each in self._saved().items():
+            if type(each) in PRIMITIVES:
+                substitutes[name] = SavedPrimitive(each)
+            elif not is_resource(each):
+                continue
+            elif construction is not None and name in construction.attributes:
+                substitutes[name] = UNSET
+            elif is_restarted or has_ended(each):
+                substitutes[name] = type(each)() if type(each) in CONTAINERS else None
+            else:
+                raise NotUpgradableError(
+                    f"a method has put a {type(each).__name__} into its attribute {name!r}, and"
+                    " nothing would create that again. Close it with a call first, and set the"
+                    " attribute to None. Create such an attribute in __zray_start__"
+                )
+        return substitutes
+
+    def _save(self, substitutes: dict[str, Any]) -> SavedState:
+        transient, own = Transient(), self._instance.transient
+        transient.substitutes, transient.replaced = substitutes | own.substitutes, own.replaced
+        return save_state(self._instance, transient)
+
+    def _save_while_running(self, *, is_restarted: bool) -> tuple[SavedState, dict[str, Any]]:
+        """Save the state, and try again if background work changes a container meanwhile."""
+        until = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                substitutes = self._substitutes(is_restarted=is_restarted)
+                saved = self._save(substitutes)
+            except NotUpgradableError:
+                raise
+            except Exception as error:  # It may come from the user's __getstate__.
+                if "during iteration" not in str(error) or time.monotonic() >= until:
+                    text = str(error) if isinstance(error, errors.ZrayError) else one_line(error)
+                    raise NotUpgradableError(f"its state can't be saved: {text}") from None
+                time.sleep(_POLL_S)
+                continue
+            self._warn_of_dropped(substitutes)
+            return saved, substitutes
+
+    def _warn_of_dropped(self, substitutes: dict[str, Any]) -> None:
+        attributes = attributes_of(self._value)
+        for name, each in substitutes.items():
+            if each is None and not has_ended(attributes.get(name, ())):
+                self._warn(
+                    f"its attribute {name!r} becomes None, because neither __init__ nor"
+                    " __zray_start__ has created it"
+                )
