@@ -12,6 +12,8 @@ from ..methods.mailbox import Mailbox
 from ..replay.attempts import call_id_of
 
 if TYPE_CHECKING:
+    from greenlet import greenlet
+
     from zray.serialization.start_hook import Transient
     from zray.session.routes import HeldCall
 
@@ -91,6 +93,8 @@ class Effects:
 class Turn:
     """One call of a key."""
 
+    fiber: greenlet | None = None
+    """The greenlet of its method, which has its stack while it waits."""
     effects: Effects | None = None
     attempts: TurnAttempts | None = None
     entered: Entered | None = None

@@ -11,6 +11,8 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Any
 
+from greenlet import getcurrent
+
 from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.protocol import outcome
@@ -50,7 +52,8 @@ class TurnRunner:
         self._calls = CallExecutor(scheduler.context, self._on_exit, values=self, reply=self._reply)
         self._calls.filter_items = self._checked_items
         self._turn: Turn
-        self._entered_at = 0.0
+        self.entered_at = 0.0
+        """The time since which the running turn has had the shard's thread."""
         self.inputs: list[tuple[bytes, Ref]] | None = None
         """Collects the references of the arguments that are being loaded."""
         self.answered: set[int] = set()
@@ -75,11 +78,11 @@ class TurnRunner:
             scheduler.hooks.idempotent_calls.keys.resume(turn.effects.positions)
         if scheduler.random.is_used:
             scheduler.random.enter(turn)
-        self._entered_at = _now()
+        self.entered_at = _now()
 
     def leave(self, turn: Turn) -> None:
         scheduler = self._scheduler
-        scheduler.commits.after_run(turn.name, _now() - self._entered_at)
+        scheduler.commits.after_run(turn.name, _now() - self.entered_at)
         current_task.main = None
         if turn.entered is not None:
             self._deduplicator.stop_holding()
@@ -167,6 +170,7 @@ class TurnRunner:
     def run(self, turn: Turn) -> None:
         scheduler, call, key = self._scheduler, turn.call, turn.key
         sending_key.set(key.packed)  # Each turn has its own context.
+        turn.fiber = getcurrent()
         turn.first_number, turn.running.thread = (
             self._session.tasks.next_number,
             self._context.main_thread,

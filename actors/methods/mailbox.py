@@ -109,7 +109,7 @@ class Callers:
 class Group:
     """A concurrency group: calls of one actor that may run concurrently, up to a limit."""
 
-    __slots__ = ("limit", "name", "running", "waiting")
+    __slots__ = ("limit", "name", "running", "started_at", "waiting")
 
     def __init__(self, name: str, limit: int) -> None:
         self.name, self.limit = name, limit
@@ -117,6 +117,8 @@ class Group:
         """A FIFO queue. An empty deque would take five times the memory."""
         self.running: dict[ActorCall, Sequence[ActorCall]] = {}
         """The running calls. A batch maps to the members with which it has started."""
+        self.started_at = 0.0
+        """The time at which take() last started a call."""
 
     @property
     def is_ready(self) -> bool:
@@ -235,6 +237,7 @@ class Mailbox:
                 self._admitted[call.client, call.number] = call
             if has_room and target is group:
                 target.running[call] = ()
+                target.started_at = now
                 return call
             target.waiting[call] = None
 
@@ -328,7 +331,7 @@ class Mailbox:
 
     def waiting(self) -> list[ActorCall]:
         calls = [call for group in self.groups.values() for call in group.waiting]
-        return [each for call in (*calls, *self._unadmitted()) for each in members_of(call)]
+        return [each for call in (*calls, *self.unadmitted()) for each in members_of(call)]
 
     def running(self) -> list[ActorCall]:
         """Return the running calls. A batch counts as one."""
@@ -337,7 +340,7 @@ class Mailbox:
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         if (call := self._find_admitted(client, number)) is not None:
             return None if self._is_running(call) else _member(call, client, number)
-        for call in self._unadmitted():
+        for call in self.unadmitted():
             if call.number == number and call.client == client:
                 return call if self.is_new(call) else None
         return None
@@ -367,7 +370,7 @@ class Mailbox:
         assert self._batch_len + self._due_len <= len(self.inbox)
         assert not (self.is_closed and self.waiting()), "a closed mailbox has waiting calls"
 
-    def _unadmitted(self) -> Iterable[ActorCall]:
+    def unadmitted(self) -> Iterable[ActorCall]:
         return self.inbox if self.barrier is None else (*self.inbox, *self.barrier.held)
 
     def _find_admitted(self, client: bytes, number: int) -> ActorCall | None:
@@ -468,6 +471,7 @@ class Mailbox:
         skip = self.recheck(call, now) if self.is_repeat is None else None
         if skip is None:
             group.running[call] = [*call.members] if call.members else ()
+            group.started_at = now
         if skip is None or not call.members:
             del group.waiting[call]
         return skip or call

@@ -6,27 +6,46 @@ code or waits for a thread that does.
 
 from __future__ import annotations
 
+import asyncio
+import reprlib
 import time
 from collections.abc import Iterator
+from heapq import nlargest
 from operator import attrgetter
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zray.client.debug_state import ROWS_MAX, awaited_ids, fold_rows, stack_of
+from zray.client.debug_state import ROWS_MAX, awaited_ids, fold_rows, is_user_code, stack_of
 from zray.client.task_context import Execution
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import name_of
 from zray.protocol.rows import ActorStart, ShardCounts
+from zray.serialization.routing_keys import unpack_key
 from zray.session.debug_state import counted_rows
 
 from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
+from ..methods.concurrency_groups import GroupLoops
+from ..methods.event_loop import EventLoop
+from ..methods.instance import Instance
 from ..work_queue import TaskRange
+from .stalls import has_thread, queue_waits
+
+if TYPE_CHECKING:
+    from ..keyed.scheduler import Scheduler
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
+_WAITS_MAX = 200
+
+
+class _Run(NamedTuple):
+    execution: Execution
+    row: dict[str, Any]
+    parked: FrameType | None = None
+    """The innermost frame of a key's turn that waits."""
 
 
 class WorkerInspector:
@@ -47,17 +66,17 @@ class WorkerInspector:
         runtime, until = self._context.runtime, time.monotonic() + _READ_S
         while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
-        running = [
-            {**row, **self._stack(execution, threads)} if stacks else row
-            for execution, row in self._running()
-        ]
-        queued = self._queued()
+        runs = [*self._running()]
+        running = [run.row | self._stack(run, threads) if stacks else run.row for run in runs]
+        queued, waits = self._queued(), [*queue_waits(self._actors, time.monotonic())]
         return {
             "running": fold_rows(running, ROWS_MAX, ("name", "actor")),
             "queued": queued,
             "queued_count": sum(row["count"] for row in queued),
             "unread": self._context.outbound.stalled()[:ROWS_MAX],
             "shards": [*self._shards()],
+            "queue_waits": nlargest(_WAITS_MAX, waits, key=attrgetter("stalled_s")),
+            "loop_stack": self._loop_stack(runs, threads) if stacks and waits else [],
         }
 
     def _shards(self) -> Iterator[ShardCounts]:
@@ -71,31 +90,53 @@ class WorkerInspector:
                     keys=scheduler.shard.anchor.key_count,
                     active_keys=len(scheduler.activations.keys),
                     timers=scheduler.shard.anchor.timer_count,
+                    running_s=max(
+                        (run.row["since_s"] for run in _running_turns(scheduler, time.monotonic())),
+                        default=0.0,
+                    ),
                 )
 
     # -- Running work ----------------------------------------------------------------------------
 
-    def _running(self) -> Iterator[tuple[Execution, dict[str, Any]]]:
+    def _running(self) -> Iterator[_Run]:
+        """Yield the running work. Of each actor, the call that holds up others comes first."""
         work, running, now = self._context.queue.running, current_task.main, time.monotonic()
         if work is not None and running is not None and running.started_at:
-            yield running, _running_row(running, now - running.started_at, direct=work.direct)
+            yield _Run(running, _running_row(running, now - running.started_at, direct=work.direct))
         for instance in list(self._actors.creating.values()):
             row = _running_row(instance.running, now - (instance.created_at or now), direct=True)
             row["name"] = row["name"] or f"{instance.class_name}.__init__"
-            yield instance.running, {**row, "task": instance.actor}
+            yield _Run(instance.running, {**row, "task": instance.actor})
         for instance in list(self._actors.instances.values()):
-            barrier = instance.mailbox.barrier
-            for call in (*instance.running_calls(), *([barrier.call] if barrier else ())):
-                if (running := call.execution) is not None and running.started_at:
-                    yield running, _running_row(running, now - running.started_at, direct=True)
+            for running in _running_calls(instance):
+                yield _Run(running, _running_row(running, now - running.started_at, direct=True))
+            if instance.keys is not None:
+                yield from _running_turns(instance.keys, now)
 
-    def _stack(self, running: Execution, threads: dict[int, FrameType]) -> dict[str, Any]:
-        if (task := running.task) is not None:
-            stack = [line for frame in task.get_stack() for line in stack_of(frame)[-1:]]
-            return {"stack": stack, "waits_for": []}
+    def _stack(self, run: _Run, threads: dict[int, FrameType]) -> dict[str, Any]:
+        running = run.execution
+        if run.parked is not None:
+            return {"stack": _parked_stack(run.parked), "waits_for": []}
         thread = running.thread or self._context.main_thread
+        if (task := running.task) is not None and running.info.key is None:
+            if not has_thread(running):
+                return {"stack": _coroutine_stack(task.get_coro()), "waits_for": []}
+            thread = _thread_of(task.get_loop()) or thread
         waits_for = awaited_ids(self._context.runtime, thread)
         return {"stack": stack_of(threads.get(thread)), "waits_for": waits_for}
+
+    def _loop_stack(self, runs: list[_Run], threads: dict[int, FrameType]) -> list[str]:
+        """Return the stack of an event loop that background work keeps from its waiting calls."""
+        busy = {run.execution.thread for run in runs if run.execution.task is None}
+        for instance in list(self._actors.instances.values()):
+            executor = instance.executor
+            loops = executor.loops() if isinstance(executor, GroupLoops) else [executor]
+            for loop in (each.loop for each in loops if isinstance(each, EventLoop)):
+                task, thread = asyncio.current_task(loop), _thread_of(loop)
+                is_call = thread in busy or any(run.execution.task is task for run in runs)
+                if task is not None and not is_call:
+                    return stack_of(threads.get(thread or 0))
+        return []
 
     # -- Queued work -----------------------------------------------------------------------------
 
@@ -118,6 +159,46 @@ class WorkerInspector:
         calls = actors.dispatcher.waiting_calls()
         kind_of = attrgetter("actor", "method")
         return rows + counted_rows(calls, ROWS_MAX, lambda call: _waiting_row(call, names), kind_of)
+
+
+def _running_calls(instance: Instance) -> list[Execution]:
+    with instance.lock:
+        groups = sorted(instance.mailbox.groups.values(), key=lambda group: not group.waiting)
+        calls = [call for group in groups for call in group.running]
+        calls += [instance.mailbox.barrier.call] if instance.mailbox.barrier else ()
+    started = (call.execution for call in calls if call.execution and call.execution.started_at)
+    return sorted(started, key=lambda each: not has_thread(each))
+
+
+def _running_turns(scheduler: Scheduler, now: float) -> Iterator[_Run]:
+    current = scheduler.fibers.turn
+    turns = scheduler.turns.copy()
+    for turn in sorted(turns, key=lambda each: (each is not current, not each.key.mailbox.inbox)):
+        if turn.fiber is not None:
+            running = turn.running  # It has no start time while its key is being loaded.
+            since_s = now - (running.started_at or scheduler.runner.entered_at)
+            row = _running_row(running, since_s, direct=True)
+            row["name"] = row["name"] or f"{scheduler.shard.instance_class.__name__}.__init__"
+            row["key"] = reprlib.repr(unpack_key(turn.key.packed))
+            yield _Run(running, row, None if turn is current else turn.fiber.gr_frame)
+
+
+def _thread_of(loop: asyncio.AbstractEventLoop) -> int | None:
+    return getattr(loop, "_thread_id", None)
+
+
+def _coroutine_stack(coroutine: Any) -> list[str]:
+    """Return the user's frames in a chain of suspended coroutines, innermost last."""
+    stack: list[str] = []
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        stack += stack_of(frame) if is_user_code(frame) else ()
+        coroutine = coroutine.cr_await
+    return stack
+
+
+def _parked_stack(frame: FrameType) -> list[str]:
+    is_awaiting = frame.f_code.co_name == "drive"  # Fibers.drive() has the coroutine.
+    return _coroutine_stack(frame.f_locals.get("steps")) if is_awaiting else stack_of(frame)
 
 
 def _running_row(running: Execution, since_s: float | None, *, direct: bool) -> dict[str, Any]:

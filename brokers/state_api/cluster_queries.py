@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 _NUMBERED = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 _HEX = re.compile(r"[0-9a-f]+")
 _ID_DIGITS, _PROCESS_DIGITS = 32, 16
+_SHARDS_EXPLAINED_MAX = 4
 _MERGE_STEP_ROWS = 500
 """The number of rows that are merged in one step."""
 _PACK_STEP_ROWS = 100
@@ -289,12 +290,13 @@ async def _demand(node: Node, arguments: dict[str, Any]) -> Any:
 # -- cluster status ------------------------------------------------------------------------------
 
 
-async def _cluster_status(node: Node, _arguments: dict[str, Any]) -> Any:
+async def _cluster_status(node: Node, arguments: dict[str, Any]) -> Any:
     # A remote driver may leave or sleep at any time, and the cluster is healthy without it.
     members = () if node.cluster is None else node.cluster.members.values()
     optional = {GCS, *(each.node for each in members if each.role is not Role.NODE)}
     stopped = () if node.cluster is None else node.cluster.draining.stopped
-    result = await _query_all(node, "status", {}, table="nodes")
+    threshold = {"stall_s": arguments.get("stall_s", 0)}
+    result = await _query_all(node, "status", threshold, table="nodes")
     statuses = {source: rows[0] for source, rows in result.rows.items() if rows and source != GCS}
     nodes = {source.hex(): status.pop("row") for source, status in statuses.items()}
     _complete_nodes(node, nodes, result)
@@ -312,6 +314,11 @@ async def _cluster_status(node: Node, _arguments: dict[str, Any]) -> Any:
         "nodes": list(nodes.values()),
         "missing": _missing(result),
         "problems": problems,
+        "stalled_actors": [
+            row | {"node_id": source.hex()}
+            for source, status in statuses.items()
+            for row in status["stalled_actors"]
+        ],
     }
 
 
@@ -334,13 +341,28 @@ def _problems(node: Node, statuses: dict[NodeId, Any]) -> Iterable[str]:
 
 
 async def _why(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    target_id = await _identify(node, arguments)
-    if target_id == node_of(target_id):
-        raise errors.UserError(f"{arguments['id']} is a node: see `zray-node status`")
-    walk = WaitGraphWalk(WaitTarget(node_of(target_id), target_id), steps_max=WHY_STEPS_MAX)
-    await _advance(node, walk)
-    assert walk.is_complete
-    return {"steps": walk.result()}
+    try:
+        targets = [await _identify(node, arguments)]
+    except errors.UserError:
+        if not (targets := await _busiest_shards(node, arguments["id"].strip())):
+            raise
+    steps: list[dict[str, Any]] = []
+    for target_id in targets:
+        if target_id == node_of(target_id):
+            raise errors.UserError(f"{arguments['id']} is a node: see `zray-node status`")
+        walk = WaitGraphWalk(WaitTarget(node_of(target_id), target_id), steps_max=WHY_STEPS_MAX)
+        await _advance(node, walk)
+        assert walk.is_complete
+        steps += walk.result()
+    return {"steps": steps}
+
+
+async def _busiest_shards(node: Node, name: str) -> list[bytes]:
+    """Return the shards of named KeyedActors with the oldest running calls, or else an idle one."""
+    rows = (await _shards(node, {}))["rows"]
+    shards = [row for row in rows if row["name"].rpartition("/")[0] == name]
+    busy = sorted((row for row in shards if row["running_s"]), key=lambda row: -row["running_s"])
+    return [bytes.fromhex(row["actor_id"]) for row in busy[:_SHARDS_EXPLAINED_MAX] or shards[:1]]
 
 
 async def _identify(node: Node, arguments: dict[str, Any]) -> bytes:

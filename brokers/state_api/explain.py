@@ -410,6 +410,9 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
             f" {owner_of(tasks[0]).hex()}, to take the items that it has yielded"
         )
         return row("worker", "WAITS", text, pid=pid, name=name, queue_position=position)
+    if stack := state.get("loop_stack"):
+        text = f"pid {pid}{text}: its event loop runs a background task or a callback"
+        return row("worker", "RUNNING", text, pid=pid, queue_position=position, stack=stack)
     if not running:
         idle = "it is idle: the work that was sent to it has not arrived or has finished"
         return row("worker", "IDLE", f"pid {pid}: {text or idle}", pid=pid)
@@ -447,8 +450,10 @@ def _queue_position(state: Mapping[str, Any], about: bytes) -> tuple[str, int | 
 
 
 def _run_text(run: Mapping[str, Any]) -> str:
-    since = run.get("since_s")
-    return run["name"] if since is None else f"{run['name']} for {since:.1f} s"
+    since, name = run.get("since_s"), run["name"]
+    if run.get("key"):
+        name = f"{name} of key {run['key']}"
+    return name if since is None else f"{name} for {since:.1f} s"
 
 
 def _count(count: int, noun: str) -> str:

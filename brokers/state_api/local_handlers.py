@@ -23,11 +23,13 @@ from .filters import StateQuery, parse_query
 from .journal_backup import read_local_part
 from .process_queries import States
 from .shard_rows import local_shards
+from .stalled_actors import stall_problems, stalled_actors
 
 if TYPE_CHECKING:
     from ..node import Node
 
 MATCHES_MAX = 20
+_STALLED_MAX = 500
 _LOG_BYTES_MAX = 256 * 1024
 _LOG_LINES_MAX = 10_000
 _DIGITS = 16
@@ -79,8 +81,15 @@ async def _events_since(node: Node, arguments: dict[str, Any]) -> list[Any]:
     return [{"next": next_cursor, "left_out": left_out}, *map(list, batches)]
 
 
-async def _status(node: Node, _arguments: dict[str, Any]) -> list[Any]:
+async def _status(node: Node, arguments: dict[str, Any]) -> list[Any]:
+    """Return this node's status. With "stall_s", the workers are asked for stalled actors too."""
+    stall_s = arguments.get("stall_s", 0)
+    if type(stall_s) not in (int, float):
+        raise errors.RemoteProtocolError("stall_s must be a number of seconds")
+    stalled = await stalled_actors(node, stall_s) if stall_s else []
     status = await node.queries.slicer.run(node_status.inspect(node, "status", {}))
+    status["problems"] += stall_problems(stalled, stall_s)
+    status["stalled_actors"] = [each._asdict() for each in stalled[:_STALLED_MAX]]
     return [{**status, "row": state_rows.own_node_row(node)}]
 
 

@@ -23,7 +23,7 @@ from zray.protocol.limits import (
     PROCESS_STATE_S,
     QUERIES_MAX,
 )
-from zray.protocol.rows import ShardCounts
+from zray.protocol.rows import QueueWait, ShardCounts
 
 from ..processes.loop import Loop
 from ..processes.registry import Process, Processes
@@ -155,4 +155,6 @@ class _State(Struct):
     threads: list[_Wait] = []
     timers: list[tuple[str, Seconds | None, Seconds | None, Count]] = []
     shards: list[ShardCounts] = []
+    queue_waits: list[QueueWait] = []
+    loop_stack: list[str] = []
     about: _About = field(default_factory=_About)

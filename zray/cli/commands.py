@@ -195,6 +195,14 @@ def status(
     check: Annotated[
         bool, typer.Option("--check", help="Exit with code 4 if there is a problem.")
     ] = False,
+    stall_s: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="Report an actor whose waiting calls have not advanced for this long."
+            " Default: 30; 0 reports none.",
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Show nodes, resources, load, workers, actors, objects, jobs and problems.
@@ -205,7 +213,7 @@ def status(
     from zray.cli import status
 
     with Target(directory, address, keys).node() as node:
-        raise typer.Exit(status.status(node, as_json=as_json, check=check))
+        raise typer.Exit(status.status(node, as_json=as_json, check=check, stall_s=stall_s))
 
 
 @app.command(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.cli.journal_copies import under_replicated
 from zray.launch.admin_client import AdminClient
+from zray.launch.config import stall_threshold_s
 from zray.protocol.autoscaling import EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL, TypeStatus
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.limits import QUERY_ROWS_MAX
@@ -39,14 +40,16 @@ _SHARD_COUNTS = {"keys": "keys", "active keys": "active_keys", "timers": "timers
 _QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects")
 
 
-def status(directory: str, *, as_json: bool, check: bool = False) -> int:
+def status(
+    directory: str, *, as_json: bool, check: bool = False, stall_s: float | None = None
+) -> int:
     """Print the state of the cluster of the node in ``directory``, and return the exit code.
 
     With ``check``, the exit code is PROBLEMS_CODE if there are problems.
     """
     with AdminClient(directory) as client:
         replies = {query: client.query(query) for query in _QUERIES}
-        cluster_status = client.query("cluster_status")
+        cluster_status = client.query("cluster_status", stall_s=stall_threshold_s(stall_s))
         shards = client.query("shards")
         jobs = client.query("state", of="jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
         groups = _rows(client, "placement_groups", ["state", "!=", "REMOVED"])
@@ -63,6 +66,7 @@ def status(directory: str, *, as_json: bool, check: bool = False) -> int:
         "shards": shards["rows"],
         "shards_are_complete": not shards["missing"],
         "problems": cluster_status["problems"],
+        "stalled_actors": cluster_status["stalled_actors"],
         "under_replicated_actors": under_replicated(cluster_status),
         "missing": cluster_status["missing"],
         "all_nodes": cluster_status["nodes"],

@@ -38,7 +38,7 @@ _TYPES = {HISTOGRAM: "histogram", COUNTER: "counter", GAUGE: "gauge"}
 """If user metrics have clashing names, the type that comes first here keeps its name."""
 
 
-def scrape(directory: str, counters: MonotonicCounters) -> tuple[bytes, str]:
+def scrape(directory: str, counters: MonotonicCounters, stall_s: float) -> tuple[bytes, str]:
     """Query the node in ``directory``, and return the metrics as text with its media type."""
     with AdminClient(directory) as node:
         functions, user_rows = (
@@ -46,7 +46,7 @@ def scrape(directory: str, counters: MonotonicCounters) -> tuple[bytes, str]:
             node.query("metrics"),
         )
         results = {
-            "status": node.query("cluster_status"),
+            "status": node.query("cluster_status", stall_s=stall_s),
             "tasks": node.query("summary", of="tasks", filters=_LIVE)["counts"],
             "actors": node.query("summary", of="actors")["counts"],
             "functions": functions["rows"],
@@ -154,8 +154,19 @@ def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
     # The first status is that of the local node.
     for status in islice(results["status"]["status_of"].values(), 1):
         yield from autoscaler_families([TypeStatus(**row) for row in status.get("autoscaler", ())])
+    yield from _stalls(results["status"]["stalled_actors"])
     problems = len(results["status"]["problems"])
     yield _gauge("problems", "Problems that need attention", (), {(): problems})
+
+
+def _stalls(rows: list[dict[str, Any]]) -> Iterator[Metric]:
+    yield _gauge("actors_stalled", "Actors whose waiting calls do not advance", (), {(): len(rows)})
+    longest: dict[tuple[str, str], float] = {}
+    for row in rows:
+        labels = row["class_name"], row["name"]
+        longest[labels] = max(longest.get(labels, 0.0), row["stalled_s"])
+    text = "Time since the queue of a stalled actor last advanced"
+    yield _gauge("actor_stalled_seconds", text, ("Name", "ActorName"), longest)
 
 
 class _Series(NamedTuple):

@@ -30,8 +30,9 @@ Results = dict[str, Any]
 class Poller:
     """Polls the node in ``directory`` about its cluster."""
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, stall_s: float) -> None:
         self.directory = directory
+        self._stall_s = stall_s
         self._client: AdminClient | None = None
         self._rounds = 0
         self._cursors: dict[str, int] = {}
@@ -41,7 +42,7 @@ class Poller:
 
     def poll(self) -> Results:
         """Run one round of queries. Raise NodeStartError or NodeDiedError if the node is down."""
-        status = self.query("cluster_status")
+        status = self.query("cluster_status", stall_s=self._stall_s)
         is_slow = self._rounds % _SLOW_ROUNDS == 0
         self._rounds += 1
         if is_slow:

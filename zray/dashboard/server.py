@@ -21,6 +21,7 @@ from typing import Any
 import uvicorn
 
 from zray import errors
+from zray.launch.config import stall_threshold_s
 
 from .actor_queries import describe_actor, list_actors
 from .auth import LOOPBACK, Authorizer
@@ -66,9 +67,10 @@ def serve(
     if not is_local:
         names += [os.uname().nodename, socket.getfqdn()]
         names += ["*"] if host in _WILDCARD_HOSTS else []
+    stall_s = stall_threshold_s()
     subscribers, metrics = (
-        Subscribers(Poller(directory)),
-        partial(scrape, directory, MonotonicCounters()),
+        Subscribers(Poller(directory, stall_s)),
+        partial(scrape, directory, MonotonicCounters(), stall_s),
     )
     queries = {
         "/actors": partial(list_actors, directory),

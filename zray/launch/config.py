@@ -39,7 +39,7 @@ from zray.protocol.ids import (
     OWNER_VARIABLE,
     WORKER_VARIABLE,
 )
-from zray.protocol.limits import NODE_LEASE_S_MIN
+from zray.protocol.limits import NODE_LEASE_S_MIN, STALL_S
 from zray.protocol.runtime_env import INSTALLERS, JOB_ENV_VARIABLE, has_reference
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
@@ -207,6 +207,11 @@ SETTINGS: dict[str, Setting] = {
     "errors_to_driver": Setting(
         _boolean, "driver", "print task errors that the program never retrieves"
     ),
+    "stall_s": Setting(
+        seconds_between(0, 10**8),
+        "driver",
+        "seconds without a finished call after which status reports an actor with waiting calls",
+    ),
     "preload": Setting(
         _module_names, "driver", "modules that a node imports once for all workers, such as torch"
     ),
@@ -368,6 +373,12 @@ def resolve(
     if "address" in values:
         values["address"] = ray_variables.translate_address(values["address"], environ)
     return Resolved(values, origins, tuple(origin for origin, _settings in sources))
+
+
+def stall_threshold_s(explicit: float | None = None) -> float:
+    """Return the setting stall_s, with which `status` and the dashboard query the nodes."""
+    settings = resolve({"stall_s": explicit}, called="--stall-s")
+    return float(settings.values.get("stall_s", STALL_S))
 
 
 def _validated(name: str, value: Any, origin: str) -> Any:

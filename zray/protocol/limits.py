@@ -442,6 +442,10 @@ PROCESS_STATE_S = 0.5
 PROCESS_STATE_BYTES_MAX = 256 * 1024
 """The maximum size of a process's state report. Stack traces are truncated to fit."""
 
+STALL_S = 30.0
+"""The default of the setting stall_s. An actor is stalled if calls wait, and none has finished for
+this long."""
+
 WHY_STEPS_MAX = 64
 """The maximum number of steps in the output of `why`."""
 

@@ -174,3 +174,22 @@ class ShardCounts(NamedTuple):
     keys: int
     active_keys: int
     timers: int
+    running_s: float = 0.0
+    """The duration of its oldest unfinished call so far, or 0 if it has none."""
+
+
+class QueueWait(NamedTuple):
+    """An actor with waiting calls in its worker's STATE."""
+
+    actor_id: str
+    name: str
+    class_name: str
+    key: str
+    """In a shard, the repr() of the key whose call the others wait for."""
+    running: str
+    """The method of the call that they wait for, or "" if that is no call of this actor."""
+    waiting_calls: int
+    first_waiting: str
+    """The id of the first waiting call."""
+    stalled_s: float
+    """The time since the queue last advanced."""

@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeAlias
 
 from zray import errors
 from zray.alias import import_hooks
+from zray.keyed_actors import KeyedActors
 from zray.protocol.events import newest_events
 from zray.protocol.limits import QUERY_REPLY_S, QUERY_ROWS_MAX
 from zray.protocol.state_schema import OPERATORS, STATE_TABLES
@@ -331,8 +332,9 @@ def why(what: ObjectRef[Any] | str | Any, address: str | None = None) -> Why:
     """Explain what a ref, task, call or actor is waiting for. Print the result to read it.
 
     Args:
-        what: an ObjectRef, an ObjectRefGenerator, an actor handle, or a string. A string can be an
-            id, a unique prefix of one, PROCESS:NUMBER in hex, or the name of a live actor.
+        what: an ObjectRef, an ObjectRefGenerator, an actor handle, KeyedActors, or a string. A
+            string can be an id, a unique prefix of one, PROCESS:NUMBER in hex, or the name of a
+            live actor or of KeyedActors.
         address: as for rows().
 
     Raises:
@@ -344,6 +346,8 @@ def why(what: ObjectRef[Any] | str | Any, address: str | None = None) -> Why:
         entity_id = what.hex()
     elif isinstance(what, str):
         entity_id = what
+    elif isinstance(what, KeyedActors):
+        entity_id = what._name
     else:
         entity_id = getattr(what, "_actor_id", b"").hex()
         if not entity_id:
