@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
 
+from zray.protocol.method_names import STAMP, group_of, name_of, options_of
+from zray.protocol.packing import packb
 from zray.protocol.rows import MethodCall
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
+
+
+_STAMP = STAMP.encode()
+
+
+class Stamp(NamedTuple):
+    """Identifies the subscription and the key of a conflated message, and orders its values."""
+
+    digest: bytes
+    published_at: float
 
 
 class ActorCall(Struct, eq=False):
@@ -38,6 +51,7 @@ class ActorCall(Struct, eq=False):
     """Set when the method starts."""
     retries: int = 0
     """The number of retries for retry_exceptions so far."""
+    stamp: Stamp | None = None
 
     def row(self) -> tuple[Any, ...]:
         """Return the call as a journal has it."""
@@ -74,9 +88,21 @@ def deliveries_of(
             row.deadline,
             now,
         )
+        if type(row.method) is bytes and _STAMP in row.method:
+            _detach_stamp(call)
         if row.actor == actor:
             delivery.append(call)
         else:
             actor, delivery = row.actor, [call]
             deliveries.append(delivery)
     return deliveries
+
+
+def _detach_stamp(call: ActorCall) -> None:
+    """Move the stamp out of the method field, which is the key of caches and part of journals."""
+    options = options_of(call.method)
+    if STAMP in options:
+        digest, published_at = options.pop(STAMP)
+        # A publisher whose clock is ahead must not supersede the later messages of others.
+        call.stamp = Stamp(digest, min(published_at, time.time()))
+        call.method = packb((name_of(call.method), group_of(call.method), options))

@@ -11,7 +11,8 @@ A call passes three stages::
 - Batches. Consecutive calls of a method with `batch_size` stay in the inbox until their batch is
   full, another method is called, or `batch_wait` is over. They are then admitted as one call.
 - Cancellation and deadlines. A cancelled or expired call keeps its place, and take() returns a Skip
-  at its turn. A journal therefore sees all calls in one order.
+  at its turn. A journal therefore sees all calls in one order. A conflated message of a topic
+  counts as cancelled if a newer one of another publisher has overtaken it.
 - Barriers. The upgrade of a concurrent actor must run alone. Later calls are held until the
   barrier is lifted. Only the actor's own process may pass it, while a call ahead of it is
   unfinished, because that call may be waiting for them.
@@ -28,13 +29,14 @@ from typing import Any, NamedTuple, Protocol
 
 from zray.protocol.deadlines import local_time
 
-from ..actor_call import ActorCall, Delivery
+from ..actor_call import ActorCall, Delivery, Stamp
 from .batches import BATCHED, batch_of, members_of
 
 CallId = tuple[bytes, int]
 """A caller and its number for a call."""
 
 _EARLY_CANCELS_MAX = 10_000
+_STAMPS_MAX = 100_000
 _LATE_MIN = 64
 """The number of late calls that are remembered before old ones are pruned."""
 
@@ -99,6 +101,19 @@ class Callers:
         self.process = process
         self.early_cancels: OrderedDict[CallId, None] = OrderedDict()
         """The cancellations that may have overtaken their calls. They do not name an actor."""
+        self._newest: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
+        """The time and the publisher of the newest conflated message, by the stamp's digest."""
+
+    def is_superseded(self, client: bytes, stamp: Stamp) -> bool:
+        """Return whether another publisher's newer value has had its turn (last writer wins)."""
+        newest_at, publisher = self._newest.get(stamp.digest, (0.0, client))
+        if publisher != client and newest_at > stamp.published_at:
+            return True
+        self._newest[stamp.digest] = stamp.published_at, client
+        self._newest.move_to_end(stamp.digest)
+        if len(self._newest) > _STAMPS_MAX:
+            self._newest.popitem(last=False)
+        return False
 
     def cancel_early(self, client: bytes, number: int) -> None:
         self.early_cancels[client, number] = None
@@ -228,7 +243,7 @@ class Mailbox:
             call = self.inbox.popleft()
             if not self.admit(call):
                 return Skip(call, Reason.DUPLICATE)
-            may_skip = call.is_cancelled or call.deadline or callers.early_cancels
+            may_skip = call.is_cancelled or call.deadline or call.stamp or callers.early_cancels
             if may_skip and (reason := self._reason_to_skip(call, now)):
                 return Skip(call, reason)
             if not self.is_serial:
@@ -258,7 +273,9 @@ class Mailbox:
         if inbox and self.policy_of is None:
             call = inbox[0]
             client, number = call.client, call.number
-            is_plain = call.oldest is None and not (call.is_cancelled or call.deadline)
+            is_plain = call.oldest is None and not (
+                call.is_cancelled or call.deadline or call.stamp
+            )
             if is_plain and number > self.last_numbers.get(client, 0) and not callers.early_cancels:
                 self.last_numbers[client] = number
                 if client in callers.unanswered:
@@ -461,6 +478,8 @@ class Mailbox:
         if callers.early_cancels and (call.client, call.number) in callers.early_cancels:
             callers.early_cancels.pop((call.client, call.number), None)
             call.is_cancelled = True
+        if call.stamp and callers.is_superseded(call.client, call.stamp):
+            return Reason.CANCELLED
         if call.deadline and now >= local_time(call.deadline, callers.node, call.since or now):
             return Reason.EXPIRED
         return Reason.CANCELLED if call.is_cancelled else None

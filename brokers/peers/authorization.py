@@ -20,7 +20,7 @@ from zray.protocol.ids import (
     NodeId,
     return_number,
 )
-from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS
+from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS, PINNED, STAMP
 from zray.protocol.packing import unpackb
 from zray.protocol.relay import check_envelope
 from zray.protocol.roles import Role
@@ -31,9 +31,10 @@ from .validation import RoleError
 _SAFE_METHODS = ("__call__", "__ray_ready__", DISCONNECT_HOOK)
 """The dunder methods that a gateway may call. The others give access to the instance's internals.
 """
-_SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS, CLIENT))
+_SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS, CLIENT, PINNED, STAMP))
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = 1 << 16
+_DIGEST_BYTES_MAX = 32
 _OF_GATEWAYS = Decoder[messages.ToWorker]([messages.Call, messages.Consumed])
 
 
@@ -121,6 +122,11 @@ def _method_name(method: Any) -> str:
                 pass
             case _:
                 raise RoleError("a method of a gateway's call with a malformed client")
+        match options.get(STAMP, [b"", 0.0]):
+            case [bytes() as digest, float()] if len(digest) <= _DIGEST_BYTES_MAX:
+                pass
+            case _:
+                raise RoleError("a method of a gateway's call with a malformed stamp")
     else:
         name = method
     if type(name) is not str:

@@ -20,6 +20,7 @@ from zray.protocol.deadlines import Deadline
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
+from zray.protocol.method_names import is_pinned
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob, earlier_run
@@ -359,7 +360,7 @@ class ActorClient:
         try:
             lock.acquire()
             try:
-                if route.successor is not None:
+                if route.successor is not None and not is_pinned(method):
                     route = route.destination()
                 route.check_limits(method, session.tasks.next_number)
                 try:

@@ -270,6 +270,9 @@ TOPIC_BACKLOG_MAX = 50_000
 Further ones are dropped and counted."""
 TOPIC_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
 """The size of those messages at which further ones are dropped too."""
+
+TOPIC_CONFLATED_BYTES_MAX = 256 * 1024 * 1024
+"""The size of the values that one publisher holds for one subscription with conflate=True."""
 ACTOR_BACKLOG_BYTES_MAX = 1 << 30
 """The maximum size of the arguments of one process's pending calls to one actor. Further calls are
 rejected."""

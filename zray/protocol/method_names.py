@@ -19,6 +19,10 @@ CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
 DISCONNECT_HOOK = "__zray_disconnect__"
 """The method that a gateway calls after the connection of a client has ended."""
+PINNED = "pinned"
+"""The option of a call that must not follow a served object's name to its next holder."""
+STAMP = "conflation stamp"
+"""The option [digest, time] of a conflated message. The digest names its subscription and key."""
 SHARD_CODE = "__zray_code__"
 """A method that only the shards of KeyedActors have, so it identifies their handles."""
 SHARD_SUFFIX = "Shard"
@@ -47,6 +51,10 @@ def without_client(method: bytes) -> str | bytes:
     del options[CLIENT]
     plain: str | bytes = f"{name}@{group}" if group else name
     return packb((name, group, options)) if options else plain
+
+
+def is_pinned(method: Any) -> bool:
+    return PINNED in options_of(method)
 
 
 def with_options(method: str | bytes, options: dict[str, Any]) -> bytes:

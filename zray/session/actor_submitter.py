@@ -47,7 +47,7 @@ from zray.protocol.limits import (
     CALLS_MAX,
     INLINE_BYTES_MAX,
 )
-from zray.protocol.method_names import group_of, key_of
+from zray.protocol.method_names import group_of, is_pinned, key_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
@@ -262,7 +262,8 @@ class ActorSubmitter:
         return True
 
     def _ready(self, route: ActorRoute, call: ActorCall) -> None:
-        if route.successor is not None and self._pass_on(route, [call]):
+        follows = route.successor is not None and not is_pinned(call.method)
+        if follows and self._pass_on(route, [call]):
             return
         if route.state == DEAD:
             self.fail(route, call.number, route.cause)
@@ -447,6 +448,7 @@ class ActorSubmitter:
         route = self.routes.get(actor)
         if route is None or incarnation < route.incarnation or route.state == DEAD:
             return
+        route.was_alive = route.was_alive or state != DEAD
         if state == DEAD and route.durable is not None:
             self.references.actor_died(actor, cause, reported=bool(route.pending))
             self._unbind(route, cause)
@@ -527,6 +529,8 @@ class ActorSubmitter:
         route.cause, route.state = cause, DEAD
         self.references.actor_died(route.actor, cause, reported=bool(route.pending))
         self._on_restart(route, cause, self.last_accepted(cause))
+        pinned = [row.number for row in route.outgoing if is_pinned(row.method)]
+        self.fail_calls(route, pinned, even_persistent=True)
         self.pass_on_outgoing(route)
         self.dirty.pop(route.actor, None)
         self.on_death()

@@ -139,6 +139,7 @@ class ActorRoute:
         "successor",
         "transferred",
         "wait_queues",
+        "was_alive",
         "watch_calls",
         "watched",
     )
@@ -192,6 +193,8 @@ class ActorRoute:
         self.transferred: list[bytes] = []
         """The large arguments of the last call that had any and was sent alone."""
         self.watched = False
+        self.was_alive = False
+        """The node has reported another state than DEAD."""
         self.resent = False
         """Calls of a dead incarnation wait to be resent. A late reply may still complete them."""
 

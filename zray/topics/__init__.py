@@ -11,5 +11,6 @@ message is therefore published with the new rows.
 Files:
     topic.py          topic() and Topic: the public API
     subscriptions.py  the rows in the GCS, and a process's cache of them
+    conflation.py     the newest value of each key, for a slow subscriber
     publisher.py      sends a process's messages, bounds the backlogs and counts drops
 """

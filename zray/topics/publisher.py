@@ -2,6 +2,10 @@
 
 Renewing a lease waits for the node. An embedding loop and a signal handler must not wait, so they
 queue a message that has no lease, and a short-lived thread renews it.
+
+Each delivery keeps its result until it is settled, so that a message which has failed with its
+subscriber is counted. An alarm settles the deliveries of a process that publishes no more, and
+sends the values that conflation holds.
 """
 
 from __future__ import annotations
@@ -12,11 +16,12 @@ import threading
 import time
 from collections import Counter, deque
 from contextvars import ContextVar, copy_context
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from zray import errors
 from zray.actor import ActorMethod
+from zray.client.arguments import Arguments
 from zray.client.hooks import Library
 from zray.groups.fan_out import (
     Poller,
@@ -27,12 +32,15 @@ from zray.groups.fan_out import (
     small_size,
     unmetered,
 )
+from zray.protocol import outcome
 from zray.protocol.limits import INLINE_BYTES_MAX, TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
 from zray.remote_function import refs_of
 from zray.serialization import blob
-from zray.session.routes import UNBOUND
+from zray.serialization.exceptions import report_of
+from zray.session.routes import DEAD, UNBOUND
 
+from .conflation import Held
 from .subscriptions import Delivery, Row, Subscription, Subscriptions, Sweeper
 
 if TYPE_CHECKING:
@@ -47,6 +55,9 @@ _IDLE_S = 60.0
 _CLOSE_WAIT_S = 5.0
 _RETRY_S = 0.1
 _STEP_S = 0.01
+_SETTLE_S = 0.25
+_OFFERED_MAX = 256
+"""The backlog at which offer() refuses a message."""
 _METRIC = "topic_dropped", "Messages of topics that a publisher has dropped."
 
 dropped: Counter[TopicId] = Counter()
@@ -82,6 +93,13 @@ class Publisher(Library):
         self._renewing = threading.Lock()
         """Held by the thread that renews leases for the queue."""
         self._evicted_at = 0.0
+        self._unsettled: dict[Subscription, Subscriptions] = {}
+        """The subscriptions that may have a backlog, even after their removal, and their topics."""
+        self._has_alarm = False
+        self._awaited: dict[int, None] = {}
+        """The calls whose answers set the alarm, because values are held behind them."""
+        self._stale: dict[Subscriptions, None] = {}
+        """The topics whose leases offer() needs."""
 
     @staticmethod
     def of(runtime: CoreWorker) -> Publisher:
@@ -127,17 +145,76 @@ class Publisher(Library):
                 self._enqueue(topic, key, value)
                 runtime.connection.wakeup.set()
 
-    def _send(self, topic: Subscriptions, key: str | bytes, value: Any, *, may_renew: bool) -> None:
+    def offer(
+        self,
+        topic: Subscriptions,
+        key: str | bytes,
+        value: Any,
+        *,
+        received_at: float,
+        is_last_chance: bool = False,
+    ) -> bool:
+        """Publish a message if the topic has subscribers and none would drop it; never wait.
+
+        Returns False if the caller must offer it again. This gives a source backpressure.
+
+        Args:
+            received_at: the time.monotonic() from which subscriptions count for the message.
+            is_last_chance: whether to exceed the backlogs, because the caller is about to exit.
+        """
+        if is_disconnected(self._runtime):
+            return False
+        with self._lock:
+            self._send_queued()
+            matching = topic.matching(encoded_key(key))
+            has_lease = received_at < topic.valid_until and not self._queue
+            is_ready = all(is_last_chance or self._has_room(topic, each) for each in matching)
+            is_heard = matching or any(not each.has_ended for each in topic.by_key.values())
+            if not (has_lease and is_ready and is_heard):
+                if not has_lease or time.monotonic() - topic.valid_until >= _RETRY_S:
+                    self._stale[topic] = None
+                    self._start_renewing()
+                return False
+            if not matching:
+                self._drop(topic, "no subscriber has a prefix of their keys")
+            self._send(topic, key, value, may_renew=False, is_bounded=False)
+        return True
+
+    def _has_room(self, topic: Subscriptions, subscription: Subscription) -> bool:
+        self._settle(topic, subscription)
+        if subscription.route.process is None:
+            return False  # The actor may have ended.
+        if subscription.conflation is not None:
+            return subscription.held_count < subscription.row.backlog
+        return (
+            len(subscription.backlog) < min(subscription.row.backlog, _OFFERED_MAX)
+            and subscription.backlog_bytes < TOPIC_BACKLOG_BYTES_MAX
+        )
+
+    def _send(
+        self,
+        topic: Subscriptions,
+        key: str | bytes,
+        value: Any,
+        *,
+        may_renew: bool,
+        is_bounded: bool = True,
+    ) -> None:
         runtime, shared = self._runtime, None
         if (nbytes := small_size(key, value)) is None:
             shared = SharedArguments(runtime, (key, value), {})
             nbytes = shared.nbytes
-        admit = partial(self._admit, topic, key, nbytes, may_renew)
-        for subscription in observe(runtime, "subscribers", admit, _rows_of, _subscriptions_of):
+        conflated: list[Subscription] = []  # A replay leaves it empty.
+        admit = partial(self._admit, topic, key, nbytes, may_renew, is_bounded, conflated)
+        admitted = observe(runtime, "subscribers", admit, _rows_of, _subscriptions_of)
+        for subscription in admitted + conflated:
             is_pickled = not (subscription.route.data_only or runtime.actors.sends_data_only)
             args = (shared.for_call(),) if shared is not None and is_pickled else (key, value)
             try:
-                self._deliver(subscription, args, nbytes)
+                if subscription.conflation is None:
+                    self._deliver(topic, subscription, args, nbytes)
+                else:
+                    self._conflate(topic, subscription, Held(encoded_key(key), args, nbytes, 0.0))
             except (errors.PendingCallsLimitError, errors.SerializationError) as error:
                 self._drop(topic, f"{subscription} refuses them ({error})")
             except errors.OptionError as error:  # The value is too large for a data-only call.
@@ -148,56 +225,193 @@ class Publisher(Library):
                 self._drop(topic, str(error))  # An embedding loop must go on.
 
     def _admit(
-        self, topic: Subscriptions, key: str | bytes, nbytes: int, may_renew: bool
+        self,
+        topic: Subscriptions,
+        key: str | bytes,
+        nbytes: int,
+        may_renew: bool,
+        is_bounded: bool,
+        conflated: list[Subscription],
     ) -> list[Subscription]:
-        """Return the subscriptions that match a message and have room for it."""
+        """Return the subscriptions that match a message and have room for it.
+
+        Those with conflation go to `conflated` instead. What they get depends on timing, so a
+        journal cannot replay it.
+        """
         if may_renew and time.monotonic() >= topic.valid_until:
             topic.renew()
         self.poller.poll()
         admitted = []
         with self._lock:
+            while topic.removed:  # Their values must not follow those of a new subscription.
+                self._send_held(topic, topic.removed.popleft(), ignores_window=True)
             for each in topic.matching(encoded_key(key)):
                 self._settle(topic, each)
                 backlog = min(len(each.backlog), len(each.route.pending))
                 is_heavy = backlog and each.backlog_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX
-                if is_heavy or backlog >= each.row.backlog:
+                if each.conflation is not None:
+                    conflated.append(each)
+                elif (is_heavy or backlog >= each.row.backlog) and is_bounded:
                     self._drop(topic, f"{each} is {backlog} messages behind")
                 else:
                     admitted.append(each)
         return admitted
 
-    def _deliver(self, subscription: Subscription, args: tuple[Any, ...], nbytes: int) -> None:
-        method, route, recorder = (
-            subscription.method,
-            subscription.route,
-            self._runtime.hooks.recorder,
-        )
-        is_unbound = route.state == UNBOUND
+    def _deliver(
+        self, topic: Subscriptions, subscription: Subscription, args: tuple[Any, ...], nbytes: int
+    ) -> None:
+        method, recorder = subscription.method, self._runtime.hooks.recorder
         if recorder is not None and method._is_recorded():
-            result = recorder.call(route, method._name, partial(_submit, method, args))
-            number = result.key
+            result = recorder.call(subscription.route, method._name, partial(_submit, method, args))
         else:
-            number = _submit(method, args)
-            result = refs_of(self._runtime, number, method._returns or 1)
-        held = result if is_unbound and isinstance(result, ObjectRef) else None
+            result = _first_result(method, _submit(method, args))
         with self._lock:
-            subscription.backlog.append(Delivery(number, nbytes, held))
+            subscription.backlog.append(Delivery(result.key, nbytes, result))
             subscription.backlog_bytes += nbytes
+            self._unsettled[subscription] = topic
+        if not self._has_alarm:
+            self._set_alarm(_SETTLE_S)
 
     def _settle(self, topic: Subscriptions, subscription: Subscription) -> None:
-        """Remove the answered messages from the head of a backlog."""
-        backlog, route = subscription.backlog, subscription.route
-        while backlog and backlog[0].number not in route.pending:
-            _number, nbytes, result = backlog.popleft()
-            subscription.backlog_bytes -= nbytes
-            if result is not None and self._runtime.results.get(result.key) == route.cause:
-                self._runtime.getter.mark_retrieved(result.key)
-                self._drop(topic, f"{subscription} is durable and not running")
-        if len(backlog) > 2 * len(route.pending):  # An async subscriber answers out of order.
-            in_order = sorted(backlog, key=lambda each: each.number in route.pending)
-            if in_order[0].number not in route.pending:
+        """Remove the answered messages from a backlog, and count those that have failed."""
+        backlog, pending = subscription.backlog, subscription.route.pending
+        conflation, results = subscription.conflation, self._runtime.results
+        while backlog and backlog[0].number not in pending:
+            delivery = backlog.popleft()
+            subscription.backlog_bytes -= delivery.nbytes
+            if conflation is not None and delivery.conflated_key is not None:
+                conflation.answered(delivery.conflated_key)
+            result = results.get(delivery.number)
+            if result and result[0] == outcome.ERROR:
+                self._count_failure(topic, subscription, delivery.number, result)
+        # An async subscriber answers out of order.
+        if len(backlog) > 2 * len(pending) or (
+            conflation is not None and any(each.number not in pending for each in backlog)
+        ):
+            in_order = sorted(backlog, key=lambda each: each.number in pending)
+            if in_order[0].number not in pending:
                 subscription.backlog = deque(in_order)
                 self._settle(topic, subscription)
+
+    def _count_failure(
+        self, topic: Subscriptions, subscription: Subscription, number: int, result: bytes
+    ) -> None:
+        error, route = _error_of(result), subscription.route
+        if isinstance(error, errors.TaskError):
+            return  # The subscriber has got the message, and its exception is reported as usual.
+        if isinstance(error, errors.TaskCancelledError) and subscription.conflation is not None:
+            return  # Another publisher's value has superseded it.
+        is_own = route.actor.startswith(self._runtime.connection.process)
+        if route.state == DEAD and not (route.was_alive or is_own):
+            self._runtime.getter.mark_retrieved(number)  # The row had outlived its subscriber.
+        elif route.state == UNBOUND and result == route.cause:
+            self._runtime.getter.mark_retrieved(number)
+            self._drop(topic, f"{subscription} is durable and not running")
+        else:
+            self._drop(topic, f"{subscription} has not handled them ({error})")
+
+    def _set_alarm(self, delay_s: float) -> None:
+        with self._runtime.lock:
+            self._runtime.timers.set_alarm(self._on_alarm, time.monotonic() + delay_s)
+            self._has_alarm = True
+
+    def _on_alarm(self) -> None:
+        """Settle all backlogs, and send the held values whose turn has come."""
+        if not self._lock.acquire(False):
+            self._set_alarm(_STEP_S)
+            return
+        try:
+            self._has_alarm = False
+            for subscription, topic in self._unsettled.copy().items():
+                self._settle(topic, subscription)
+                self._send_held(topic, subscription)
+                if not (subscription.backlog or subscription.held_count):
+                    del self._unsettled[subscription]
+            if self._unsettled:
+                self._set_alarm(_SETTLE_S)
+        finally:
+            self._lock.release()
+
+    # -- Conflation ------------------------------------------------------------------------------
+
+    def _conflate(self, topic: Subscriptions, subscription: Subscription, message: Held) -> None:
+        runtime, conflation, args = self._runtime, subscription.conflation, message.args
+        assert conflation is not None
+        # The caller may modify the value, and the alarm cannot wait for the store.
+        if isinstance(args[0], Arguments):
+            args[0].place(runtime)
+        elif small_size(*args) is None:
+            args = (runtime.actors.snapshot(subscription.route, "", args, {}),)
+        with self._lock:
+            if not conflation.has_room(message.key, message.nbytes):
+                held = f"{len(conflation.held)} keys with {conflation.held_bytes} bytes"
+                self._drop(topic, f"{subscription} is {held} behind")
+                return
+            conflation.hold(Held(message.key, args, message.nbytes, time.time()))
+            self._unsettled[subscription] = topic
+            self._send_held_soon(topic, subscription)
+        if not self._has_alarm:
+            self._set_alarm(_SETTLE_S)
+
+    def _send_held_soon(self, topic: Subscriptions, subscription: Subscription) -> None:
+        if self._runtime.hooks.recorder is None:
+            self._send_held(topic, subscription)
+        elif subscription.held_count:
+            self._set_alarm(0.0)  # A journaled actor's own thread may make only replayable calls.
+
+    def _send_held(
+        self, topic: Subscriptions, subscription: Subscription, *, ignores_window: bool = False
+    ) -> None:
+        """Send held values while the window has room. The caller holds the lock."""
+        conflation, method = subscription.conflation, subscription.method
+        if conflation is None:
+            return
+        while (message := conflation.take(ignores_window=ignores_window)) is not None:
+            try:
+                number = _submit_conflated(method, subscription.stamped_name(message), message.args)
+            except errors.ZrayError as error:
+                conflation.answered(message.key)
+                self._drop(topic, f"{subscription} cannot be sent them ({error})")
+                continue
+            result = _first_result(method, number)
+            subscription.backlog.append(Delivery(number, message.nbytes, result, message.key))
+            subscription.backlog_bytes += message.nbytes
+        for delivery in subscription.backlog if conflation.held else ():
+            if delivery.number not in self._awaited:
+                self._await_answer(delivery.number)
+
+    def _await_answer(self, number: int) -> None:
+        self._awaited[number] = None
+        if self._runtime.waiter.add_callback(number, partial(self._on_answer, number)):
+            self._on_answer(number)
+        else:
+            self._runtime.connection.wakeup.set()  # The I/O thread must read the answer.
+
+    def _on_answer(self, number: int) -> None:
+        self._awaited.pop(number, None)
+        self._set_alarm(0.0)
+
+    def _release_held(self) -> None:
+        """Turn all held values into calls, because the session ends."""
+        runtime, deadline = self._runtime, time.monotonic() + _CLOSE_WAIT_S
+        # An async subscriber could finish a key's older value after the newest one.
+        while time.monotonic() < deadline and self._holds_for_concurrent_actor():
+            runtime.receiver.wait_until(bool, _STEP_S)
+            self._on_alarm()
+        with self._lock:
+            for subscription, topic in self._unsettled.copy().items():
+                self._send_held(topic, subscription, ignores_window=True)
+
+    def _holds_for_concurrent_actor(self) -> bool:
+        connection = self._runtime.connection
+        if connection.closed or connection.node_died is not None:
+            return False
+        return any(
+            each.held_count
+            and not each.route.has_order
+            and each.route.process != connection.process
+            for each in self._unsettled.copy()
+        )
 
     # -- The queue -------------------------------------------------------------------------------
 
@@ -236,8 +450,15 @@ class Publisher(Library):
             topic.renew()
             self._send_queued()
 
+    def _renew_stale(self) -> None:
+        for topic in self._stale.copy():
+            topic.renew()
+            topic.find_durable()
+            self._stale.pop(topic, None)
+            self._runtime.connection.wakeup.set()  # The program's loop offers its message again.
+
     def _start_renewing(self) -> None:
-        if self._queue and self._renewing.acquire(False):
+        if (self._queue or self._stale) and self._renewing.acquire(False):
             try:
                 threading.Thread(target=self._renew_all, name="zray-topics", daemon=True).start()
             except RuntimeError:  # No thread can start now, so the next tick tries again.
@@ -245,13 +466,15 @@ class Publisher(Library):
 
     def _renew_all(self) -> None:
         try:
-            while self._queue:
+            while self._queue or self._stale:
                 try:
                     self._renew_for_queue()
+                    self._renew_stale()
                     self._runtime.sender.flush_submissions()
                 except errors.GcsError:
                     time.sleep(_RETRY_S)
         except (errors.ZrayError, OSError) as error:
+            self._stale.clear()
             self._drop_queued(f"the session has ended ({error})")
         finally:
             self._renewing.release()
@@ -282,9 +505,11 @@ class Publisher(Library):
         """Return the number of queued messages and unanswered deliveries."""
         with self._lock:
             count = sum(each.topic is topic for each in self._queue.copy())
-            for each in topic.by_key.values():
+            for each in [each for each, of in self._unsettled.items() if of is topic]:
                 self._settle(topic, each)
-                count += len(each.backlog)
+                self._send_held_soon(topic, each)
+                if topic.by_key.get(each.key) is each:
+                    count += len(each.backlog) + each.held_count
         return count
 
     def flush(self, topic: Subscriptions, timeout_s: float | None) -> bool:
@@ -298,6 +523,8 @@ class Publisher(Library):
             self._start_renewing()
             if self._queue:  # Sending the queue wakes no waiter.
                 receiver.wait_until(lambda: not self._queue, min(_STEP_S, left_s or _STEP_S))
+            elif any(each.held_count for each in topic.by_key.values()):
+                receiver.wait_until(bool, min(_STEP_S, left_s or _STEP_S))
             else:
                 deliveries = self._oldest_and_newest(topic)
                 numbers = [number for _subscription, number in deliveries]
@@ -328,10 +555,9 @@ class Publisher(Library):
     def unmetered_calls(self) -> int:
         with self._lock:
             count = 0
-            for topic in self._topics.copy().values():
-                for each in topic.by_key.values():
-                    self._settle(topic, each)
-                    count += min(len(each.backlog), len(each.route.pending))
+            for each, topic in self._unsettled.copy().items():
+                self._settle(topic, each)
+                count += min(len(each.backlog), len(each.route.pending))
         return count
 
     def finish(self, *, node_ends: bool) -> None:
@@ -339,6 +565,8 @@ class Publisher(Library):
         runtime, deadline = self._runtime, time.monotonic() + _CLOSE_WAIT_S
         with contextlib.suppress(errors.ZrayError, OSError):  # The node has died.
             runtime.connection.check_usable()
+            if not node_ends:
+                self._release_held()
             self._start_renewing()
             while not node_ends and any(self._unsafe()) and time.monotonic() < deadline:
                 runtime.receiver.wait_until(bool, _STEP_S)
@@ -346,10 +574,26 @@ class Publisher(Library):
             self._drop_queued("the session has ended")
             for topic in self._unsafe():
                 self._drop(topic, "the session has ended before a subscriber has got them")
+        self._forget_backlogs()
         for topic_id, (_time, count) in _warned.copy().items():
             if count != dropped[topic_id]:
                 self._warn(topic_id, "")
         self._topics.clear()
+
+    def _forget_backlogs(self) -> None:
+        """Release the results, and count the messages that the death of the node has lost."""
+        runtime = self._runtime
+        with self._lock:
+            unsettled, self._unsettled = self._unsettled, {}
+            for each, topic in unsettled.items():
+                self._settle(topic, each)
+                if runtime.connection.node_died is not None:
+                    for _ in range(len(each.backlog) + each.held_count):
+                        self._drop(topic, f"the node was lost before {each} had answered")
+                each.backlog.clear()
+        with runtime.lock:
+            while self._awaited:  # close() of embed() would cancel a call that has a callback.
+                runtime.session.callbacks.pop(self._awaited.popitem()[0], None)
 
     def _unsafe(self) -> list[Subscriptions]:
         """Return the topic of each message that still needs this process."""
@@ -363,7 +607,7 @@ class Publisher(Library):
                     unsent = {call.number for call in each.route.outgoing[:]}
                     unsafe += [
                         topic
-                        for number, nbytes, _result in each.backlog
+                        for number, nbytes, *_rest in each.backlog
                         if number in unsent or nbytes > INLINE_BYTES_MAX  # It is in the store.
                     ]
         return unsafe
@@ -379,6 +623,28 @@ def _submit(method: ActorMethod, args: tuple[Any, ...]) -> int:
     deadline = method._runtime.deadlines.new(timeout_s, inherits=False)
     call = route, name, method._returns, args, dict[str, Any]()
     return unmetered(method._call, *call, method._retries, None, deadline)
+
+
+def _submit_conflated(method: ActorMethod, name: bytes, args: tuple[Any, ...]) -> int:
+    """Submit a call without an idempotency key, because a retry would send other values."""
+    actors, route = method._runtime.actors, method._route
+    deadline = method._runtime.deadlines.new(method._timeout_s, inherits=False)
+    call = route, name, method._returns, args, dict[str, Any](), method._retries, None, deadline
+    return unmetered(actors.call_with_data if route.data_only else actors.call, *call)
+
+
+def _first_result(method: ActorMethod, number: int) -> ObjectRef[Any]:
+    if method._returns <= 1:
+        return ObjectRef(method._runtime, number)
+    return cast("ObjectRef[Any]", refs_of(method._runtime, number, method._returns)[0])
+
+
+@lru_cache(maxsize=1)  # One death fails a whole backlog with the same outcome.
+def _error_of(result: bytes) -> errors.ZrayError:
+    try:
+        return report_of(result[1:])
+    except errors.SerializationError as error:
+        return error
 
 
 def _is_answered(deliveries: list[tuple[Subscription, int]]) -> bool:

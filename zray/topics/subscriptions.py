@@ -17,11 +17,13 @@ from zray.actor.handle import ActorMethod, _restore_weak_method, wait_for_shard
 from zray.groups.fan_out import Table
 from zray.protocol import messages
 from zray.protocol.end_reasons import NODE_LOST
-from zray.protocol.method_names import IF_EXISTS, with_options
+from zray.protocol.method_names import IF_EXISTS, PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
 from zray.serialization.routing_keys import unpack_key
 from zray.session.routes import UNBOUND
+
+from .conflation import Conflation, Held
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -44,6 +46,8 @@ class Row(NamedTuple):
     """The arguments from which zray.actor rebuilds a weak method."""
     is_journaled: bool
     """An actor's handle to itself lacks this flag."""
+    conflates: bool = False
+    """The rows of release 0.3 lack this field."""
 
     def restore_method(self) -> ActorMethod:
         method = _restore_weak_method(*self.method)
@@ -58,8 +62,9 @@ class Delivery(NamedTuple):
 
     number: int
     nbytes: int
-    unbound_result: ObjectRef[Any] | None
-    """The call's result, if the subscriber is a durable actor that may not be running."""
+    result: ObjectRef[Any]
+    """The call's first result, whose error tells whether the message was lost."""
+    conflated_key: bytes | None = None
 
 
 class Subscription:
@@ -69,14 +74,27 @@ class Subscription:
         self.key, self.row = key, row
         self.method = row.restore_method()
         self.route = self.method._route
+        if self.route.is_served:  # The name's next holder has subscriptions of its own.
+            self.method._call_name = with_options(self.method._call_name, {PINNED: True})
+        self.conflation = Conflation(row.backlog) if row.conflates else None
         self.backlog: deque[Delivery] = deque()
         self.backlog_bytes = 0
         self.checked_at = 0.0
+        self.sought_at = 0.0
 
     @property
     def has_ended(self) -> bool:
         """Whether the actor has ended. A durable actor keeps its subscriptions when it resumes."""
         return self.route.end_reason is not None and self.route.durable is None
+
+    @property
+    def held_count(self) -> int:
+        return 0 if self.conflation is None else len(self.conflation.held)
+
+    def stamped_name(self, message: Held) -> bytes:
+        """Return the method field of a conflated message, by which the subscriber orders it."""
+        digest = _digest(self.key[: 2 * _DIGEST_BYTES], message.key)
+        return with_options(self.method._call_name, {STAMP: (digest, message.published_at)})
 
     def __str__(self) -> str:
         key = "" if self.method._key is None else f"key {unpack_key(self.method._key)!r} of "
@@ -99,6 +117,8 @@ class Subscriptions:
         self.valid_until = 0.0
         """The end of the lease. A message of an earlier time may use the cached rows."""
         self.by_key: dict[bytes, Subscription] = {}
+        self.removed: deque[Subscription] = deque()
+        """The subscriptions that were removed or replaced while values were held for them."""
         self._by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
         """The subscriptions by the length of their prefix, and by that prefix."""
         self._runtime, self._table = runtime, Table(runtime, _TABLE)
@@ -119,7 +139,9 @@ class Subscriptions:
         current: dict[bytes, Subscription] = {}
         request = messages.ReadSubscriptions(self._topic, [*cached])
         for key, value in self._runtime.rpc.request(request):
-            subscription = cached.get(key) or Subscription(key, Row(*unpackb(value)))
+            subscription = (
+                cached.get(key) or self.by_key.get(key) or Subscription(key, Row(*unpackb(value)))
+            )
             if not _delete_if_ended(self._runtime, subscription):
                 current[key] = subscription
         by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
@@ -128,7 +150,19 @@ class Subscriptions:
             by_prefix.setdefault(len(prefix), {}).setdefault(prefix, []).append(each)
         valid_until = started_at + _lease_s(self._runtime)
         if valid_until > self.valid_until:  # Otherwise another thread has newer rows.
+            self.removed += [
+                each for key, each in self.by_key.items() if each.held_count and key not in current
+            ]
             self.by_key, self._by_prefix, self.valid_until = current, by_prefix, valid_until
+
+    def find_durable(self) -> None:
+        """Look up the durable subscribers whose actors this process does not know."""
+        now = time.monotonic()
+        for each in self.by_key.values():
+            is_unbound = each.route.durable is not None and each.route.state == UNBOUND
+            if is_unbound and now - each.sought_at >= _DURABLE_CHECK_S:
+                each.sought_at = now
+                self._runtime.actors.durable.resolve(each.route)
 
     def add(self, method: ActorMethod, row: Row) -> None:
         """Store a row, in place of any other for its method and prefix."""

@@ -57,12 +57,17 @@ class Topic:
         self.name, self.namespace = name, namespace
 
     def subscribe(
-        self, method: Any, prefix: str | bytes = "", *, backlog: int = TOPIC_BACKLOG_MAX
+        self,
+        method: Any,
+        prefix: str | bytes = "",
+        *,
+        backlog: int = TOPIC_BACKLOG_MAX,
+        conflate: bool = False,
     ) -> None:
         """Have ``method(key, value)`` called for every later message whose key has this prefix.
 
         The subscription survives restarts of the actor, ends with it, and does not keep it alive.
-        Subscribing again changes only the backlog. A method gets a message once, even if several
+        Subscribing again changes only the options. A method gets a message once, even if several
         of its prefixes match.
 
         Args:
@@ -70,6 +75,8 @@ class Topic:
             prefix: the start of the wanted keys.
             backlog: the number of unanswered messages from one publisher at which that publisher
                 drops further ones for this subscriber. It also drops them at 64 MiB.
+            conflate: whether a slow subscriber skips old values. A publisher then holds only the
+                newest value of each key, for up to `backlog` keys and 256 MiB.
 
         Raises:
             TypeError: `method` is not an actor's method that takes a key and a value.
@@ -86,6 +93,10 @@ class Topic:
             )
         if type(backlog) is not int or backlog < 1:
             raise errors.OptionError(f"backlog={backlog!r}: it must be 1 or more", option="backlog")
+        if type(conflate) is not bool:
+            raise errors.OptionTypeError(
+                f"conflate={conflate!r}: it must be True or False", option="conflate"
+            )
         execution, route = global_state.execution(), method._route
         is_own = execution is not None and execution.info.actor_id == route.actor
         is_journaled = route.is_journaled or bool(
@@ -95,7 +106,7 @@ class Topic:
         publisher = Publisher.of(runtime)
         if method._key is not None:
             method = publisher.subscriptions((self.name, self.namespace)).register_key(method)
-        row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled)
+        row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled, conflate)
 
         def add() -> None:
             publisher.sweeper.sample()
