@@ -74,6 +74,8 @@ class Service(ExecutionContext, Worker):
         self._data_only: set[bytes] = set()
         self._retiring: set[bytes] = set()
         """The actors that accept no more calls, and end after the accepted ones."""
+        self._paused: dict[bytes, list[Delivery]] = {}
+        """The calls that wait for each paused actor. Their callers bound them."""
         self._raised: BaseException | None = None
         runtime.sender.unsent += (self.outbound.unsent,)
         runtime.connection.control_handlers[messages.EndActor] = self._on_end_actor
@@ -115,6 +117,14 @@ class Service(ExecutionContext, Worker):
     def is_serving(self, actor: bytes, class_id: bytes) -> bool:
         """Return whether an actor is running or about to start."""
         return actor in self.actors.instances or class_id in self._offered
+
+    def set_paused(self, actor: bytes, is_paused: bool) -> None:
+        """Hold an actor's further messages unanswered, which is backpressure, or release them."""
+        if is_paused:
+            self._paused.setdefault(actor, [])
+        elif held := self._paused.pop(actor, None):
+            self.queue.items.extendleft(reversed(held))
+            self._wake()
 
     # -- Running work ----------------------------------------------------------------------------
 
@@ -177,6 +187,9 @@ class Service(ExecutionContext, Worker):
 
     def _deliver(self, calls: Delivery) -> Instance | None:
         """Deliver the calls that are neither rejected nor waiting for their arguments."""
+        if self._paused and (held := self._paused.get(calls[0].actor)) is not None:
+            held.append(calls)
+            return None
         # An event loop has no time slices, so work() checks its deadline after each such call.
         instance = self.actors.instances.get(calls[0].actor)
         if len(calls) > 1 and instance is not None and instance.executor is not None:

@@ -913,8 +913,28 @@ _Subscribe = Annotated[
     typer.Option(
         metavar="TOPIC=ENDPOINT",
         help=(
-            "Feed this topic from a PUB socket on this machine. With @ENDPOINT, bind and let"
-            " publishers connect. Can be repeated."
+            "Feed this topic from a PUB socket. With @ENDPOINT, bind and let publishers connect."
+            " Can be repeated."
+        ),
+    ),
+]
+_Push = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="TOPIC=ENDPOINT",
+        help=(
+            "Send this topic's messages to a PULL socket, with backpressure. With @ENDPOINT, bind"
+            " and let PULL sockets connect. Can be repeated."
+        ),
+    ),
+]
+_Pull = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="TOPIC=ENDPOINT",
+        help=(
+            "Feed this topic from a PUSH socket, with backpressure. With @ENDPOINT, bind and let"
+            " PUSH sockets connect. Can be repeated."
         ),
     ),
 ]
@@ -945,13 +965,15 @@ def gateway(
     ] = None,
     publish: _Publish = None,
     subscribe: _Subscribe = None,
+    push: _Push = None,
+    pull: _Pull = None,
     allow: Annotated[
         list[str] | None,
         typer.Option(
             metavar="MEMBER=ACTOR[.METHOD]",
             help=(
-                "Restrict a member to these exports, and to bridges named as publish:TOPIC or"
-                " subscribe:TOPIC. Other members may use all of them. Can be repeated."
+                "Restrict a member to these exports, and to bridges named as FLAG:TOPIC, such as"
+                " publish:ticks. Other members may use all of them. Can be repeated."
             ),
         ),
     ] = None,
@@ -986,8 +1008,7 @@ def gateway(
             bind,
             export or [],
             allow or [],
-            published=publish or [],
-            subscribed=subscribe or [],
+            bridged={"publish": publish, "subscribe": subscribe, "push": push, "pull": pull},
             timeout_s=timeout,
             drain_s=drain,
             namespace=namespace,

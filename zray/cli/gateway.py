@@ -6,7 +6,7 @@ import contextlib
 import logging
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
@@ -22,8 +22,7 @@ def gateway(
     names: list[str],
     allowed: list[str],
     *,
-    published: Sequence[str] = (),
-    subscribed: Sequence[str] = (),
+    bridged: Mapping[str, Sequence[str] | None],
     timeout_s: float,
     drain_s: float,
     namespace: str,
@@ -32,25 +31,28 @@ def gateway(
     keys: str | None,
 ) -> int:
     """Serve clients until SIGTERM or Ctrl-C, and return the exit code."""
-    from zray.gateway.bridges import PUBLISH, SUBSCRIBE, Bridges, BridgeSpec
+    from zray.gateway.bridges import Bridges, BridgeSpec
     from zray.gateway.process import BridgeProcess, GatewayProcess, serve_until_signal
     from zray.net.gateway_router import is_local_only
 
     if directory is not None and address is not None:
         raise errors.OptionError("--dir and --address exclude each other", option="dir")
-    specs = [BridgeSpec.parse(PUBLISH, each) for each in published]
-    specs += [BridgeSpec.parse(SUBSCRIBE, each) for each in subscribed]
+    specs = [BridgeSpec.parse(flag, each) for flag in bridged for each in bridged[flag] or ()]
     if (bind is None) != (not names) or not (names or specs):
         raise errors.OptionError(
-            "give --bind with at least one --export, or --publish, or --subscribe", option="bind"
+            "give --bind with at least one --export, or --publish, --subscribe, --push or --pull",
+            option="bind",
         )
-    by_member, of_bridges = _by_member(allowed), {each.permission for each in specs if each.binds}
+    by_member = _by_member(allowed)
+    of_bridges = {each.permission for each in specs if each.authenticates}
     exports = Exports(names, {member: {*each} - of_bridges for member, each in by_member.items()})
     cluster: dict[str, Any] = {"address": address or nodes.running_directory(directory)}
     if address is not None:
         cluster["keys"] = keys
     has_keys = bool(allowed) or not (bind is None or is_local_only(bind))
-    members = _members(keys, has_keys or any(each.needs_keys for each in specs), allowed)
+    needs_keys = has_keys or any(each.needs_keys for each in specs)
+    is_curve_client = any(each.server_key for each in specs) and _has_keys(keys)
+    members = _members(keys, needs_keys or is_curve_client, allowed)
 
     logging.basicConfig(stream=sys.stderr, format="%(asctime)s %(message)s")
     with contextlib.closing(Bridges(specs, members, by_member)) as bridges:
@@ -77,6 +79,12 @@ def gateway(
         print(*lines, sep="\n", flush=True)
         serve_until_signal(process)
     return 0
+
+
+def _has_keys(keys: str | None) -> bool:
+    from zray.net import curve, key_files
+
+    return keys is not None or key_files.has_keys(curve.default_directory())
 
 
 def _members(keys: str | None, is_needed: bool, allowed: list[str]) -> ClusterKeys | None:

@@ -421,6 +421,12 @@ class Embedded:
             ServedObject(name, value, namespace=namespace, data_only=data_only, replica=replica)
         )
 
+    def _set_paused(self, value: Any, is_paused: bool) -> None:
+        """Stop or resume the calls of a served object, for the backpressure of a bridge."""
+        for served, actor in self._served.live().items():
+            if served.value is value and self._served.service is not None:
+                self._served.service.set_paused(actor, is_paused)
+
     # -- other ways to drive the session ---------------------------------------------------------
 
     def run(self) -> None:

@@ -6,7 +6,7 @@ a decoder that builds only plain data.
 Files (P = pure state machine, S = does I/O):
 
     actor_calls.py    S  Executes the state machine's commands through this process's session.
-    bridges.py        S  Bridges between topics and PUB and SUB sockets.
+    bridges.py        S  Bridges between topics and PUB, SUB, PUSH and PULL sockets.
     calls.py          P  The state machine: pending calls, actor lookups and replies.
     clients.py        P  The records of clients, calls and actors.
     exports.py        P  The actors and methods that each client may call.

@@ -504,6 +504,8 @@ class ZapHandler:
         self.descriptor = int(self._socket.get(zmq.FD))
         self.refused: Counter[str] = Counter()
         """The number of rejected handshakes, by reason."""
+        self.admitted: set[bytes] = set()
+        """The listed keys that have connected."""
 
     def serve(self) -> bool:
         """Answer all pending requests, and return whether there were any."""
@@ -539,6 +541,7 @@ class ZapHandler:
             return self._refuse(request_id, f"key of a {role}")
         if self._is_allowed is not None and not self._is_allowed(self._keys.member_of(public)):
             return self._refuse(request_id, "member that is not allowed")
+        self.admitted.add(public)
         return [b"1.0", request_id, b"200", b"OK", public, b""]
 
     def _refuse(self, request_id: bytes, reason: str) -> list[bytes]:

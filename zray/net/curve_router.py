@@ -79,6 +79,7 @@ class CurveRouter:
         is_allowed: returns whether the member with this name may connect.
         replies_max: the outgoing messages queued per peer.
         keepalive_s: the idle time after which TCP probes a connection.
+        is_insecure: whether other hosts may reach the port without keys. Only a bridge may be.
 
     Raises SecurityError if other hosts could reach a port without keys, and OSError if the address
     cannot be bound.
@@ -102,12 +103,14 @@ class CurveRouter:
         is_allowed: Callable[[str], bool] | None = None,
         replies_max: int = 1000,
         keepalive_s: int = _KEEPALIVE_IDLE_S,
+        is_insecure: bool = False,
     ) -> None:
         is_path = host.startswith("/")
-        if not is_path:
+        if not (is_path or is_insecure):
             check_binding(host, keys)
         self._keys = keys
         self._role = role
+        self._has_silent_peers = socket_type == zmq.PUSH
         self._admits = admits
         self._revision = 0 if keys is None else keys.revision
         self.server_key = b"" if keys is None else keys.pair(role).public
@@ -270,8 +273,17 @@ class CurveRouter:
                 del self._peers[descriptor]
                 self.disconnect(connection, "revoked key")
                 revoked.append(connection.routing_id)
+        if self._has_silent_peers:
+            self._disconnect_silent_peers(keys)
         self._present_active_key(keys)
         return revoked
+
+    def _disconnect_silent_peers(self, keys: ClusterKeys) -> None:
+        """Make all peers authenticate again if one's key is revoked: only a message tells whose."""
+        assert self._zap is not None
+        if any(keys.role_of(key, retired=True) is None for key in self._zap.admitted):
+            self._zap.admitted.clear()
+            self._connections.disconnect_unidentified("revoked key")
 
     def _present_active_key(self, keys: ClusterKeys) -> None:
         """Present the active key to new connections. Open connections keep the old key."""

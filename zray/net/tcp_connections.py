@@ -270,6 +270,11 @@ class ConnectionTracker:
             except (OSError, IndexError, TypeError):
                 return  # It is disconnected, or is not a network socket.
 
+    def disconnect_unidentified(self, reason: str) -> None:
+        self.serve()
+        for descriptor in list(self._unauthenticated):
+            self.disconnect(descriptor, reason)
+
     def tick(self, *, drained: bool) -> None:
         """Close the connections that send too much. Call it several times a second.
 

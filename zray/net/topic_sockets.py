@@ -1,210 +1,309 @@
-"""The PUB and SUB sockets through which a gateway bridges topics to plain ZeroMQ programs.
+"""The sockets through which a gateway bridges topics to plain ZeroMQ programs.
 
-A bound socket has the authentication and the connection limits of the gateway's own port. A SUB
-socket that connects cannot authenticate its peer, so it may only reach this machine.
+A bound socket has the authentication and the connection limits of the gateway's own port. A socket
+that connects authenticates its peer by a server key. Without keys, either may reach another machine
+only if the operator has declared the endpoint insecure.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections import deque
+import os
+import socket as sockets
+import tempfile
+import time
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import zmq
 
 from zray.errors import SecurityError
 from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 
+from .acl import check_key
 from .addresses import endpoint
-from .curve import ClusterKeys, Role
-from .curve_router import CurveRouter, Socket
+from .curve import ClusterKeys, KeyPair, Role, secure_client
+from .curve_router import CurveRouter, Socket, enable_keepalive
 from .gateway_router import FRAME_BYTES_MAX, is_local_only, parse_address, server_role
-from .tcp_connections import Connection
+from .ipc_relay import IpcRelay
+from .tcp_connections import Connection, close_monitored, open_monitor, read_event
 
-_UNREAD_MESSAGES_MAX = 10_000
-"""The high-water mark of a PUB socket, above which libzmq drops a subscriber's messages."""
-_LARGE_BYTES_MIN, _LARGE_UNREAD_BYTES_MAX = 16 * 1024, 256 * 1024 * 1024
-"""The high-water mark counts only messages, so large frames are tracked and limited by size."""
+PUB, SUB, PUSH, PULL = int(zmq.XPUB), int(zmq.SUB), int(zmq.PUSH), int(zmq.PULL)
+UNREAD_MESSAGES_MAX = {PUB: 10_000, PUSH: 64}
+"""The high-water mark for each peer, above which a PUB socket drops and a PUSH socket refuses."""
 _PREFIX_BYTES_MAX = 1024
 """The limit on a subscriber's frames, which are the prefixes that it subscribes to."""
+_QUIET_S = 0.2
+"""A socket without a message for this time has none in transit."""
+_DRAIN_S = 1.0
+_DRAIN_MESSAGES_MAX, _DRAIN_BYTES_MAX = 20_000, 256 * 1024 * 1024
+_HANDSHAKE_FAILED = (
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+)
 
 
-class BoundSocket:
-    """A bound XPUB or SUB socket.
+class Drained(NamedTuple):
+    """The last messages of a socket."""
 
-    Poll ``descriptors`` for reading, call receive() until it returns no message, and call tick()
-    several times a second.
+    messages: list[list[bytes]]
+    was_cut_off: bool
+    """A peer was still sending, and may have lost messages that had not arrived."""
+
+
+class BridgeSocket:
+    """A ZeroMQ socket in a context of its own.
+
+    Poll ``descriptors`` for reading, call receive() after every wait, even for 0 messages, and call
+    tick() several times a second.
+    """
+
+    socket: Socket
+    address: str
+    descriptors: Sequence[int]
+    key_note = ""
+    """The keys that the operator must give to the peers, as the end of a sentence."""
+
+    def __init__(self) -> None:
+        self.disconnects = 0
+        self.failed_handshakes = 0
+        self._context: zmq.Context[Socket] = zmq.Context()
+        self._resources = contextlib.ExitStack()
+        self._resources.callback(self._context.destroy, 0)
+        self._sources: set[int] = set()
+        """The descriptors of the connections from which messages have come during a drain."""
+        self._is_draining = False
+
+    def _private_path(self) -> str:
+        folder = self._resources.enter_context(tempfile.TemporaryDirectory(prefix="zray-bridge-"))
+        return os.path.join(folder, "socket")
+
+    def receive(self, messages_max: int) -> list[list[bytes]]:
+        """Return the available messages. Those of a PUB socket are subscriptions."""
+        self._serve()
+        socket, received = self.socket, list[list[bytes]]()
+        for remaining in range(messages_max, -1, -1):
+            if not (int(socket.get(zmq.EVENTS)) & zmq.POLLIN and remaining):
+                break
+            frames = socket.recv_multipart(zmq.DONTWAIT, copy=False)
+            if self._is_authorized(frames[-1]):
+                received.append([frame.bytes for frame in frames])
+                if self._is_draining:
+                    self._sources.add(int(frames[-1].get(zmq.SRCFD)))
+        return received
+
+    def drain(self) -> Drained:
+        """Receive until the peers pause. If they do not, tell them that the connection ends."""
+        messages, nbytes, was_cut_off = list[list[bytes]](), 0, False
+        self._is_draining, cut_at = True, time.monotonic() + _DRAIN_S
+        while (now := time.monotonic()) < cut_at + _DRAIN_S and nbytes < 2 * _DRAIN_BYTES_MAX:
+            if not self.socket.poll(int(_QUIET_S * 1000)):
+                return Drained(messages, was_cut_off)
+            for frames in self.receive(1):
+                messages.append(frames)
+                nbytes += sum(map(len, frames))
+            if now >= cut_at or len(messages) > _DRAIN_MESSAGES_MAX or nbytes > _DRAIN_BYTES_MAX:
+                was_cut_off, cut_at = True, min(now, cut_at)
+                while self._sources:
+                    _end_connection(self._sources.pop())
+        return Drained(messages, True)
+
+    def _serve(self) -> None:
+        raise NotImplementedError
+
+    def _is_authorized(self, _frame: zmq.Frame, /) -> bool:
+        return True
+
+    def tick(self) -> None:
+        """Do the periodic work."""
+
+    def _close_socket(self, linger_ms: int) -> None:
+        raise NotImplementedError
+
+    def close(self, linger_s: float = 0.0) -> bool:
+        """Close the socket. Return False if the linger period has ended before all was sent."""
+        with self._resources:
+            started_at = time.monotonic()
+            self._close_socket(int(linger_s * 1000) + 1 if linger_s else 0)
+            self._context.term()
+            return time.monotonic() - started_at < linger_s
+
+
+class BoundSocket(BridgeSocket):
+    """A socket that peers connect to.
 
     Args:
-        keys: the cluster's keys, or None to admit every local program.
+        keys: the cluster's keys, or None to admit every program that reaches the address.
         is_allowed: returns whether the member with this name may connect.
+        is_insecure: whether other machines may reach the address without keys.
 
     Raises as GatewayRouter does.
     """
 
     def __init__(
         self,
+        kind: int,
         address: str,
         keys: ClusterKeys | None,
         is_allowed: Callable[[str], bool],
         *,
-        publishes: bool,
+        is_insecure: bool = False,
     ) -> None:
         host, port = parse_address(address)
-        self._context: zmq.Context[Socket] = zmq.Context()
-        # These defaults reach the socket before it binds.
-        self._context.setsockopt(zmq.SNDHWM, _UNREAD_MESSAGES_MAX)
+        is_path = host.startswith("/")
+        super().__init__()
         try:
+            own_host = self._private_path() if is_path and kind == PULL else host
             self._port = CurveRouter(
                 self._context,
                 keys,
-                host=host,
+                host=own_host,
                 port=port,
-                frame_bytes_max=_PREFIX_BYTES_MAX if publishes else FRAME_BYTES_MAX,
+                frame_bytes_max=FRAME_BYTES_MAX if kind in (SUB, PULL) else _PREFIX_BYTES_MAX,
                 queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
                 handshake_s=HELLO_TIMEOUT_S,
                 role=server_role(keys),
                 admits=tuple(Role),
                 probes=False,
-                socket_type=zmq.XPUB if publishes else zmq.SUB,
+                socket_type=kind,
                 is_allowed=is_allowed,
+                replies_max=UNREAD_MESSAGES_MAX.get(kind, 1),
+                is_insecure=is_insecure,
             )
+            if own_host != host:
+                self._resources.callback(IpcRelay(host, own_host).close)
         except BaseException:
-            self._context.destroy(0)
+            self._resources.close()
             raise
-        self._socket = self._port.socket
-        if publishes:
+        self.socket = self._port.socket
+        if kind == PUB:
             # Every subscription is passed up, so that a revocation finds each connection.
-            self._socket.setsockopt(zmq.XPUB_VERBOSE, 1)
-            self._socket.setsockopt(zmq.XPUB_NODROP, 1)
-        else:
-            self._socket.subscribe(b"")
-        self.address = f"ipc://{host}" if host.startswith("/") else self._port.address(None)
-        self.server_key = self._port.server_key.decode()
-        self.descriptors: Sequence[int] = self._port.descriptors
-        self._connections: dict[int, Connection] = {}
+            self.socket.setsockopt(zmq.XPUB_VERBOSE, 1)
+        elif kind == SUB:
+            self.socket.setsockopt(zmq.SNDHWM, RECEIVE_QUEUE_MESSAGES_MAX)
+            self.socket.subscribe(b"")
+        self.address = f"ipc://{host}" if is_path else self._port.address(None)
+        if self._port.server_key:
+            self.key_note = f" with the server key {self._port.server_key.decode()}"
+        self.descriptors = self._port.descriptors
+        self.connections: dict[int, Connection] = {}
+        """The connections that have sent a message, by descriptor."""
         self._ids = itertools.count()
-        self._large: deque[tuple[zmq.MessageTracker, int]] = deque()
-        self._large_bytes = 0
 
-    def receive(self, messages_max: int) -> list[list[bytes]]:
-        """Return the available messages. Those of a PUB socket are subscriptions."""
-        received = []
-        self._serve()
-        for frames in _receive(self._socket, messages_max):
-            connection = self._connection_of(frames[-1])
-            if connection is not None:
-                connection.messages += 1
-            received.append([] if connection is None else [frame.bytes for frame in frames])
-        return received
+    def __len__(self) -> int:
+        return len(self._port)
 
     def _serve(self) -> None:
+        before = len(self._port)
         while self._port.serve():
             pass
+        self.disconnects += max(0, before - len(self._port))
         if self._port.ended:
             ended = {*self._port.ended}
             self._port.ended.clear()
-            known = self._connections.items()
-            self._connections = {fd: each for fd, each in known if each.routing_id not in ended}
+            known = self.connections.items()
+            self.connections = {fd: each for fd, each in known if each.routing_id not in ended}
 
-    def _connection_of(self, frame: zmq.Frame) -> Connection | None:
-        """Return the connection of a message, or None if its key is revoked or it has none."""
+    def _is_authorized(self, frame: zmq.Frame, /) -> bool:
+        """Return False if the message's key is revoked, or if it has no connection."""
         try:
             descriptor = int(frame.get(zmq.SRCFD))
         except zmq.ZMQError:
-            return None  # libzmq has made up the message, to unsubscribe a closed connection.
+            return False  # libzmq has made up the message, to unsubscribe a closed connection.
         self._serve()
-        if (connection := self._connections.get(descriptor)) is None:
+        if (connection := self.connections.get(descriptor)) is None:
             connection, peer = self._port.identify(b"%d" % next(self._ids), frame)
             if peer is None:
-                return None
-            self._connections[descriptor] = connection
-        return connection
+                return False
+            self.connections[descriptor] = connection
+        connection.messages += 1
+        return True
 
-    def send(self, frames: Sequence[bytes | memoryview]) -> str:
-        """Send a message to the matching subscribers. Return why some have missed it, or ""."""
-        socket, problem = self._socket, self._limit_large()
-        first, *others = frames
-        try:
-            socket.send(first, zmq.SNDMORE | zmq.DONTWAIT)
-        except zmq.Again:
-            # libzmq now skips the full subscriber, without notice, until it has caught up.
-            problem = f"a SUB socket is {_UNREAD_MESSAGES_MAX} messages behind"
-            socket.setsockopt(zmq.XPUB_NODROP, 0)
-            socket.send(first, zmq.SNDMORE | zmq.DONTWAIT)
-        for index, frame in enumerate(others, 1):
-            flags = zmq.DONTWAIT | (zmq.SNDMORE if index < len(others) else 0)
-            if len(frame) < _LARGE_BYTES_MIN:
-                socket.send(frame, flags)
-            else:
-                # A copy, because the frame may be a view of memory that its owner reuses.
-                tracker = socket.send(bytes(frame), flags, copy=False, track=True)
-                assert tracker is not None
-                self._large.append((tracker, len(frame)))
-                self._large_bytes += len(frame)
-        if problem:
-            socket.setsockopt(zmq.XPUB_NODROP, 1)
-        return problem
-
-    def _limit_large(self) -> str:
-        while self._large and self._large[0][0].done:
-            self._large_bytes -= self._large.popleft()[1]
-        if self._large_bytes <= _LARGE_UNREAD_BYTES_MAX:
-            return ""
-        # libzmq does not tell which subscriber holds the frames. The live ones reconnect.
-        for connection in self._connections.values():
-            self._port.disconnect(connection, "does not read")
-        self._large.clear()
-        self._large_bytes = 0
-        return f"a SUB socket is {_LARGE_UNREAD_BYTES_MAX} bytes behind, so all were disconnected"
+    def disconnect(self, connection: Connection) -> None:
+        self._port.disconnect(connection, "does not read")
 
     def tick(self) -> None:
         """Enforce the traffic limits and apply key changes."""
-        self._port.tick(drained=not int(self._socket.get(zmq.EVENTS)) & zmq.POLLIN)
+        self._port.tick(drained=not int(self.socket.get(zmq.EVENTS)) & zmq.POLLIN)
 
-    def close(self, linger_ms: int = 0) -> None:
+    def _close_socket(self, linger_ms: int) -> None:
         self._port.close(linger_ms)
-        self._context.term()
 
 
-class ConnectedSubscriber:
-    """A SUB socket that connects to a PUB socket on this machine. It is used like BoundSocket."""
+class ConnectedSocket(BridgeSocket):
+    """A socket that connects to one peer, and reconnects.
 
-    server_key = ""
+    Args:
+        server_key: the peer's public CURVE key, or "" for no encryption.
+        keys: the keys of which one identifies this socket to that peer, or None for a new key.
+        is_insecure: whether the peer may be on another machine although there is no server key.
+    """
 
-    def __init__(self, address: str) -> None:
+    def __init__(
+        self, kind: int, address: str, server_key: str, keys: ClusterKeys | None, is_insecure: bool
+    ) -> None:
         host, port = parse_address(address)
-        if not is_local_only(address):
+        if not (server_key or is_insecure or is_local_only(address)):
             raise SecurityError(
-                f"{address} is not on this machine, and a PUB socket there cannot be authenticated."
-                " Bind with @tcp://HOST:PORT, and have the publisher connect with a key"
+                f"{address} is not on this machine, and a socket there cannot be authenticated"
+                " without its key. Add ?server_key=KEY for CURVE, or ?insecure on a network that"
+                " you trust, or bind with @tcp://HOST:PORT and have the peer connect with a key"
             )
-        self.address = f"ipc://{host}" if host.startswith("/") else endpoint(host, port)
-        self._context: zmq.Context[Socket] = zmq.Context()
-        self._socket = self._context.socket(zmq.SUB)
+        super().__init__()
+        self.address = target = f"ipc://{host}" if host.startswith("/") else endpoint(host, port)
         try:
-            self._socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
-            self._socket.setsockopt(zmq.RCVHWM, RECEIVE_QUEUE_MESSAGES_MAX)
-            self._socket.setsockopt(zmq.IPV6, ":" in host)
-            self._socket.subscribe(b"")
-            self._socket.connect(self.address)
-        except zmq.ZMQError as error:
-            self.close()
-            raise OSError(error.errno, error.strerror) from None
-        self.descriptors: Sequence[int] = (int(self._socket.get(zmq.FD)),)
+            socket = self.socket = self._context.socket(kind)
+            socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
+            socket.setsockopt(zmq.RCVHWM, RECEIVE_QUEUE_MESSAGES_MAX)
+            socket.setsockopt(zmq.IPV6, ":" in host)
+            enable_keepalive(socket)
+            if server_key:
+                self._secure(server_key.encode(), keys)
+            if kind == SUB:
+                socket.subscribe(b"")
+            elif kind == PUSH:
+                socket.setsockopt(zmq.SNDHWM, UNREAD_MESSAGES_MAX[PUSH])
+            elif host.startswith("/"):
+                self._resources.callback(IpcRelay(path := self._private_path(), host).close)
+                target = f"ipc://{path}"
+            events = zmq.EVENT_DISCONNECTED | (_HANDSHAKE_FAILED if target == self.address else 0)
+            self._monitor = open_monitor(self._context, socket, events)
+            socket.connect(target)
+        except BaseException as error:
+            self._resources.close()
+            if isinstance(error, zmq.ZMQError):
+                raise OSError(error.errno, error.strerror) from None
+            raise
+        self.descriptors = int(socket.get(zmq.FD)), int(self._monitor.get(zmq.FD))
 
-    def receive(self, messages_max: int) -> list[list[bytes]]:
-        return [[each.bytes for each in frames] for frames in _receive(self._socket, messages_max)]
+    def __len__(self) -> int:
+        return 1
 
-    def tick(self) -> None:
-        """Do nothing, because libzmq reconnects by itself."""
+    def _secure(self, server_key: bytes, keys: ClusterKeys | None) -> None:
+        check_key(server_key, "server_key")
+        pair = KeyPair(*zmq.curve_keypair()) if keys is None else keys.pair(server_role(keys))
+        secure_client(self.socket, pair, server_key)
+        kind = "temporary client key" if keys is None else "client key"
+        self.key_note = f" with the {kind} {pair.public.decode()}"
 
-    def close(self) -> None:
-        self._context.destroy(0)
+    def _serve(self) -> None:
+        while (event := read_event(self._monitor)) is not None:
+            if event[0] == zmq.EVENT_DISCONNECTED:
+                self.disconnects += 1
+            else:
+                self.failed_handshakes += 1
+
+    def _close_socket(self, linger_ms: int) -> None:
+        close_monitored(self.socket, self._monitor, linger_ms)
 
 
-def _receive(socket: Socket, messages_max: int) -> list[list[zmq.Frame]]:
-    received: list[list[zmq.Frame]] = []
-    while len(received) < messages_max and int(socket.get(zmq.EVENTS)) & zmq.POLLIN:
-        received.append(socket.recv_multipart(zmq.DONTWAIT, copy=False))
-    return received
+def _end_connection(descriptor: int) -> None:
+    """Send an end of file. The peer then stops, and keeps its queue for the next connection."""
+    with contextlib.suppress(OSError):  # The connection has closed.
+        connection = sockets.socket(fileno=descriptor)
+        try:
+            connection.shutdown(sockets.SHUT_WR)
+        finally:
+            connection.detach()
