@@ -59,6 +59,8 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         self._wake = wake
         self._failed = failed
         self._open: dict[_Key, _Stream] = {}
+        self._advancing: set[_Key] = set()
+        """The generators whose code is running. It may run a nested event loop."""
         self.ready: deque[_Key] = deque()
         """The generators whose consumers have credit, in round-robin order."""
 
@@ -87,7 +89,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         while self.ready:
             key = self.ready.popleft()
             stream = self._open.get(key)
-            if stream is not None and self._step(key, stream):
+            if stream is not None and key not in self._advancing and self._step(key, stream):
                 self.ready.append(key)
             if time.monotonic() >= until:
                 return
@@ -101,7 +103,12 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         token = current_task.local.set(running)
         try:
             if not outbound.is_abandoned(client, number):
+                self._advancing.add(key)
                 value = advance(stream.iterator)
+                self._advancing.discard(key)
+                if key not in self._open:  # It was cancelled meanwhile.
+                    _close_iterator(stream.iterator)
+                    return False
                 if value is not END:
                     item = return_number(number, stream.index + 1)
                     result = self.values.make_outcome(value, client, item, stream.call.method)
@@ -112,6 +119,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
             result = self.values.make_outcome(stream.index, client, number)
             outbound.reply(client, number, result, False)
         except BaseException as error:
+            self._advancing.discard(key)
             self._close(key)
             self._failed(stream.call, running, error)
         finally:
@@ -123,9 +131,8 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         if stream is None:
             return
         self.outbound.end_stream(*key)
-        close = getattr(stream.iterator, "close", None)
-        if close is not None:
-            close()
+        if key not in self._advancing:
+            _close_iterator(stream.iterator)
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
         """Close a generator early; return its execution, or None if it is not running."""
@@ -144,3 +151,8 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         for key, stream in list(self._open.items()):
             if stream.running.info.actor_id not in actors:
                 self._close(key)
+
+
+def _close_iterator(iterator: Iterator[Any]) -> None:
+    if (close := getattr(iterator, "close", None)) is not None:
+        close()

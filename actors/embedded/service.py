@@ -14,7 +14,8 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from zray import errors
@@ -127,6 +128,21 @@ class Service(ExecutionContext, Worker):
             self._wake()
 
     # -- Running work ----------------------------------------------------------------------------
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.queue.items or self.generators.ready or self._argument_waiter.ready)
+
+    @contextmanager
+    def suspended_call(self) -> Generator[None]:
+        """Keep a nested event loop's work out of the running call, whose deadline it would get."""
+        outer, current_task.main = current_task.main, None
+        token = current_task.local.set(None)
+        try:
+            yield
+        finally:
+            current_task.local.reset(token)
+            current_task.main = outer
 
     def work(self, until: float) -> bool:
         """Run queued work until a deadline, and return whether more is ready.

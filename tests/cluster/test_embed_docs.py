@@ -101,3 +101,28 @@ def test_plain_zeromq_services_are_wrapped_in_ten_lines(own_node: Any, tmp_path:
         assert wait_until(told) == b"3.5"
         zray.kill(newest)
         assert isinstance(follows.exception(), zray.exceptions.ActorDiedError)
+
+
+@pytest.mark.slow
+def test_the_pipeline_stage_passes_on_every_message_at_sigterm(place: Place):
+    (stage,) = (block for block in blocks("py") if block.startswith("import signal"))
+    stage = stage.replace("tcp://127.0.0.1:707", f"ipc://{place.folder}/")
+    stage = stage.replace("return body.upper()", "time.sleep(0.003); return body")
+    place.start()
+    sent = [b"%d" % number for number in range(900)]
+    with (
+        zmq.Context() as context,
+        context.socket(zmq.PUSH) as source,
+        context.socket(zmq.PULL) as sink,
+    ):
+        source.linger, sink.rcvtimeo = 0, PATIENCE_MS
+        source.connect(f"ipc://{place.folder}/2")
+        sink.bind(f"ipc://{place.folder}/3")
+        for message in sent:
+            source.send(message)
+        child = place.launch(stage)
+        received = [sink.recv()]
+        child.terminate()
+        received += [sink.recv() for _ in sent[1:]]
+    assert sorted(received) == sorted(sent)
+    assert child.communicate(timeout=30)[0] == "0 calls were cancelled\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -26,6 +27,9 @@ Open = Callable[..., zmq.Socket[bytes]]
 class Model:
     def __init__(self) -> None:
         self.seen: list[Any] = []
+
+    def wait_for(self, path: Any) -> None:
+        wait_until(path.exists, 60)
 
     def pid(self) -> int:
         return os.getpid()
@@ -139,11 +143,12 @@ def test_a_bridge_admits_only_allowed_members_until_their_keys_are_revoked(
     place.start()
     keys = str(place.folder / "keys")
     printed("keygen", "--dir", keys)
-    _child, ((out, server_key), (into, _)) = start_gateway(
+    _child, ((out, server_key), (into, _), (pushed, _)) = start_gateway(
         place,
-        2,
+        3,
         *("--publish", "t=tcp://127.0.0.1:0?raw", "--subscribe", "t=@tcp://127.0.0.1:0?raw"),
         *("--allow", "reader=publish:t", "--allow", "writer=subscribe:t", "--keys", keys),
+        *("--push", "t=@tcp://127.0.0.1:0?raw", "--allow", "reader=push:t"),
     )
 
     def key_of(name: str) -> dict[str, bytes]:
@@ -176,15 +181,87 @@ def test_a_bridge_admits_only_allowed_members_until_their_keys_are_revoked(
         return bool(listener.poll(300))
 
     wait_until(is_heard, 30)
+    await_message(puller := open_socket(zmq.PULL, pushed, **reader), send)
+    hangups = puller.get_monitor_socket(zmq.EVENT_DISCONNECTED)
     printed("keys", "revoke", "reader", "--dir", keys)
     wait_until(lambda: not is_heard(), 30)
     assert not any(socket.poll(0) for socket in refused)
+    assert hangups.poll(30_000)
+    puller.disable_monitor()
+    hangups.close(0)
 
     for flags, text in (
         (("--subscribe", "t=tcp://*:0"), "cannot be authenticated"),
         (("--publish", "t"), "give TOPIC="),
+        (("--pull", "t=ipc://feed?rav"), "the options are"),
+        (("--push", "t=@ipc://feed?server_key=" + "a" * 40), "drop server_key"),
+        (("--push", "t=ipc://feed?server_key=" + "~" * 40), "characters of Z85"),
         (("--export", "model"), "give --bind"),
     ):
         done = place.run("gateway", "--dir", str(place.node), *flags)
         assert done.returncode != 0
         assert text in " ".join(done.stderr.split())
+
+
+def stop(child: Any) -> int:
+    """End a gateway, and return the number of messages that its log counts as lost."""
+    child.send_signal(signal.SIGTERM)
+    log = child.communicate(timeout=60)[1]
+    assert child.returncode == 0, log
+    return max(map(int, re.findall(r"\((\d+) so far\)", log)), default=0)
+
+
+def fill(socket: zmq.Socket[bytes]) -> int:
+    """Send numbered messages until the socket blocks for a while, and return their count."""
+    for number in range(20_000):
+        if not socket.poll(500, zmq.POLLOUT):
+            return number
+        socket.send_multipart([b"%d" % number, bytes(2000)])
+    raise AssertionError("the socket has no backpressure")
+
+
+def test_raw_messages_of_any_length_pass_from_a_push_to_a_pull_socket_with_backpressure(
+    place: Place, open_socket: Open
+) -> None:
+    place.start()
+    into, out = f"ipc://{place.folder}/in", f"ipc://{place.folder}/out"
+    child, _ = start_gateway(place, 2, "--pull", f"t=@{into}?raw", "--push", f"t=@{out}?raw")
+    source, sink = open_socket(zmq.PUSH, into, SNDHWM=10), open_socket(zmq.PULL, out, RCVHWM=10)
+    with zray.init(str(place.node), namespace="default"):
+        model: Any = zray.remote(Model).remote()
+        zray.topic("t").subscribe(model.on_message)
+        for frames in ([b"oven 21.5"], [b"oven", b"21.5"], [b"\xff", b"", bytes(1 << 20)]):
+            source.send_multipart(frames)
+            assert sink.recv_multipart() == frames
+        expected = [("oven 21.5", []), ("oven", b"21.5"), (b"\xff", [b"", bytes(1 << 20)])]
+        wait_until(lambda: zray.get(model.messages.remote()) == expected, 30)
+        zray.topic("t").unsubscribe(model.on_message)
+    count = fill(source)
+    assert [int(sink.recv_multipart()[0]) for _ in range(count)] == [*range(count)]
+    count = fill(source)
+    lost, got = stop(child), 0
+    while sink.poll(300):
+        got += bool(sink.recv_multipart())
+    assert got < count <= got + lost
+
+
+def test_a_pull_bridge_waits_for_a_slow_subscriber_and_hands_everything_over_at_sigterm(
+    place: Place, open_socket: Open
+) -> None:
+    place.start()
+    source = open_socket(zmq.PUSH, SNDHWM=10)
+    source.bind(address := f"ipc://{place.folder}/in")
+    child, _ = start_gateway(place, 1, "--pull", f"t={address}?raw")
+    assert source.poll(30_000, zmq.POLLOUT)
+    early = fill(source)  # The topic has no subscriber yet.
+    with zray.init(str(place.node), namespace="default"):
+        model: Any = zray.remote(Model).remote()
+        model.wait_for.remote(gate := place.folder / "gate")
+        zray.topic("t").subscribe(model.on_message, backlog=100)
+        late = fill(source)
+        child.send_signal(signal.SIGTERM)
+        source.close(-1)
+        gate.touch()
+        assert stop(child) == 0
+        expected = [str(number) for number in (*range(early), *range(late))]
+        wait_until(lambda: [key for key, _ in zray.get(model.messages.remote())] == expected, 30)

@@ -88,13 +88,14 @@ class Callbacks:
 
     def _call_next(self) -> None:
         context, callback, args = self._waiting.popleft()
+        outer = self.running  # A callback may run a nested event loop.
         self.running = getattr(callback, "__qualname__", None) or repr(callback)
         try:
             context.run(callback, *args)
         except Exception:
             _log.exception("zray: %r raised; the other callbacks still run", callback)
         finally:
-            self.running = None
+            self.running = outer
 
     def close(self) -> None:
         """Run the remaining callbacks. From now on, call_soon() calls its callback at once."""

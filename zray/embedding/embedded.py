@@ -6,6 +6,9 @@ descriptor. Each call of process() reads messages, runs the calls of served obje
 and then does the work of the I/O thread. It checks the clock after each call, because one message
 may bring a thousand, and it leaves the descriptor readable if work remains.
 
+A callback or a served method may run a nested event loop, such as a modal dialog, which calls
+process() again. The timer is therefore set before any user code runs, so that such a loop wakes.
+
 With reconnect=True, an Embedded outlives its sessions. A lost session stays installed and fails new
 calls until reconnect.py has opened the next one, whose descriptors join the same epoll object.
 """
@@ -33,6 +36,7 @@ from zray.client import global_state
 from zray.client.asyncio_futures import settle_arrived
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Embedding, ReaderLoop
+from zray.groups.fan_out import is_interrupting
 from zray.interrupts.locks import OwnedRLock
 from zray.net.poller import READABLE, is_readable, new_poller
 from zray.net.timerfd import Timer
@@ -50,6 +54,8 @@ _READ_S = 0.0005
 """The part of that budget for reading, which leaves time to run the calls that were read."""
 _PERIODIC_DELAY_S = 0.01
 """The delay allowed for periodic work while calls arrive singly. It costs as much as a call."""
+_NESTING_MAX = 16
+"""Deeper calls of process() run no user code, so that a queue of them cannot overflow the stack."""
 _DRAIN_POLL_S = 0.005
 """The interval at which a drain checks for work that has ended without a message."""
 _CLOSE_ROUNDS_MAX = 100
@@ -124,6 +130,11 @@ class Embedded:
         """The thread that is in process()."""
         self._thread = threading.get_ident()
         """The thread that last called process(), and is expected to call it again."""
+        self._depth = 0
+        """The number of nested calls of process() that are running."""
+        self._is_in_nested_loop = False
+        """User code inside process() waits for the descriptor, which must therefore be woken."""
+        self._unraised: errors.NodeDiedError | None = None
         self._is_woken = False
         self._next_poll_at = 0.0
         """The time at which to poll the other descriptors, even under constant traffic."""
@@ -218,8 +229,8 @@ class Embedded:
     def process(self) -> None:
         """Do the pending work for about a millisecond, without blocking.
 
-        Callbacks and the methods of served objects run here. If one of them calls process(), that
-        call does nothing.
+        Callbacks and the methods of served objects run here. If one of them runs a nested event
+        loop that calls process(), other callbacks and the methods of other objects run meanwhile.
 
         Raises:
             NodeDiedError: once, when the node has died, unless the session reconnects. The
@@ -227,6 +238,7 @@ class Embedded:
         """
         # An asynchronous exception may have left the flag set, so check the stack too.
         if self._processing_thread is not None and _is_inside_process(sys._getframe(1)):
+            self._process_nested()
             return
         if not self._process_lock.acquire(False):
             return  # Another thread is in process().
@@ -235,17 +247,42 @@ class Embedded:
                 self._processing_thread = self._thread = threading.get_ident()
                 self.callbacks.loop = asyncio._get_running_loop()
                 self._process(time.monotonic())
+                if self._unraised is not None:
+                    error, self._unraised = self._unraised, None
+                    raise error
         except BaseException:
             self._runtime.connection.after_interrupt()
             self._wakeup.set()  # The interrupted work remains to be done.
             raise
         finally:
-            self._processing_thread = None
+            self._processing_thread, self._is_in_nested_loop = None, False
             try:
                 if self._is_closing:
                     self._close()
             finally:
                 self._process_lock.release_all()
+
+    def _process_nested(self) -> None:
+        """Do as process() does, below user code. Only the outermost call closes or raises."""
+        is_in_user_code = self.callbacks.running or self._running_method()
+        if self._epoll.closed or not is_in_user_code or is_interrupting(self._runtime):
+            return  # A signal handler may have interrupted zray's own code.
+        service, self._is_in_nested_loop = self._served.service, False
+        self._depth += 1
+        try:
+            with contextlib.nullcontext() if service is None else service.suspended_call():
+                if self._depth <= _NESTING_MAX:
+                    self._process(time.monotonic())
+                else:
+                    self._runtime.receiver.read_pending()
+                    self._poll_others()
+        except BaseException:
+            self._runtime.connection.after_interrupt()
+            self._wakeup.set()
+            raise
+        finally:
+            self._depth -= 1
+            self._is_in_nested_loop = True
 
     def _process(self, started_at: float) -> None:
         runtime, service, callbacks = self._runtime, self._served.service, self.callbacks
@@ -263,9 +300,11 @@ class Embedded:
             if not self.is_connected:
                 self._process_disconnected(deadline)
                 return
+        if count or callbacks or (service is not None and service.has_work):
+            self._timer.set(started_at + _PERIODIC_DELAY_S)
         has_more = service is not None and service.work(deadline)
         callbacks.run_until(deadline)
-        if not self.is_connected:
+        if not self.is_connected or self._runtime is not runtime:
             self._wakeup.set()
             return
         if is_fast_path and not (
@@ -275,7 +314,6 @@ class Embedded:
             or any(runtime.sender.unsent)
             or connection.transport.has_message()
         ):
-            self._timer.set(started_at + _PERIODIC_DELAY_S)
             return
         runtime.periodic.end_iteration()
         if has_more or callbacks or (count and connection.transport.has_message()):
@@ -316,13 +354,15 @@ class Embedded:
             for callback in self._reconnect_callbacks:
                 self.callbacks.call_soon(callback)
         must_raise = is_news and reconnector is None and self._draining is None
+        if self.callbacks:
+            self._timer.set(time.monotonic() + _PERIODIC_DELAY_S)
         if must_raise:
             self.callbacks.run_queued()  # The program may never call process() again.
         self.callbacks.run_until(deadline)
         if self.callbacks:
             self._wakeup.set()
         if must_raise:
-            raise connection.died_error()
+            self._unraised = connection.died_error()
 
     def _on_node_lost(self) -> None:
         """Fail all calls, and release the session's descriptors, which would stay readable."""
@@ -347,7 +387,9 @@ class Embedded:
 
     def _wake(self) -> None:
         """Make the descriptor readable, so that process() is called (any thread)."""
-        if not self._is_woken and self._processing_thread != threading.get_ident():
+        if not self._is_woken and (
+            self._processing_thread != threading.get_ident() or self._is_in_nested_loop
+        ):
             self._is_woken = True
             self._wakeup.set()
 

@@ -131,6 +131,8 @@ class GatewayProcess:
             _log.warning("the drain has ended before %d clients had read their replies", count)
         gateway.close()
         self._calls.execute_commands()
+        if self._bridges is not None:
+            self._bridges.drain()
 
     def _flush_while(self, has_time: Callable[[], bool]) -> None:
         """Serve until all calls have finished and their replies have left this machine's queues."""
@@ -240,6 +242,7 @@ class BridgeProcess:
             while not self._is_stopped:
                 self._embedded.process()
                 poller.poll(0 if self._bridges.process() else _TICK_S)
+        self._bridges.drain()
 
     def close(self) -> None:
         self._embedded.close()

@@ -1,7 +1,8 @@
-"""Tests that a SUB socket that does not read neither stalls a bridge nor grows its memory."""
+"""Tests the sockets of bridges with peers that are slow, stalled or gone."""
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,51 +10,74 @@ import pytest
 import zmq
 
 from tests.waiting import wait_until
-from zray.net import topic_sockets
-from zray.net.topic_sockets import BoundSocket
+from zray.net import topic_senders, topic_sockets
+from zray.net.topic_senders import PubSender
+from zray.net.topic_sockets import PUB, PULL, BoundSocket, ConnectedSocket
 
 
 @pytest.fixture
-def sockets(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[BoundSocket, Any]]:
-    """Yield a bridge and a reader. A second SUB socket never reads."""
-    monkeypatch.setattr(topic_sockets, "_UNREAD_MESSAGES_MAX", 100)
-    monkeypatch.setattr(topic_sockets, "_LARGE_UNREAD_BYTES_MAX", 4 << 20)
-    bridge = BoundSocket("tcp://127.0.0.1:0", None, lambda _member: True, publishes=True)
+def context() -> Iterator[zmq.Context[Any]]:
     context: zmq.Context[Any] = zmq.Context()
     context.setsockopt(zmq.RCVHWM, 1)
     context.setsockopt(zmq.RCVTIMEO, 30_000)
-    subscribers = [context.socket(zmq.SUB) for _ in range(2)]
-    for each in subscribers:
-        each.subscribe(b"")
-        each.connect(bridge.address)
-        wait_until(lambda: bridge.receive(1))
-    yield bridge, subscribers[0]
+    yield context
     context.destroy(0)
-    bridge.close()
 
 
-def test_a_full_subscriber_is_reported_and_the_others_miss_nothing(sockets: Any) -> None:
-    bridge, reader = sockets
-    problems = []
-    for number in range(3000):
-        frames = [b"%d" % number, bytes(10_000)]
-        problems.append(bridge.send(frames))
+@pytest.fixture
+def path() -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as folder:
+        yield f"ipc://{folder}/socket"
+
+
+@pytest.mark.parametrize("is_tcp", [False, True])
+@pytest.mark.parametrize("nbytes", [10_000, 30_000, 1 << 20])
+@pytest.mark.parametrize("reads_every", [0, 10])
+def test_a_slow_subscriber_costs_the_other_nothing_and_its_losses_are_counted(
+    context: Any, path: str, monkeypatch: Any, is_tcp: bool, nbytes: int, reads_every: int
+) -> None:
+    monkeypatch.setitem(topic_sockets.UNREAD_MESSAGES_MAX, PUB, 300)
+    monkeypatch.setattr(topic_senders, "_PUB_BYTES_MAX", 6 << 20)
+    bound = BoundSocket(PUB, "tcp://127.0.0.1:0" if is_tcp else path, None, lambda _member: True)
+    losses: list[int] = []
+    sender = PubSender(bound, lambda count, _reason: losses.append(count))
+    reader, slow = context.socket(zmq.SUB), context.socket(zmq.SUB)
+    for each in (reader, slow):
+        each.subscribe(b"")
+        each.connect(bound.address)
+    wait_until(lambda: (sender.flush(), len(bound.connections) == 2)[1])
+    count, got = max(60, 25_000_000 // nbytes), 0
+    for number in range(count):
+        frames = [b"%d" % number, bytes(nbytes)]
+        sender.send(frames)
         assert reader.recv_multipart() == frames
-        bridge.receive(1)  # As the gateway does. libzmq learns here what has been sent.
-    assert {*problems} == {"", "a SUB socket is 100 messages behind"}
+        if reads_every and number % reads_every == 0 and slow.poll(0):
+            got += bool(slow.recv_multipart())
+        sender.flush()
+        assert not sender._unsent.exceeds(13 << 20)
+    while slow.poll(100):
+        got += bool(slow.recv_multipart())
+        sender.flush()
+    sender.close()
+    for each in (reader, slow):
+        each.close(0)
+    assert got < count <= got + sum(losses)
 
 
-def test_unread_large_frames_are_limited_by_size(sockets: Any) -> None:
-    bridge, reader = sockets
-    for _ in range(90):
-        if problem := bridge.send([b"key", bytes(1 << 20)]):
-            break
-        reader.recv_multipart()
-    assert "all were disconnected" in problem
-
-    def has_reconnected() -> bool:
-        bridge.receive(10)
-        bridge.send([b"again", b""])
-        return bool(reader.poll(10)) and reader.recv_multipart()[0] == b"again"
-
-    wait_until(has_reconnected, 30)
+@pytest.mark.parametrize("binds", [False, True])
+def test_a_paused_pull_socket_gets_all_messages_of_a_local_peer_that_has_exited(
+    path: str, binds: bool
+) -> None:
+    pull = (
+        BoundSocket(PULL, path, None, lambda _member: True)
+        if binds
+        else ConnectedSocket(PULL, path, "", None, False)
+    )
+    with zmq.Context() as context, context.socket(zmq.PUSH) as push:
+        push.linger = push.sndtimeo = 30_000
+        (push.connect if binds else push.bind)(path)
+        for _ in range(400):
+            push.send(bytes(100))
+    messages, was_cut_off = pull.drain()
+    pull.close()
+    assert (len(messages), was_cut_off) == (400, False)
