@@ -134,7 +134,7 @@ class Embedded:
         """The number of nested calls of process() that are running."""
         self._is_in_nested_loop = False
         """User code inside process() waits for the descriptor, which must therefore be woken."""
-        self._unraised: errors.NodeDiedError | None = None
+        self._unraised: errors.ZrayError | None = None
         self._is_woken = False
         self._next_poll_at = 0.0
         """The time at which to poll the other descriptors, even under constant traffic."""

@@ -11,7 +11,6 @@ import contextlib
 import os
 import socket
 import threading
-import time
 
 from .listeners import check_path_is_free
 
@@ -29,7 +28,7 @@ class IpcRelay:
 
     def __init__(self, path: str, target: str) -> None:
         self._path, self._target = path, target
-        self._is_closed = False
+        self._closed = threading.Event()
         check_path_is_free(path)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
@@ -44,11 +43,11 @@ class IpcRelay:
         self._thread.start()
 
     def _accept(self) -> None:
-        while not self._is_closed:
+        while not self._closed.is_set():
             try:
                 accepted, _address = self._listener.accept()
             except OSError:  # The relay is closed, or no descriptor is free.
-                time.sleep(0.0 if self._is_closed else _RETRY_S)
+                self._closed.wait(_RETRY_S)
             else:
                 threading.Thread(target=self._relay, args=(accepted,), daemon=True).start()
 
@@ -63,7 +62,7 @@ class IpcRelay:
 
     def close(self) -> None:
         """Stop accepting. A connection ends when libzmq closes its side."""
-        self._is_closed = True
+        self._closed.set()
         self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         self._listener.close()

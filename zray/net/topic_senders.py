@@ -28,6 +28,8 @@ _LARGE_BYTES_MIN = 16 * 1024
 _PUB_BYTES_MAX, _PUSH_BYTES_MAX = 256 * 1024 * 1024, 64 * 1024 * 1024
 _ABSENCE_S = 300.0
 """How long a disconnected SUB socket counts as missing messages, unless one connects."""
+_CAUGHT_UP_S = 0.05
+"""A slow reader's connection is writable after each read, until libzmq has filled it again."""
 _BATCH_BYTES = 8192
 """libzmq moves this much from a peer's queue into a buffer before it writes."""
 _PUB_LINGER_S, _PUSH_LINGER_S = 1.0, 5.0
@@ -76,18 +78,24 @@ class _Reader:
         self.is_skipped = False
         """libzmq drops its messages until it has caught up."""
         self.kernel_bytes = 0
+        self.writable_since: float | None = None
         self.lag_bytes = 0
         """The bytes that were published while it was not writable."""
         self.stalled_bytes = 0
         """The bytes that were published since it last read anything."""
 
-    def observe(self, kernel_bytes: int | None, nbytes: int, sent: int) -> None:
+    def observe(self, kernel_bytes: int | None, nbytes: int, sent: int, now: float) -> None:
         """Take a sample: the length of the kernel's queue, or None if the queue has room."""
         if kernel_bytes is None:
-            self.caught_up, self.is_skipped = sent, False
-            self.lag_bytes //= 2  # A slow reader is writable for a moment after each read.
             self.stalled_bytes = 0
+            if self.writable_since is None:
+                self.writable_since = now
+            elif now - self.writable_since >= _CAUGHT_UP_S:
+                self.caught_up = sent
+                self.is_skipped = False
+                self.lag_bytes = 0
         else:
+            self.writable_since = None
             self.lag_bytes += nbytes
             has_read = kernel_bytes != self.kernel_bytes
             self.stalled_bytes = 0 if has_read else self.stalled_bytes + nbytes
@@ -151,12 +159,12 @@ class PubSender:
                 self._absent_until.popleft()
             self._readers[connection] = known.get(connection, _Reader(self._sent))
             poll.register(connection.descriptor, select.POLLOUT)
-        writable = dict(poll.poll(0))
+        writable, now = dict(poll.poll(0)), time.monotonic()
         for connection, reader in self._live().items():
             descriptor = connection.descriptor
             queued = None if descriptor in writable else _kernel_bytes(descriptor)
             # libzmq's thread may not have seen the messages since the previous sample.
-            reader.observe(queued, nbytes, self._sent_at_sample)
+            reader.observe(queued, nbytes, self._sent_at_sample, now)
         self._sent_at_sample = self._sent
         self._skipped = sum(reader.is_skipped for reader in self._live().values())
 
@@ -181,7 +189,8 @@ class PubSender:
             self._bound.disconnect(connection)
             self._readers[connection] = None
             self._absent_until.append(time.monotonic() + _ABSENCE_S)
-            self._on_loss(self._queued_for(live[connection]), _TOO_FAR_BEHIND)
+            in_kernel = live[connection].kernel_bytes // _LARGE_BYTES_MIN
+            self._on_loss(self._queued_for(live[connection]) + in_kernel, _TOO_FAR_BEHIND)
         self._skipped = sum(reader.is_skipped for reader in self._live().values())
 
     def _queued_for(self, reader: _Reader) -> int:
@@ -189,7 +198,7 @@ class PubSender:
 
     def close(self) -> None:
         self._sample(0)
-        queued = sum(self._queued_for(each) for each in self._live().values() if each.kernel_bytes)
+        queued = sum(self._queued_for(each) for each in self._live().values())
         if not self._bound.close(_PUB_LINGER_S) and queued:
             self._on_loss(queued, "the gateway has stopped before a SUB socket had read them")
 
