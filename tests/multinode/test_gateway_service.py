@@ -19,6 +19,7 @@ import msgpack
 import numpy as np
 import psutil
 import pytest
+import zmq
 
 import zray
 from tests.cluster.nodes import COMMAND
@@ -271,8 +272,9 @@ def events_of(actor: Any) -> list[Any]:
     return list(zray.get(handle.read.remote(), timeout=60))
 
 
+@pytest.mark.parametrize("last", ["call", "reader"])
 def test_the_drain_answers_calls_ends_streams_and_refuses_new_calls(
-    start: Start, connect: Connect, tmp_path: Path
+    start: Start, connect: Connect, tmp_path: Path, last: str
 ):
     till, name, _target = create(Till, max_concurrency=4)
     _camera, camera, _target = create(Camera)
@@ -288,11 +290,15 @@ def test_the_drain_answers_calls_ends_streams_and_refuses_new_calls(
     wait_until((tmp_path / "gate.begun").exists)
     gateway.terminate()
     assert last_reply(reader)["type"] == "GatewayStoppingError"
-    with pytest.raises(RuntimeError, match=r"GatewayStoppingError: .* has not run"):
-        client.call(f"{name}.who")
+    if last == "call":
+        assert [slow.receive()[1] for _ in range(10)] == ["ok"] * 10
+    for _ in range(500):
+        with pytest.raises(RuntimeError, match=r"GatewayStoppingError: .* has not run"):
+            client.call(f"{name}.who")
     (tmp_path / "gate").touch()
     assert client.receive()[:3] == (payment, "ok", "paid")
-    assert [slow.receive()[1] for _ in range(10)] == ["ok"] * 10
+    if last == "reader":
+        assert [slow.receive()[1] for _ in range(10)] == ["ok"] * 10
     assert gateway.wait(30) == 0
     wait_until(lambda: len(events_of(till)) == 5)
     assert events_of(till)[3:].count(f"left {connection}") == 1
@@ -503,3 +509,18 @@ def test_the_gateway_needs_no_module_of_the_application(start: Start, connect: C
     for method in ("Order", "Tagged"):
         with pytest.raises(RuntimeError, match=rf"market\.{method} is not plain data"):
             client.call(f"{target}.{method.lower()}")
+
+
+def test_a_bridge_needs_no_module_of_the_application(
+    start: Start, connect: Connect, tmp_path: Path
+):
+    market, endpoint = importlib.import_module("market"), f"ipc://{tmp_path}/quotes"
+    start("unused", f"--publish=quotes={endpoint}")
+    viewer = connect(endpoint, zmq.SUB, SUBSCRIBE=b"").socket
+    topic, image = zray.topic("quotes"), np.arange(1 << 17)
+    wait_until(lambda: topic.publish("ready", 0) or viewer.poll(50))
+    topic.publish(market.Side.BUY, market.Quote(market.Level.LOW, image))
+    while (message := viewer.recv_multipart())[0] == b"ready":
+        pass
+    key, value, buffer = message
+    assert (key, msgpack.unpackb(value)[0], buffer) == (b"buy", 1, image.tobytes())

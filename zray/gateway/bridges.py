@@ -27,6 +27,7 @@ from zray.net.poller import READABLE, is_readable, new_poller
 from zray.net.topic_senders import Frames, PubSender, PushSender
 from zray.net.topic_sockets import BoundSocket, ConnectedSocket
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
+from zray.protocol.specs import BRIDGES_NAMESPACE
 from zray.serialization import blob
 from zray.serialization.safe_codec import data_blob
 from zray.topics.publisher import Publisher, encoded_key
@@ -257,7 +258,7 @@ class _Outgoing(_Bridge):
         super().start(embedded, namespace)
         name = f"{self.spec.topic}-{os.urandom(6).hex()}"
         try:
-            self._handle = embedded.serve(name, self._served, namespace="zray-bridges")
+            self._handle = embedded.serve(name, self._served, namespace=BRIDGES_NAMESPACE)
         except errors.SecurityError:
             raise errors.SecurityError(
                 f"--{self.spec.direction} subscribes to a topic, which the key of a gateway may not"

@@ -104,6 +104,7 @@ class GatewayProcess:
         if self._bridges is not None:
             self._poller.register(self._bridges.fileno(), READABLE)
         self._is_bridging = self._bridges is not None
+        self._is_port_open = True
         self._stops = 0
         self._ticked_at = 0.0
         self._flush_at = 0.0
@@ -131,6 +132,7 @@ class GatewayProcess:
             _log.warning("the drain has ended before %d clients had read their replies", count)
         gateway.close()
         self._calls.execute_commands()
+        self._close_port()  # No request may arrive while the bridges drain.
         if self._bridges is not None:
             self._bridges.drain()
 
@@ -216,11 +218,16 @@ class GatewayProcess:
                 _log.warning("%s", line)
             commands.disconnects, commands.log_lines = [], []
 
+    def _close_port(self) -> None:
+        if self._is_port_open:
+            self._is_port_open = False
+            self._embedded.callbacks.after_read = None
+            self._poller.close()
+            self._port.close(int(_FAREWELL_S * 1000))
+
     def close(self) -> None:
         self._calls.close()
-        self._embedded.callbacks.after_read = None
-        self._poller.close()
-        self._port.close(int(_FAREWELL_S * 1000))
+        self._close_port()
         self._embedded.close()
         self._wakeup.close()
 

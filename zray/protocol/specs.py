@@ -20,6 +20,8 @@ from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
 from .limits import BUNDLES_MAX, UPGRADE_DRAIN_S
 
+BRIDGES_NAMESPACE = "zray-bridges"
+"""The namespace of the served objects that subscribe to topics for a gateway."""
 GATEWAYS_NAMESPACE = "zray-gateways"
 """The namespace in which each gateway serves an object under its id."""
 GROUP_CLASS_PREFIX = "ActorGroup["

@@ -199,6 +199,11 @@ def with_stored_buffers(encoded: Encoded, stored: Sequence[Any]) -> Encoded:
     return outer._replace(refs=(*outer.refs, *encoded.refs))
 
 
+def as_member(encoded: Encoded) -> Any:
+    """Return an object that stands for a pickled value inside another value."""
+    return _Parts(encoded.inband, [*map(pickle.PickleBuffer, encoded.buffers)])
+
+
 class _Parts(NamedTuple):
     inband: bytes
     buffers: list[Any]

@@ -79,19 +79,28 @@ class _PlainPickler(pickle.Pickler):
         return NotData, (f"{kind.__module__}.{kind.__qualname__}",)
 
 
+def _is_direct(value: Any) -> bool:
+    """Return whether a value is an atom or an array of atoms, which has no class to replace."""
+    if not arrays.reducers:
+        arrays.install_reducers()
+    kind = type(value)
+    return kind in blob.PLAIN or (kind is arrays.array_type and not value.dtype.hasobject)
+
+
 def encode_for_gateway(value: Any) -> blob.Encoded:
     """Serialize a value as blob.encode() does, without naming any class of the application."""
     if type(value) is blob.EncodedSnapshot:
         value = blob.decode(blob.to_bytes(value.encoded()))
-    if type(value) in blob.PLAIN:
+    if _is_direct(value):
         return blob.encode(value)
-    if not arrays.reducers:
-        arrays.install_reducers()
-    if type(value) is arrays.array_type and (direct := blob.encode_array(value)) is not None:
-        return direct
     output = Output()
     try:
         _PlainPickler(output, 5, buffer_callback=output.take_buffer).dump(value)
     except Exception as error:  # A user's dict subclass may raise anything.
         raise SerializationError(f"the result can't be sent as data: {error}") from error
     return blob.assemble(b"".join(output.parts), output.buffers, ())
+
+
+def argument_for_gateway(value: Any) -> Any:
+    """Return an object that any pickler turns into the result of encode_for_gateway()."""
+    return value if _is_direct(value) else blob.as_member(encode_for_gateway(value))

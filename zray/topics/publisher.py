@@ -38,6 +38,7 @@ from zray.refs import ObjectRef
 from zray.remote_function import refs_of
 from zray.serialization import blob
 from zray.serialization.exceptions import report_of
+from zray.serialization.plain_values import argument_for_gateway
 from zray.session.routes import DEAD, UNBOUND
 
 from .conflation import Held
@@ -211,6 +212,8 @@ class Publisher(Library):
             is_pickled = not (subscription.route.data_only or runtime.actors.sends_data_only)
             args = (shared.for_call(),) if shared is not None and is_pickled else (key, value)
             try:
+                if shared is not None and is_pickled and subscription.is_bridge:
+                    args = (_for_bridge(runtime, key, value, shared).for_call(),)
                 if subscription.conflation is None:
                     self._deliver(topic, subscription, args, nbytes)
                 else:
@@ -615,6 +618,16 @@ class Publisher(Library):
 
 def encoded_key(key: str | bytes) -> bytes:
     return key.encode(errors="surrogatepass") if isinstance(key, str) else key
+
+
+def _for_bridge(
+    runtime: CoreWorker, key: str | bytes, value: Any, shared: SharedArguments
+) -> SharedArguments:
+    """Return a message without the application's classes, which a gateway cannot import."""
+    plain = argument_for_gateway(value)
+    if plain is value and type(key) in blob.PLAIN:
+        return shared
+    return SharedArguments(runtime, (bytes(encoded_key(key)), plain), {})
 
 
 def _submit(method: ActorMethod, args: tuple[Any, ...]) -> int:

@@ -19,6 +19,7 @@ from zray.protocol import messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.method_names import IF_EXISTS, PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.specs import BRIDGES_NAMESPACE
 from zray.refs import ObjectRef
 from zray.serialization.routing_keys import unpack_key
 from zray.session.routes import UNBOUND
@@ -76,6 +77,8 @@ class Subscription:
         self.route = self.method._route
         if self.route.is_served:  # The name's next holder has subscriptions of its own.
             self.method._call_name = with_options(self.method._call_name, {PINNED: True})
+        self.is_bridge = self.route.name is not None and self.route.name[0] == BRIDGES_NAMESPACE
+        """Whether the subscriber is a gateway, which has none of the application's modules."""
         self.conflation = Conflation(row.backlog) if row.conflates else None
         self.backlog: deque[Delivery] = deque()
         self.backlog_bytes = 0
