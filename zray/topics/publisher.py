@@ -33,6 +33,7 @@ from zray.groups.fan_out import (
     unmetered,
 )
 from zray.protocol import outcome
+from zray.protocol.end_reasons import UNREFERENCED
 from zray.protocol.limits import INLINE_BYTES_MAX, TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
 from zray.remote_function import refs_of
@@ -307,6 +308,12 @@ class Publisher(Library):
         is_own = route.actor.startswith(self._runtime.connection.process)
         if route.state == DEAD and not (route.was_alive or is_own):
             self._runtime.getter.mark_retrieved(number)  # The row had outlived its subscriber.
+        elif route.end_reason == UNREFERENCED:  # The program has given up this subscriber.
+            self._runtime.getter.mark_retrieved(number)
+            subscription.abandoned += 1
+            if not subscription.backlog:
+                text = "zray: %s has missed %d messages of topic %r: its last handle was dropped"
+                _log.warning(text, subscription, subscription.abandoned, topic.name)
         elif route.state == UNBOUND and result == route.cause:
             self._runtime.getter.mark_retrieved(number)
             self._drop(topic, f"{subscription} is durable and not running")

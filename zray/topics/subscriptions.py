@@ -84,6 +84,8 @@ class Subscription:
         self.backlog_bytes = 0
         self.checked_at = 0.0
         self.sought_at = 0.0
+        self.abandoned = 0
+        """The messages that were unanswered when the actor's last handle was dropped."""
 
     @property
     def has_ended(self) -> bool:
