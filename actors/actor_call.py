@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -102,7 +101,5 @@ def _detach_stamp(call: ActorCall) -> None:
     """Move the stamp out of the method field, which is the key of caches and part of journals."""
     options = options_of(call.method)
     if STAMP in options:
-        digest, published_at = options.pop(STAMP)
-        # A publisher whose clock is ahead must not supersede the later messages of others.
-        call.stamp = Stamp(digest, min(published_at, time.time()))
+        call.stamp = Stamp(*options.pop(STAMP))
         call.method = packb((name_of(call.method), group_of(call.method), options))

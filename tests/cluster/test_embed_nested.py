@@ -40,8 +40,8 @@ class Window:
         for count in (1, 2):  # The second call is made after the nested loop has gone idle.
             double.remote(count).add_done_callback(results.append)
             wakeups += loop_until(self.embedded, lambda: len(results) == count)  # noqa: B023
-            idle_until = time.monotonic() + 0.2
-            wakeups += loop_until(self.embedded, lambda: time.monotonic() > idle_until)  # noqa: B023
+            until = time.monotonic() + 0.2
+            wakeups += loop_until(self.embedded, lambda: time.monotonic() > until)  # noqa: B023
         self.events.append("closed" if wakeups < 200 else "spun")
 
     def stream(self) -> Iterator[int]:

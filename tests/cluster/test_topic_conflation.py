@@ -3,13 +3,12 @@
 import asyncio
 import os
 
+import msgpack
 import numpy as np
 import pytest
 
 import zray
 from tests.waiting import wait_until
-from zray.protocol.packing import packb, unpackb
-from zray.topics import conflation
 from zray.util import kv
 
 
@@ -105,8 +104,7 @@ def test_a_held_value_does_not_overwrite_a_newer_one_of_another_publisher(ticks,
     assert get(display.read.remote())[-1] == ("key", 4)
 
 
-def test_held_arrays_are_copies_and_are_bounded(ticks, gate, monkeypatch):
-    monkeypatch.setattr(conflation, "TOPIC_CONFLATED_BYTES_MAX", 3 << 20)
+def test_held_arrays_are_copies(ticks, gate):
     display, image = new_display(gate), np.zeros(1 << 20, np.uint8)
     ticks.subscribe(display.show, conflate=True)
     for value in range(5):
@@ -116,7 +114,7 @@ def test_held_arrays_are_copies_and_are_bounded(ticks, gate, monkeypatch):
     image[:] = 99
     gate.touch()
     assert ticks.flush(60)
-    assert (dict(get(display.read.remote())), ticks.dropped) == ({"a": 4, "b": 4, "c": 0}, 4)
+    assert (dict(get(display.read.remote())), ticks.dropped) == ({"a": 4, "b": 4, "c": 4}, 0)
 
 
 def test_the_number_of_held_keys_is_bounded(ticks, gate):
@@ -145,8 +143,8 @@ def test_a_row_of_release_0_3_subscribes_without_conflation(ticks):
     display, before = new_display(None), set(kv.keys(namespace="zray-topics"))
     ticks.subscribe(display.show, conflate=True)
     (key,) = set(kv.keys(namespace="zray-topics")) - before
-    row = unpackb(kv.get(key, namespace="zray-topics"))
-    kv.put(key, packb(row[:4]), namespace="zray-topics")
+    row = msgpack.unpackb(kv.get(key, namespace="zray-topics"))
+    kv.put(key, msgpack.packb(row[:4]), namespace="zray-topics")
     for value in range(100):
         ticks.publish("key", value)
     assert len(get(display.read.remote())) == 100

@@ -41,7 +41,7 @@ SHORT_WAYS = (
     Fault(
         "mailbox: a cancelled call runs",
         "actors/methods/mailbox.py",
-        "may_skip = call.is_cancelled or call.deadline or callers.early_cancels",
+        "may_skip = call.is_cancelled or call.deadline or call.stamp or callers.early_cancels",
         "may_skip = call.deadline",
         _MAILBOX,
     ),

@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import time
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -130,7 +131,7 @@ class _Losses:
         return True
 
 
-class _Bridge:
+class _Bridge(ABC):
     """One flag's socket and topic."""
 
     def __init__(self, spec: BridgeSpec, socket: BoundSocket | ConnectedSocket) -> None:
@@ -140,9 +141,9 @@ class _Bridge:
     def start(self, embedded: Embedded, namespace: str) -> None:
         self.embedded, self.topic = embedded, Topic(self.spec.topic, namespace)
 
+    @abstractmethod
     def process(self) -> bool:
         """Move the available messages. Return whether more may be waiting."""
-        raise NotImplementedError
 
     def tick(self, now: float) -> None:
         self.socket.tick()
@@ -153,9 +154,9 @@ class _Bridge:
         ):
             self.socket.failed_handshakes = 0
 
+    @abstractmethod
     def drain(self) -> None:
         """Stop taking messages, and pass on those that have arrived."""
-        raise NotImplementedError
 
     def close(self) -> None:
         self.socket.close()

@@ -13,6 +13,7 @@ import os
 import socket as sockets
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -53,7 +54,7 @@ class Drained(NamedTuple):
     """A peer was still sending, and may have lost messages that had not arrived."""
 
 
-class BridgeSocket:
+class BridgeSocket(ABC):
     """A ZeroMQ socket in a context of its own.
 
     Poll ``descriptors`` for reading, call receive() after every wait, even for 0 messages, and call
@@ -110,17 +111,20 @@ class BridgeSocket:
                     _end_connection(self._sources.pop())
         return Drained(messages, True)
 
+    @abstractmethod
     def _serve(self) -> None:
-        raise NotImplementedError
+        """Handle connects and disconnects."""
 
     def _is_authorized(self, _frame: zmq.Frame, /) -> bool:
         return True
 
     def tick(self) -> None:
         """Do the periodic work."""
+        self._serve()
 
+    @abstractmethod
     def _close_socket(self, linger_ms: int) -> None:
-        raise NotImplementedError
+        """Close the socket, and the others of its context."""
 
     def close(self, linger_s: float = 0.0) -> bool:
         """Close the socket. Return False if the linger period has ended before all was sent."""
