@@ -20,6 +20,7 @@ from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart
 from zray.refs import ObjectRef, restore
 from zray.serialization import stored_code
+from zray.serialization.instance_state import StateCodec
 from zray.serialization.module_sources import imported, stored_sources
 from zray.serialization.start_hook import Transient, has_start_hook
 
@@ -52,9 +53,13 @@ class SavedState(NamedTuple):
     refs: list[Ref]
 
 
+def codec_of(instance: Instance) -> StateCodec:
+    return (instance.version or ClassVersion(type(instance.value), b"")).codec
+
+
 def save_state(instance: Instance, transient: Transient) -> SavedState:
     """Encode an actor's state, or raise SerializationError."""
-    codec = (instance.version or ClassVersion(type(instance.value), b"")).codec
+    codec = codec_of(instance)
     encoded = codec.encode(instance.value, transient)
     state = b"".join(encoded.parts)
     if instance.construction is None:

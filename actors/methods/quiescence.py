@@ -32,9 +32,9 @@ from ..execution_context import ExecutionContext
 from .background_work import Work, describe, is_running, live_work, owned_by
 from .concurrency_groups import GroupLoops
 from .event_loop import EventLoop
-from .handover import SavedState, save_state
+from .handover import SavedState, codec_of, save_state
 from .instance import Instance
-from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, is_resource
+from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, held_by_loop, is_resource
 
 _POLL_S = 0.005
 _STOP_S = 1.0
@@ -74,6 +74,8 @@ class Quiescence:
             substitutes = flags | substitutes
             self._run_shutdown_hook(hook)
         self._stop_work(waits_for_threads=hook is not None)
+        if self._context.shared:
+            self._close_sockets()
         try:
             return self._save(self._substitutes(is_restarted=True) | substitutes)
         except errors.ZrayError as error:
@@ -191,6 +193,12 @@ class Quiescence:
                 " lost. Stop it in __ray_shutdown__"
             )
 
+    def _close_sockets(self) -> None:
+        """Free the ports that the new instance needs, because a shared worker lives on."""
+        for loop in self._loops()[:1]:
+            for each in held_by_loop(attributes_of(self._value).values()):
+                loop.loop.call_soon_threadsafe(each.close)
+
     def _warn(self, text: str) -> None:
         print(f"{self._instance.description} is being upgraded, and {text}", file=sys.stderr)
 
@@ -232,6 +240,7 @@ class Quiescence:
     def _save_while_running(self, *, is_restarted: bool) -> tuple[SavedState, dict[str, Any]]:
         """Save the state, and try again if background work changes a container meanwhile."""
         until = time.monotonic() + self._timeout_s
+        substitutes: dict[str, Any] = {}
         while True:
             try:
                 substitutes = self._substitutes(is_restarted=is_restarted)
@@ -241,11 +250,26 @@ class Quiescence:
             except Exception as error:  # It may come from the user's __getstate__.
                 if "during iteration" not in str(error) or time.monotonic() >= until:
                     text = str(error) if isinstance(error, errors.ZrayError) else one_line(error)
-                    raise NotUpgradableError(f"its state can't be saved: {text}") from None
+                    reason = f"its state can't be saved: {text}{self._culprit(substitutes)}"
+                    raise NotUpgradableError(reason) from None
                 time.sleep(_POLL_S)
                 continue
             self._warn_of_dropped(substitutes)
             return saved, substitutes
+
+    def _culprit(self, substitutes: dict[str, Any]) -> str:
+        """Return advice about the first attribute that cannot be pickled, or ""."""
+        codec, left_out = codec_of(self._instance), self._instance.transient.substitutes
+        for name, each in attributes_of(self._value).items():
+            try:
+                if name not in substitutes and name not in left_out:
+                    codec.dumps(each, self._value)
+            except errors.SerializationError:
+                return (
+                    f". Clear its attribute {name!r} with a call first. Create such an attribute"
+                    " in __zray_start__, or list it in __zray_transient__"
+                )
+        return ""
 
     def _warn_of_dropped(self, substitutes: dict[str, Any]) -> None:
         attributes = attributes_of(self._value)

@@ -20,7 +20,7 @@ from typing import Any
 _RUNNING = (asyncio.Task, threading.Thread, concurrent.futures.Executor)
 _FUTURES = (asyncio.Future, concurrent.futures.Future)
 _IO_PACKAGES = ("asyncio", "selectors", "socket", "ssl", "uvloop", "zmq")
-_IO_METHODS = ("close", "cancel", "register")
+_IO_METHODS = ("close", "cancel", "register", "term")
 CONTAINERS = (dict, list, set, tuple)
 
 _LOCKS: dict[type, Any] = {
@@ -65,6 +65,18 @@ def members_of(value: Any) -> Iterable[Any]:
     if type(value) not in CONTAINERS:
         return (value,)
     return [*(value.values() if type(value) is dict else value)]
+
+
+def held_by_loop(values: Iterable[Any]) -> list[Any]:
+    """Return the sockets and servers that an event loop keeps open after their last reference."""
+    return [
+        each
+        for value in values
+        if is_resource(value)
+        for each in members_of(value)
+        if isinstance(each, asyncio.AbstractServer)
+        or (type(each).__module__ == "zmq.asyncio" and hasattr(type(each), "close"))
+    ]
 
 
 def has_ended(resource: Any) -> bool:

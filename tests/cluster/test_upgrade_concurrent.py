@@ -147,7 +147,7 @@ class Feed:
         self.inbox = queue.Queue()
 
     def connect(self, context):
-        self.socket = context.socket(zmq.REQ)
+        self.context, self.socket = context, context.socket(zmq.REQ)
         self.socket.connect(self.endpoint)
 
     def note(self, body):
@@ -264,12 +264,15 @@ def test_a_receive_loop_loses_nothing_in_a_failed_and_a_good_upgrade(
         get(feed.__ray_terminate__.remote())
 
 
-def test_a_task_without_a_hook_ends_in_a_shared_worker_that_lives_on(node, tmp_path):
+def test_a_task_and_a_socket_without_a_hook_end_in_a_shared_worker_that_lives_on(node, tmp_path):
     class Ticker:
         version = 1
 
         def __init__(self, path):
             self.ticks = self.rings = 0
+            self.socket = zmq.asyncio.Context.instance().socket(zmq.PULL)
+            self.socket.bind(getattr(self, "endpoint", "tcp://127.0.0.1:*"))
+            self.endpoint, self.message = self.socket.last_endpoint, self.socket.recv()
             asyncio.create_task(self.tick(path))  # noqa: RUF006
             zray.get_runtime_context().current_actor.ring.options(after=0.001).remote()
 
@@ -317,7 +320,7 @@ def test_work_and_data_that_nothing_would_restore_fail_the_upgrade(node):
     with pytest.raises(UpgradeError, match=r"asyncio task sleep.*nothing would start it again"):
         zray.upgrade(actor, Manual, drain_timeout=0.1)
     get([actor.stop.remote(), actor.keep.remote(True)])
-    with pytest.raises(UpgradeError, match="its state can't be saved"):
+    with pytest.raises(UpgradeError, match=r"its state can't be saved.*attribute 'data'"):
         zray.upgrade(actor, Manual)
     get(actor.keep.remote(False))
     zray.upgrade(actor, Manual)

@@ -133,13 +133,16 @@ def test_idle_advancing_and_batching_actors_are_not_stalled(two_nodes, tmp_path)
     gate, keyed = tmp_path / "gate", zray.KeyedActors(Plain, name="keyed", shards=1)
     idle, batching, following = named("idle"), named("batching"), named("following", Async)
     busy = [named("busy"), named("busy threads", max_concurrency=2), keyed["busy"]]
-    control = named("control")
-    get([each.ping.remote() for each in (idle, batching, following, control, *busy)])
+    late, control = named("late", max_concurrency=2), named("control")
+    get([each.ping.remote() for each in (idle, batching, following, late, control, *busy)])
     refs = [following.pause.remote(gate), batching.pair.remote(1)]
     backlog = [each.step.remote() for each in busy for _ in range(5000)]
     refs += [control.block.remote(gate), control.ping.remote()]
     assert [*wait_until(lambda: stalled(3))] == ["control"]
     assert not backlog[-1].done()
+    refs += [late.block.remote(gate) for _ in range(3)]
+    rows = wait_until(lambda: "late" in (found := stalled()) and found)
+    assert rows["late"]["stalled_s"] < rows["control"]["stalled_s"] - 2, "idle time is no stall"
     gate.touch()
     get([*refs, batching.pair.remote(2)])
     for each in (*busy[:2], keyed):
