@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import sys
 import threading
 from collections.abc import Generator, Iterable, Iterator
-from types import FrameType
+from types import CellType
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -76,31 +77,34 @@ def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list
         mutable = {*CONTAINERS, *PRIMITIVES} - {tuple}
         marks |= held | {id(each) for each in attributes if type(each) in mutable}
         marks -= {id(each) for each in resources if isinstance(each, asyncio.AbstractEventLoop)}
-    frames = sys._current_frames()
     return [
         each
         for each in candidates
-        if id(each) in held or not marks.isdisjoint(map(id, _variables_of(each, frames)))
+        if id(each) in held or not marks.isdisjoint(map(id, _variables_of(each, type(value))))
     ]
 
 
-def _variables_of(work: Work, frames: dict[int, FrameType]) -> Iterator[Any]:
+def _variables_of(work: Work, cls: type) -> Iterator[Any]:
+    """Yield the values that work uses, mostly without f_locals, whose copy keeps them alive."""
+    found: list[Any] = []
     if isinstance(work, threading.Thread):
-        # The thread may not have entered its target yet.
         target = getattr(work, "_target", None)
-        yield from (getattr(target, "__self__", None), *getattr(work, "_args", ()))
-        for cell in getattr(target, "__closure__", None) or ():
-            with contextlib.suppress(ValueError):  # The cell is empty.
-                yield cell.cell_contents
-        frame = frames.get(work.ident or 0)
+        found += (*vars(work).values(), *getattr(work, "_args", ()))
+        found += (getattr(target, "__self__", None), *(getattr(target, "__closure__", None) or ()))
+        # The thread of an executor shows its job only in its stack.
+        methods = tuple(f"{base.__qualname__}." for base in cls.__mro__)
+        frame = sys._current_frames().get(work.ident or 0)
         while frame is not None:
-            yield from [*frame.f_locals.values()]
+            if frame.f_code.co_qualname.startswith(methods):
+                found.append(frame.f_locals.get("self"))
             frame = frame.f_back
-        return
-    coroutine: Any = work.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield from [*frame.f_locals.values()]
-        coroutine = coroutine.cr_await
+    else:
+        coroutine: Any = work.get_coro()
+        while hasattr(coroutine, "cr_await"):
+            found += gc.get_referents(coroutine)
+            coroutine = coroutine.cr_await
+    for each in found:
+        yield from gc.get_referents(each) if type(each) is CellType else (each,)
 
 
 def is_running(work: Work) -> bool:
