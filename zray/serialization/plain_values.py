@@ -64,7 +64,7 @@ class _PlainPickler(pickle.Pickler):
             return arrays.reducers[kind](value) or NotImplemented
         if kind in _KEPT_TYPES or value is NotData or value is arrays.array:
             return NotImplemented
-        is_code = isinstance(value, (type, FunctionType, BuiltinFunctionType))
+        is_code = issubclass(kind, (type, FunctionType, BuiltinFunctionType))
         if is_code and _package_of(value) in _SHARED_PACKAGES:
             return NotImplemented
         for base, reduce in _REDUCERS.items():
