@@ -163,5 +163,5 @@ def test_a_result_is_encoded_as_documented(world: World, returns: str, gets: str
 
 def test_every_table_except_the_frame_layout_and_the_flags_is_tested():
     tables = re.findall(r"^\| (.*?) \|.*\n\| ---", PAGE, re.MULTILINE)
-    assert sorted(tables) == ["a method returns", "flag", *["you send"] * 4, "| frames"]
+    assert sorted(tables) == ["a method returns", "flag", "option", *["you send"] * 4, "| frames"]
     assert len(rows("you send")) > 20
