@@ -25,7 +25,7 @@ Between hosts:
     curve_router.py        An authenticated TCP port, the base of all the ports below.
     topic_sockets.py       The PUB, SUB, PUSH and PULL sockets of a gateway's bridges.
     topic_senders.py       Sends through them, with bounded memory and counted losses.
-    ipc_relay.py           Keeps a PULL socket from losing the end of a unix connection.
+    pull_relay.py          Keeps a PULL socket from losing the end of a connection.
     gateway_router.py      The port of a gateway, for clients in any language.
     key_files.py           Private, atomic access to the key file.
     link_routes.py         Packets on any connection, directly or through another node.

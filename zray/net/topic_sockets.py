@@ -27,7 +27,7 @@ from .addresses import endpoint
 from .curve import ClusterKeys, KeyPair, Role, secure_client
 from .curve_router import CurveRouter, Socket, enable_keepalive
 from .gateway_router import FRAME_BYTES_MAX, is_local_only, parse_address, server_role
-from .ipc_relay import IpcRelay
+from .pull_relay import Address, PullRelay
 from .tcp_connections import Connection, close_monitored, open_monitor, read_event
 
 PUB, SUB, PUSH, PULL = int(zmq.XPUB), int(zmq.SUB), int(zmq.PUSH), int(zmq.PULL)
@@ -37,7 +37,7 @@ _PREFIX_BYTES_MAX = 1024
 """The limit on a subscriber's frames, which are the prefixes that it subscribes to."""
 _QUIET_S = 0.2
 """A socket without a message for this time has none in transit."""
-_DRAIN_S = 1.0
+_DRAIN_S = _CUT_OFF_S = 1.0
 _DRAIN_MESSAGES_MAX, _DRAIN_BYTES_MAX = 20_000, 256 * 1024 * 1024
 _HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -76,6 +76,7 @@ class BridgeSocket(ABC):
         self._sources: set[int] = set()
         """The descriptors of the connections from which messages have come during a drain."""
         self._is_draining = False
+        self._relay: PullRelay | None = None
 
     def _private_path(self) -> str:
         folder = self._resources.enter_context(tempfile.TemporaryDirectory(prefix="zray-bridge-"))
@@ -96,20 +97,36 @@ class BridgeSocket(ABC):
         return received
 
     def drain(self) -> Drained:
-        """Receive until the peers pause. If they do not, tell them that the connection ends."""
+        """Receive until the peers pause. If they do not, end their connections.
+
+        Only a relay delivers all that such a peer has sent. A SUB socket just stops reading.
+        """
         messages, nbytes, was_cut_off = list[list[bytes]](), 0, False
-        self._is_draining, cut_at = True, time.monotonic() + _DRAIN_S
-        while (now := time.monotonic()) < cut_at + _DRAIN_S and nbytes < 2 * _DRAIN_BYTES_MAX:
-            if not self.socket.poll(int(_QUIET_S * 1000)):
-                return Drained(messages, was_cut_off)
-            for frames in self.receive(1):
+        self._is_draining, deadline = True, time.monotonic() + _DRAIN_S
+        while self.socket.poll(int(_QUIET_S * 1000)):
+            for frames in self.receive(RECEIVE_QUEUE_MESSAGES_MAX // 8):
                 messages.append(frames)
                 nbytes += sum(map(len, frames))
-            if now >= cut_at or len(messages) > _DRAIN_MESSAGES_MAX or nbytes > _DRAIN_BYTES_MAX:
-                was_cut_off, cut_at = True, min(now, cut_at)
-                while self._sources:
-                    _end_connection(self._sources.pop())
-        return Drained(messages, True)
+            is_late = time.monotonic() >= deadline
+            if not was_cut_off and (
+                is_late or len(messages) > _DRAIN_MESSAGES_MAX or nbytes > _DRAIN_BYTES_MAX
+            ):
+                was_cut_off = True
+                if int(self.socket.get(zmq.TYPE)) != PULL:
+                    break
+                deadline = time.monotonic() + _CUT_OFF_S
+                if self._relay is not None:
+                    self._relay.close()
+            elif was_cut_off and self._relay is None and (is_late or nbytes > 2 * _DRAIN_BYTES_MAX):
+                break
+            while was_cut_off and self._relay is None and self._sources:
+                _end_connection(self._sources.pop())
+        return Drained(messages, was_cut_off)
+
+    def _open_relay(self, address: Address, target: Address, *, peers_connect: bool) -> PullRelay:
+        self._relay = PullRelay(address, target, peers_connect=peers_connect)
+        self._resources.callback(self._relay.close)
+        return self._relay
 
     @abstractmethod
     def _serve(self) -> None:
@@ -159,7 +176,8 @@ class BoundSocket(BridgeSocket):
         is_path = host.startswith("/")
         super().__init__()
         try:
-            own_host = self._private_path() if is_path and kind == PULL else host
+            # A port that other machines reach needs the limits of its own TCP connections.
+            own_host = self._private_path() if kind == PULL and is_local_only(address) else host
             self._port = CurveRouter(
                 self._context,
                 keys,
@@ -177,7 +195,7 @@ class BoundSocket(BridgeSocket):
                 is_insecure=is_insecure,
             )
             if own_host != host:
-                self._resources.callback(IpcRelay(host, own_host).close)
+                port = self._open_relay((host, port), (own_host, 0), peers_connect=True).port
         except BaseException:
             self._resources.close()
             raise
@@ -188,7 +206,10 @@ class BoundSocket(BridgeSocket):
         elif kind == SUB:
             self.socket.setsockopt(zmq.SNDHWM, RECEIVE_QUEUE_MESSAGES_MAX)
             self.socket.subscribe(b"")
-        self.address = f"ipc://{host}" if is_path else self._port.address(None)
+        if is_path:
+            self.address = f"ipc://{host}"
+        else:
+            self.address = self._port.address(None) if self._relay is None else endpoint(host, port)
         if self._port.server_key:
             self.key_note = f" with the server key {self._port.server_key.decode()}"
         self.descriptors = self._port.descriptors
@@ -269,10 +290,11 @@ class ConnectedSocket(BridgeSocket):
                 socket.subscribe(b"")
             elif kind == PUSH:
                 socket.setsockopt(zmq.SNDHWM, UNREAD_MESSAGES_MAX[PUSH])
-            elif host.startswith("/"):
-                self._resources.callback(IpcRelay(path := self._private_path(), host).close)
+            else:
+                path = self._private_path()
+                self._open_relay((path, 0), (host, port), peers_connect=False)
                 target = f"ipc://{path}"
-            events = zmq.EVENT_DISCONNECTED | (_HANDSHAKE_FAILED if target == self.address else 0)
+            events = zmq.EVENT_DISCONNECTED | _HANDSHAKE_FAILED
             self._monitor = open_monitor(self._context, socket, events)
             socket.connect(target)
         except BaseException as error:
@@ -296,7 +318,7 @@ class ConnectedSocket(BridgeSocket):
         while (event := read_event(self._monitor)) is not None:
             if event[0] == zmq.EVENT_DISCONNECTED:
                 self.disconnects += 1
-            else:
+            elif self._relay is None or self._relay.has_reached_target:
                 self.failed_handshakes += 1
 
     def _close_socket(self, linger_ms: int) -> None:

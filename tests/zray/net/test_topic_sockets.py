@@ -81,3 +81,26 @@ def test_a_paused_pull_socket_gets_all_messages_of_a_local_peer_that_has_exited(
     messages, was_cut_off = pull.drain()
     pull.close()
     assert (len(messages), was_cut_off) == (400, False)
+
+
+@pytest.mark.parametrize("is_tcp", [False, True])
+def test_a_peer_that_does_not_pause_keeps_its_queue_for_the_next_pull_socket(
+    path: str, monkeypatch: pytest.MonkeyPatch, is_tcp: bool
+) -> None:
+    monkeypatch.setattr(topic_sockets, "_DRAIN_MESSAGES_MAX", 100)
+    pull = BoundSocket(PULL, "tcp://127.0.0.1:0" if is_tcp else path, None, lambda _member: True)
+    with zmq.Context() as context, context.socket(zmq.PUSH) as push:
+        push.linger = push.sndhwm = 0
+        push.connect(pull.address)
+        for _ in range(10_000):
+            push.send(bytes(4000))
+        assert pull.socket.poll(30_000)
+        messages, was_cut_off = pull.drain()
+        pull.close()
+        successor = BoundSocket(PULL, pull.address, None, lambda _member: True)
+        try:
+            # The peer loses the batch of 8 KiB that it was writing.
+            wait_until(lambda: messages.extend(successor.receive(9999)) or len(messages) >= 9996)
+        finally:
+            successor.close()
+    assert was_cut_off
