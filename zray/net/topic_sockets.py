@@ -37,7 +37,9 @@ _PREFIX_BYTES_MAX = 1024
 """The limit on a subscriber's frames, which are the prefixes that it subscribes to."""
 _QUIET_S = 0.2
 """A socket without a message for this time has none in transit."""
-_DRAIN_S = _CUT_OFF_S = 1.0
+_DRAIN_S = 1.0
+_RELAY_DRAIN_S = 10.0
+"""The time for reading what is in transit. Without a relay, a peer reconnects and never ends."""
 _DRAIN_MESSAGES_MAX, _DRAIN_BYTES_MAX = 20_000, 256 * 1024 * 1024
 _HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -114,10 +116,10 @@ class BridgeSocket(ABC):
                 was_cut_off = True
                 if int(self.socket.get(zmq.TYPE)) != PULL:
                     break
-                deadline = time.monotonic() + _CUT_OFF_S
+                deadline = time.monotonic() + (_DRAIN_S if self._relay is None else _RELAY_DRAIN_S)
                 if self._relay is not None:
                     self._relay.close()
-            elif was_cut_off and self._relay is None and (is_late or nbytes > 2 * _DRAIN_BYTES_MAX):
+            elif was_cut_off and (is_late or nbytes > 2 * _DRAIN_BYTES_MAX):
                 break
             while was_cut_off and self._relay is None and self._sources:
                 _end_connection(self._sources.pop())
