@@ -126,12 +126,16 @@ class UpgradeSpec(NamedTuple):
         limit = old["concurrency"]
         if not old.get("has_max_concurrency") and limit == default_concurrency(old["async"]):
             limit = default_concurrency(not old["async"])
-        return {**old, "async": not old["async"], "concurrency": limit}
+        new = old.copy()
+        new["async"] = not old["async"]
+        new["concurrency"] = limit
+        return new
 
     def applied_to(self, old: "ActorSpec") -> "ActorSpec":
         """Return the spec of an actor that runs this class."""
-        new = self.with_concurrency(old)
-        new = {**new, "class": self.class_name, "methods": self.methods}
+        new = self.with_concurrency(old).copy()
+        new["class"] = self.class_name
+        new["methods"] = self.methods
         if self.script_modules is not None:
             new["script_modules"] = self.script_modules
         return new
