@@ -267,10 +267,12 @@ class Publisher(Library):
         method, recorder = subscription.method, self._runtime.hooks.recorder
         if recorder is not None and method._is_recorded():
             result = recorder.call(subscription.route, method._name, partial(_submit, method, args))
+            number = result.key
         else:
-            result = _first_result(method, _submit(method, args))
+            number = _submit(method, args)
+            result = _first_result(method, number)
         with self._lock:
-            subscription.backlog.append(Delivery(result.key, nbytes, result))
+            subscription.backlog.append(Delivery(number, nbytes, result))
             subscription.backlog_bytes += nbytes
             self._unsettled[subscription] = topic
         if not self._has_alarm:
