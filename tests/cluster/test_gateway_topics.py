@@ -265,3 +265,27 @@ def test_a_pull_bridge_waits_for_a_slow_subscriber_and_hands_everything_over_at_
         assert stop(child) == 0
         expected = [str(number) for number in (*range(early), *range(late))]
         wait_until(lambda: [key for key, _ in zray.get(model.messages.remote())] == expected, 30)
+
+
+def test_bridges_repeat_and_lose_nothing_after_a_restart_of_the_node(
+    place: Place, open_socket: Open
+) -> None:
+    place.start()
+    into, out, shown = (f"ipc://{place.folder}/{name}" for name in ("in", "out", "shown"))
+    flags = "--pull", f"t=@{into}?raw", "--push", f"t=@{out}?raw", "--publish", f"u={shown}?raw"
+    child, _ = start_gateway(place, 3, *flags)
+    source, sink = open_socket(zmq.PUSH, into), open_socket(zmq.PULL, out)
+    viewer = open_socket(zmq.SUB, shown, SUBSCRIBE=b"")
+    place.node_process(str(place.node)).kill()
+    wait_until(lambda: {each.pid for each in place.processes()} <= {child.pid}, 30)
+    sent = [b"%d" % number for number in range(500)]
+    for message in sent:
+        source.send(message)
+    place.start()
+    assert [sink.recv() for _ in sent] == sent
+    with zray.init(str(place.node), namespace="default"):
+        for message in sent:
+            zray.topic("u").publish(message, [])
+        assert [viewer.recv() for _ in sent] == sent
+    assert stop(child) == 0
+    assert not (sink.poll(0) or viewer.poll(0))
