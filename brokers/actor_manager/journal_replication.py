@@ -315,8 +315,7 @@ class JournalReplication:
 
     def on_journal_delete(self, _peer: NodeId, message: peer_messages.JournalDelete) -> None:
         self.on_actor_died(message.actor)
-        self._node.restart_pins.remote_durable.discard(message.actor)
-        self._node.restart_pins.release(message.actor)
+        self._node.restart_pins.remote_actor_ended(message.actor)
 
     def on_actor_died(self, actor: ActorId) -> None:
         """Delete the journal of a dead actor."""

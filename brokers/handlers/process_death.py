@@ -236,6 +236,8 @@ def announce_death(
         process_id, f"its creator died before its arguments came: {text}"
     )
     node.scheduler.client_died(process_id, is_done=process is not None and process.is_done)
+    for each in node.restart_pins.remote_ended.keys() & set(started_calls or ()):
+        node.revival.remove_journal(each)  # A last checkpoint may have written it again.
     restarting = [each for each in hosted if each in actors and _keeps_references(actors[each])]
     restarting = restarting or _journaled_remote_actors(node, started_calls)
     if restarting:
@@ -276,6 +278,7 @@ def _journaled_remote_actors(node: Node, started_calls: StartedCalls | None) -> 
         actor
         for actor in started_calls or ()
         if node_of(actor) != node.node_id
+        and actor not in node.restart_pins.remote_ended
         and (
             actor in node.restart_pins.remote_durable
             or os.path.exists(journal_path(node.journal_directory, actor))

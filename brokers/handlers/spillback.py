@@ -391,9 +391,9 @@ class SpillbackHandlers:
         if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
             header, *rest = map(bytes, payloads)
             if header.startswith(_START_ACTOR_PREFIX):
-                starts = _decode_forwarded(_START_ACTOR, header).actors
-                durable = (each.actor for each in starts if each.details.get("durable"))
-                self._node.restart_pins.remote_durable.update(durable)
+                for each in _decode_forwarded(_START_ACTOR, header).actors:
+                    is_durable = bool(each.details.get("durable"))
+                    self._node.restart_pins.remote_actor_starts(each.actor, is_durable=is_durable)
             if self._cluster.lease_enforcement.buffer_message(message.worker, header, rest):
                 self._loop.is_dirty = True
             else:

@@ -19,6 +19,8 @@ from zray.protocol.specs import ActorSpec
 from .directory import ObjectDirectory
 from .types import RESTART_HOLDER
 
+_ENDED_MAX = 10_000
+
 
 class RestartPins:
     """The references that one node keeps for actors that may restart."""
@@ -33,6 +35,20 @@ class RestartPins:
         self._arguments: dict[ActorId, list[ObjectId]] = {}
         self.remote_durable: set[ActorId] = set()
         """The durable actors of other nodes that run here. Their journals may be anywhere."""
+        self.remote_ended: dict[ActorId, None] = {}
+        """The actors of other nodes that have ended last. Their workers may not have died yet."""
+
+    def remote_actor_starts(self, actor: ActorId, *, is_durable: bool) -> None:
+        self.remote_ended.pop(actor, None)
+        if is_durable:
+            self.remote_durable.add(actor)
+
+    def remote_actor_ended(self, actor: ActorId) -> None:
+        self.remote_durable.discard(actor)
+        self.remote_ended[actor] = None
+        if len(self.remote_ended) > _ENDED_MAX:
+            del self.remote_ended[next(iter(self.remote_ended))]
+        self.release(actor)
 
     def pin_arguments(self, actor: ActorId, spec: ActorSpec) -> None:
         """Reference the objects that an actor's constructor needs, until unpin_arguments()."""
