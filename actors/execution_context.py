@@ -7,19 +7,23 @@ are flushed, and what happens after an actor exits.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import Any, Protocol
 
 from zray.client.core_worker import CoreWorker
-from zray.protocol.deadlines import local_time
+from zray.protocol import messages
+from zray.protocol.deadlines import local_time, slack_of
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
 from zray.session.routes import ActorRoute
 from zray.store.started_calls import StartedCallsWriter
 
 from . import current_task, load_failures
+from .actor_call import Delivery
 from .generators import GeneratorRunner
 from .methods.early_ready import EarlyReady
 from .result_batcher import ResultBatcher
@@ -95,6 +99,17 @@ class ExecutionContext(ABC):
         """The current actor, if it has a journal."""
         self.load_error: BaseException | None = None
         """The last error that another node may not have. User code can raise the same types."""
+        self.watch_tasks: Callable[[asyncio.AbstractEventLoop], None] = lambda _loop: None
+        """Called with each event loop that is created for actors."""
+        runtime.connection.control_handlers[messages.KeptCalls] = self._on_kept_calls
+
+    def _on_kept_calls(self, message: messages.KeptCalls) -> None:
+        self.outbound.kept_callers.on_calls(message, self.enqueue_calls)
+
+    def enqueue_calls(self, deliveries: list[Delivery]) -> None:
+        """Queue calls that have not come through the transport (any thread)."""
+        self.queue.items.extend(deliveries)
+        self.wake_main()
 
     @property
     def is_congested(self) -> bool:
@@ -107,12 +122,16 @@ class ExecutionContext(ABC):
         outbox, transport = self.runtime.session.outbox, self.runtime.connection.transport
         return not (self.outbound.unsent or outbox.messages or transport.backlog_bytes)
 
-    def local_deadline(self, deadline: Sequence[Any], arrived_at: float | None) -> float:
+    def local_deadline(self, deadline: Sequence[Any], arrived_at: float | None) -> float | None:
         """Return a received deadline on this node's clock, and let nested work inherit it."""
         hooks = self.runtime.hooks
         if hooks.deadline is None:
             hooks.deadline = lambda: current_task.deadline(self.main_thread)
-        return local_time(deadline, self.runtime.connection.node, arrived_at or time.monotonic())
+        now = time.monotonic()
+        at = local_time(deadline, self.runtime.connection.node, arrived_at or now)
+        if now >= at:  # The submitter has not cancelled the call, so it is a one-way call.
+            at += slack_of(deadline)
+        return None if at == inf else at
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Have the thread that dequeues work call a function, between two calls (any thread)."""
@@ -138,7 +157,7 @@ class ExecutionContext(ABC):
 
     @abstractmethod
     def report_failure(self, label: str, error: BaseException) -> None:
-        """Report an exception from user code whose result has no receiver."""
+        """Log an exception from user code that has no receiver, and list it among the errors."""
 
     @abstractmethod
     def expose_resources(self, resources: Mapping[str, int], gpus: list[str]) -> None:

@@ -1,16 +1,20 @@
 """Runs sync and async generators, and sends each item as it is yielded.
 
-A generator pauses while its consumer is too far behind (backpressure) and stops if the consumer has
-gone. It is always closed.
+A generator pauses while its consumer is too far behind (backpressure). It stops at its next yield
+if the consumer has gone or has cancelled it, and if it is stalled while other calls wait behind it.
+It is always closed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 
@@ -18,8 +22,14 @@ from .tasks.cancellation import END, advance
 
 if TYPE_CHECKING:
     from .actor_call import ActorCall
+    from .methods.instance import Method
     from .result_batcher import ResultBatcher
     from .values import ValueIO
+
+
+_READ_INTERVAL_S = 0.0005
+"""A generator that never waits looks for its consumer's messages at most this often."""
+_STALL_CHECK_S = 1.0
 
 
 class GeneratorRunner:
@@ -28,25 +38,47 @@ class GeneratorRunner:
     def __init__(self, values: ValueIO, outbound: ResultBatcher) -> None:
         self.values = values
         self.outbound = outbound
+        self.blocked_since: Callable[[ActorCall], float | None] = lambda _call: None
+        """Returns the arrival time of the oldest call that waits for this running one."""
 
-    def run_call(self, generator: Any, call: ActorCall, backlog: int) -> int | None:
+    def run_call(self, generator: Any, call: ActorCall, method: Method) -> int | None:
         """Run a method's generator. A non-blocking subclass returns None, and replies later."""
-        return self.run(generator, call.client, call.number, backlog, call.method)
+
+        def wait(ready: Callable[[], bool]) -> None:
+            receiver, stall = self.outbound.runtime.receiver, _Stall(self, call, method)
+            while not receiver.wait_until(lambda: call.is_cancelled or ready(), stall.step_s):
+                stall.check()
+
+        return self.run(generator, call.client, call.number, method.backlog, call, wait)
 
     def run(
-        self, generator: Any, client: bytes, number: int, backlog: int, method: str | bytes = ""
+        self,
+        generator: Any,
+        client: bytes,
+        number: int,
+        backlog: int,
+        call: ActorCall | None = None,
+        wait: Callable[[Callable[[], bool]], object] | None = None,
     ) -> int:
         """Send the items of an iterable, blocking for backpressure, and return their count."""
-        outbound = self.outbound
+        outbound, receiver = self.outbound, self.outbound.runtime.receiver
+        method = "" if call is None else call.method
         iterator = iterator_of(generator)
         outbound.begin_stream(client, number)
-        index = 0
+        index, read_at = 0, 0.0
         try:
             while (value := advance(iterator)) is not END:
                 item = return_number(number, index + 1)
                 result = self.values.make_outcome(value, client, item, method)
+                outbound.send_item(client, number, index, result)
                 index += 1
-                if not outbound.yield_item(client, number, index - 1, result, backlog):
+                if (now := time.monotonic()) >= read_at:
+                    read_at = now + _READ_INTERVAL_S
+                    receiver.read_in_background()
+                if not outbound.has_credit(client, number, index, backlog):
+                    has_credit = partial(outbound.has_credit, client, number, index, backlog)
+                    (wait or receiver.wait_until)(has_credit)
+                if outbound.is_abandoned(client, number) or (call and call.is_cancelled):
                     break
         finally:
             outbound.end_stream(client, number)
@@ -69,21 +101,19 @@ class GeneratorRunner:
                 close()
         return index
 
-    async def run_async(
-        self, generator: Any, client: bytes, number: int, backlog: int, method: str | bytes = ""
-    ) -> int:
+    async def run_async(self, generator: Any, call: ActorCall, method: Method) -> int:
         """Send the items of a sync or async iterable without blocking the event loop."""
-        outbound = self.outbound
+        outbound, client, number, backlog = self.outbound, call.client, call.number, method.backlog
         outbound.begin_stream(client, number)
         index = 0
         try:
             async for value in iterate_async(generator):
                 item = return_number(number, index + 1)
-                result = self.values.make_outcome(value, client, item, method)
+                result = self.values.make_outcome(value, client, item, call.method)
                 index += 1
                 outbound.send_item(client, number, index - 1, result)
                 if not outbound.has_credit(client, number, index, backlog):
-                    await self._wait_for_credit(client, number, index, backlog)
+                    await self._wait_for_credit(call, method, index)
                 if outbound.is_abandoned(client, number):
                     break
         finally:
@@ -94,8 +124,10 @@ class GeneratorRunner:
                 generator.close()
         return index
 
-    async def _wait_for_credit(self, client: bytes, number: int, index: int, backlog: int) -> None:
+    async def _wait_for_credit(self, call: ActorCall, method: Method, index: int) -> None:
         outbound, loop = self.outbound, asyncio.get_running_loop()
+        client, number, backlog = call.client, call.number, method.backlog
+        stall = _Stall(self, call, method)
         consumed = asyncio.Event()
 
         def wake() -> None:
@@ -107,7 +139,37 @@ class GeneratorRunner:
         while not outbound.has_credit(client, number, index, backlog):
             consumed.clear()
             if not outbound.has_credit(client, number, index, backlog):
-                await consumed.wait()
+                timer = loop.call_later(stall.step_s, consumed.set)
+                try:
+                    await consumed.wait()
+                finally:
+                    timer.cancel()
+                if not outbound.has_credit(client, number, index, backlog):
+                    stall.check()
+
+
+class _Stall:
+    """One wait of a method's generator for its consumer."""
+
+    def __init__(self, runner: GeneratorRunner, call: ActorCall, method: Method) -> None:
+        self._runner = runner
+        self._call = call
+        self._method = method
+        self._since = time.monotonic()
+        self.step_s = min(_STALL_CHECK_S, method.stall_timeout_s / 2)
+
+    def check(self) -> None:
+        """Raise StreamStalledError if this wait has held up another call for too long."""
+        timeout_s, now = self._method.stall_timeout_s, time.monotonic()
+        if now - self._since < timeout_s:
+            return
+        since = self._runner.blocked_since(self._call)
+        if since is not None and now - since >= timeout_s:
+            raise errors.StreamStalledError(
+                f"{self._method.label} was ended, because its reader has taken no item for"
+                f" {timeout_s:g} s while other calls waited for the actor: read on, close the"
+                " stream, or raise stall_timeout in @zray.method"
+            )
 
 
 def iterator_of(generator: Any) -> Iterator[Any]:

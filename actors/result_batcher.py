@@ -15,7 +15,7 @@ from zray.client.core_worker import CoreWorker
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode_unbounded
-from zray.protocol.ids import node_of, number_of, object_id, owner_of
+from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import (
     CALLS_MAX,
     INLINE_BYTES_MAX,
@@ -27,6 +27,7 @@ from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Report
 from zray.session.outbox import RPC_STREAM, QueuedMessage
 
+from .kept_calls import ANSWERED, KeptCallers
 from .methods.reply_cache import ReplyCache
 from .work_queue import TaskRange
 
@@ -37,8 +38,9 @@ _Results = tuple[TaskRange, int, int, list[bytes] | bytes, bool, int]
 _Started = tuple[()]
 """A marker for an ACTOR_STARTED that is in the outbox."""
 _DELAY_S, _DELAY_MAX_S = RESULT_DELAY_US / 1e6, RESULT_DELAY_MAX_US / 1e6
-_PROBE_S_MIN, _PROBE_S_MAX = 0.05, 1.0
-"""The bounds of the backoff with which stalled generators probe their consumers."""
+_PROBE_S_MIN, _PROBE_S_RUNNING, _PROBE_S_MAX = 0.05, 0.25, 1.0
+"""The backoff with which generators probe their consumers: the first delay of one that waits, that
+of one that runs, and the longest."""
 _first_of = itemgetter(0)
 _SEPARATE_BYTES_MIN = 4 * 1024
 _SEPARATE_MAX = 512
@@ -69,8 +71,10 @@ class ResultBatcher:
         self._node = runtime.connection.node
         self.reply_cache = ReplyCache(self._node)
         self._remote_calls = self.reply_cache.running
-        self._send_first = (*runtime.sender.unsent, runtime.rpc.queue.prefetches)
-        """The queues that must be sent before any reply."""
+        self.kept_callers = KeptCallers(runtime)
+        self._keepers = self.kept_callers.keepers
+        self._send_first = (*runtime.sender.unsent, runtime.rpc.queue.prefetches, self._keepers)
+        """If any of these is not empty, a reply is not the only thing to send."""
         self._credit: dict[tuple[bytes, int], int] = {}
         """The number of consumed items of each generator, or -1 if its consumer has gone."""
         self._limits: dict[tuple[bytes, int], int] = {}
@@ -158,7 +162,7 @@ class ResultBatcher:
         unsent, outbox = self.unsent, self.runtime.session.outbox
         if not unsent:
             return
-        if len(unsent) == 1 and len(unsent[0]) == 4:
+        if len(unsent) == 1 and len(unsent[0]) == 4 and not self._keepers:
             client, number, result, special = unsent[0]
             self.delay_s = _DELAY_S
             if self._remote_calls:
@@ -167,9 +171,15 @@ class ResultBatcher:
             run_all(map(called, (outbox.messages.append, unsent.__delitem__), (row, 0)))
             return
         results = unsent[:]
-        rows = list(self._messages(results))
+        rows = list(self._kept_messages(results) if self._keepers else self._messages(results))
         dequeue = partial(unsent.__delitem__, slice(0, len(results)))
         atomically(partial(outbox.messages.extend, rows), dequeue)
+
+    def _kept_messages(self, gathered: list[Any]) -> Iterator[QueuedMessage]:
+        """Do as _messages() does, and report the answers to exited callers to their keepers."""
+        replies = [row for row in gathered if len(row) == 4 and row[0] in self._keepers]
+        yield from self._messages([row for row in gathered if len(row) != 4 or row[2] != ANSWERED])
+        yield from self.kept_callers.reports([row[:3] for row in replies])
 
     def _messages(self, gathered: list[_Reply | _Results | _Started]) -> Iterator[QueuedMessage]:
         """Yield one message for each range and each caller, and a progress report for the node."""
@@ -258,6 +268,8 @@ class ResultBatcher:
     def begin_stream(self, client: bytes, number: int) -> None:
         """Start the flow control of a generator, or reset it for a retry."""
         self._credit[(client, number)] = min(0, self._credit.get((client, number), 0))
+        if self._probe_consumers not in self.runtime.timers.alarms:
+            self._probe_in(_PROBE_S_RUNNING)
 
     def abandon_stream(self, client: bytes, number: int) -> None:
         """Record that the consumer of a generator has gone, even before that begins."""
@@ -270,17 +282,6 @@ class ResultBatcher:
         with self.runtime.lock:
             self.runtime.session.outbox.message(client, item, payloads=payloads)
         self.runtime.sender.flush()
-
-    def yield_item(
-        self, client: bytes, number: int, index: int, outcome: bytes, backlog: int
-    ) -> bool:
-        """Send an item and wait for credit; return False if the consumer has gone."""
-        self.send_item(client, number, index, outcome)
-        if not self.has_credit(client, number, index + 1, backlog):
-            self.runtime.receiver.wait_until(
-                lambda: self.has_credit(client, number, index + 1, backlog)
-            )
-        return not self.is_abandoned(client, number)
 
     def has_credit(self, client: bytes, number: int, sent: int, backlog: int) -> bool:
         """Return whether a generator that has sent `sent` items may continue, or must stop."""
@@ -299,12 +300,12 @@ class ResultBatcher:
             self.runtime.timers.set_alarm(self._probe_consumers, time.monotonic() + delay_s)
 
     def _probe_consumers(self) -> None:
-        """Ask the node about the consumers of stalled generators: a dead one sends no CONSUMED."""
+        """Ask the node about the consumers of all generators: a dead one sends no CONSUMED."""
         with self.runtime.lock:
-            for each in self.stalled():
-                probe = messages.ProbeConsumer(owner_of(each), number_of(each))
-                self.runtime.session.outbox.call(probe)
-            if self._limits:
+            for (client, number), credit in self._credit.copy().items():
+                if credit >= 0:
+                    self.runtime.session.outbox.call(messages.ProbeConsumer(client, number))
+            if self._credit:
                 self._probe_in(min(2 * self._probe_s, _PROBE_S_MAX))
         self.runtime.sender.flush()
 

@@ -25,6 +25,7 @@ from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.options.table import JOURNALED
 from zray.protocol import messages
+from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import node_of
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
@@ -115,6 +116,7 @@ class WorkerLoop(Worker):
                 messages.Interrupt: self._on_interrupt,
                 messages.Superseded: self._on_superseded,
                 messages.Exit: self._on_exit,
+                messages.OwnerEnded: self._on_owner_ended,
                 messages.EndActor: self._on_end_actor,
                 messages.ReleaseActor: lambda message: self.actors.release(message.actor),
                 messages.EventsRequest: lambda message: context.events.send(message.request),
@@ -605,15 +607,23 @@ class WorkerLoop(Worker):
             self.queue.items.append(end)
         self.context.wake_main()
 
+    def _on_owner_ended(self, message: messages.OwnerEnded) -> None:
+        self.context.die_after_handover(self.actors.ending([message.owner]))
+
     def _on_exit(self, message: messages.Exit) -> None:
         # A task's result is sent before current_task.main is cleared, so a graceful EXIT may arrive
         # while the last task still appears to be running.
         self._is_graceful_exit = message.reason in _GRACEFUL_REASONS
-        if self.runtime.connection.node_died is not None or not (
-            self._is_graceful_exit or current_task.main is None
-        ):
-            # The node is dead or user code is running, so exit immediately.
-            self.context.exit_now(0 if self.runtime.connection.node_died is None else 1)
+        is_busy = not (self._is_graceful_exit or current_task.main is None)
+        if self.runtime.connection.node_died is not None:
+            self.context.exit_now(1)
+        elif is_busy and message.reason == JOB_ENDED:
+            self.context.die_after_handover(self.actors.ending([self.runtime.connection.job.hex()]))
+            return
+        elif is_busy:
+            self.context.exit_now(0)
+        if not self._is_graceful_exit:
+            self.context.exiting = message.reason  # It decides which calls are handed over.
         self.context.request_exit(message.reason or "the node asked")
 
 

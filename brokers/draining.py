@@ -168,6 +168,7 @@ class Draining:
     def _in_transit(self) -> Iterator[tuple[str, int]]:
         leases = self._scheduler.remote_grants.leases.values()
         yield "workers leased to other nodes", sum(not lease.for_actor for lease in leases)
+        yield "unanswered calls of exited programs", self._cluster.node.handovers.kept.count
         yield "objects on their way to their owner node", self._objects.stored_for_others
         yield "objects on their way to its successor", self._objects.at_risk
         # A node with a higher id waits for this one, once it has heard of this drain.

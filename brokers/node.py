@@ -53,6 +53,7 @@ from zray.net.poller import READABLE
 from zray.protocol import messages
 from zray.protocol.buffers import Buffer
 from zray.protocol.codec import Decoder, encode
+from zray.protocol.end_reasons import NODE_STOPS
 from zray.protocol.ids import PROCESS_ID_BYTES
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.limits import (
@@ -74,6 +75,7 @@ from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers import preloading
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
+from .handlers.handover import Handovers
 from .handlers.process_death import process_died
 from .handlers.process_messages import MESSAGE_HANDLERS
 from .handlers.process_rpc import (
@@ -227,6 +229,7 @@ class Node:
         )
         self.actor_terminations = ActorTerminations(self.actor_manager)
         self.fate_sharing = FateSharing(self)
+        self.handovers = Handovers(self)
         self.placement_groups = PlacementGroupManager(self)
 
         # Local processes.
@@ -289,6 +292,7 @@ class Node:
         self.scheduler.spillback.in_cluster = True
         self.placement_groups.join(cluster)
         self.revival.join(cluster)
+        self.handovers.join(cluster)
         self.queries.join(cluster)
         self.log_forwarder.join(cluster)
         object_recovery.join(cluster)
@@ -665,8 +669,9 @@ class Node:
         if self.cluster is not None:
             self.cluster.links.flush()
         for process_id in list(self.processes.by_id):
-            self.sender.notify(process_id, messages.Exit(f"the node stops: {self.loop.stopping}"))
+            self.sender.notify(process_id, messages.Exit(f"{NODE_STOPS}: {self.loop.stopping}"))
         self._await_workers()
+        self.handovers.close()
         all_ended = self.workers.close()
         self.handshakes.close()
         if self.log_forwarder.unsent:

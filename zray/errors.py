@@ -18,6 +18,7 @@ ZrayError
 │   ├── ReentrantWaitError      a finalizer or signal handler blocked inside zray
 │   ├── LoopWaitError           a blocking call would stop the event loop
 │   ├── DeadlockError           an actor waits for a call to itself
+│   ├── StreamStalledError      a stream's reader has held up the actor's other calls
 │   ├── NameTakenError          also a ValueError: a live actor has that name
 │   └── ActorNotFoundError      also a ValueError: no live actor has that name
 ├── ClusterError                a process or node failed; see `retryable`
@@ -349,6 +350,14 @@ class DeadlockError(UserError):
     """
 
 
+class StreamStalledError(UserError):
+    """An actor has ended a stream whose reader took no item while other calls were waiting.
+
+    Who acts: the program's author. What to do: read the stream without long pauses, close one that
+    is no longer needed, or raise stall_timeout in @zray.method.
+    """
+
+
 @ray_arguments("error_message")
 class NameTakenError(UserError, ValueError):
     """A live actor or placement group in the namespace already has this name.
@@ -444,6 +453,8 @@ class ActorDiedError(ActorError):
     _last_accepted: dict[bytes, int] | None = None
     """If a program has stopped serving the actor in an orderly way: the number of each caller's
     last call that the actor had accepted. Later calls have not run."""
+    _interrupted: list[str] | None = None
+    """If the actor has ended itself: the ids of the calls that were running."""
 
 
 class ReplayError(ActorDiedError):

@@ -8,6 +8,7 @@ import contextlib
 import contextvars
 import numbers
 import threading
+import time
 import warnings
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
@@ -31,6 +32,8 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 _current: Callable[[], CoreWorker] | None = None
+_ACKNOWLEDGE_S = 0.05
+"""A slow reader acknowledges each item, so that its actor does not take it for a stalled one."""
 
 
 def set_current(current: Callable[[], CoreWorker]) -> None:
@@ -338,6 +341,7 @@ class ObjectRefGenerator(Generic[T]):
         self._stream = stream
         self._completion: ObjectRef[Any] = ObjectRef(client, number)
         self._has_failed = False
+        self._acknowledge_at = time.monotonic() + _ACKNOWLEDGE_S
 
     def completed(self) -> ObjectRef[int]:
         """Return a ref that resolves to the number of items when the task has finished."""
@@ -392,6 +396,9 @@ class ObjectRefGenerator(Generic[T]):
         if stream.arrived > stream.consumed:
             with client.lock:
                 number = client.session.streams.consume(stream)
+                if (now := time.monotonic()) >= self._acknowledge_at:
+                    self._acknowledge_at = now + _ACKNOWLEDGE_S
+                    client.session.streams.acknowledge(stream)
             if client.session.outbox.messages:
                 client.sender.flush()
             return ObjectRef(client, number)
@@ -422,7 +429,11 @@ class ObjectRefGenerator(Generic[T]):
                     loop.call_soon_threadsafe(woken.set)
 
             self._client.waiter.when_item(self._stream, self._completion.key, wake)
-            await woken.wait()
+            try:
+                await woken.wait()
+            except BaseException:
+                del self  # The traceback would keep the stream from being dropped.
+                raise
             self._client.waiter.notify_resumed()
         try:
             return self._take()
@@ -436,9 +447,16 @@ class ObjectRefGenerator(Generic[T]):
         if not self._client.connection.closed:
             self._client.sender.flush()
 
+    async def aclose(self) -> None:
+        """Do as close() does, for contextlib.aclosing()."""
+        self.close()
+
     def __del__(self) -> None:
         try:
-            self._client.sender.dropped_generators.append(self._stream)
+            client = self._client
+            client.sender.dropped_generators.append(self._stream)
+            if self._completion.key not in client.results and not client.connection.closed:
+                client.timers.arm()  # The generator holds up its actor until the next flush.
         except AttributeError:
             return  # __init__ was interrupted.
 

@@ -138,6 +138,7 @@ class MethodKeywords(TypedDict, total=False):
     every: float | None
     batch_size: int | None
     batch_wait: float | None
+    stall_timeout: float | None
     _generator_backpressure_num_objects: int | None
 
 # -------------------------------------------------------------------------------- remote callables

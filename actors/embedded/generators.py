@@ -17,6 +17,7 @@ from zray.protocol.ids import return_number
 from .. import current_task
 from ..actor_call import ActorCall
 from ..generators import GeneratorRunner, iterator_of
+from ..methods.instance import Method
 from ..result_batcher import ResultBatcher
 from ..tasks.cancellation import END, advance
 from ..values import ValueIO
@@ -64,7 +65,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         self.ready: deque[_Key] = deque()
         """The generators whose consumers have credit, in round-robin order."""
 
-    def run_call(self, generator: Any, call: ActorCall, backlog: int) -> None:
+    def run_call(self, generator: Any, call: ActorCall, method: Method) -> None:
         """Register a generator. Its item count is sent after it has finished."""
         caller, client, number = call.execution, call.client, call.number
         assert caller is not None, "a generator is started outside of a method"
@@ -72,7 +73,7 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         running = Execution(client, number, caller.name, caller.info)
         running.method = call.method
         key = client, number
-        stream = _Stream(iterator_of(generator), call, running, backlog)
+        stream = _Stream(iterator_of(generator), call, running, method.backlog)
         self.outbound.begin_stream(client, number)
         self.outbound.on_consumed(client, number, lambda: self._on_consumed(key))
         self._open[key] = stream

@@ -252,6 +252,10 @@ class Service(ExecutionContext, Worker):
             self.outbound.consumed(message.consumer, message.number, -1)
         self._wake()  # A thread that waits for something else may have read it.
 
+    def enqueue_calls(self, deliveries: list[Delivery]) -> None:
+        self.queue.items.extend(each for each in deliveries if each[0].actor not in self._retiring)
+        self._wake()
+
     def send_reports(self, request_id: int | None = None) -> None:
         """Send events incrementally. Packing them all at once would stall the program's loop."""
         self._events.append(self.events.send_in_parts(request_id))
@@ -396,6 +400,7 @@ class Service(ExecutionContext, Worker):
         """Do nothing, because work() flushes at its end."""
 
     def report_failure(self, label: str, error: BaseException) -> None:
+        self.events.record_error(error, label)
         _log.error("zray: %s raised", label, exc_info=error)
 
     def expose_resources(self, _resources: Mapping[str, int], _gpus: list[str]) -> None:

@@ -13,18 +13,19 @@ import os
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 from zray import errors
+from zray.client.handover import BRIEF_S, Ending
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
-from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, EndReason
-from zray.protocol.ids import number_of, owner_of
+from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
+from zray.protocol.ids import number_of, object_id, owner_of
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import NEW, CodeChange, RestartSpec
 from zray.serialization.exceptions import encode_exception
@@ -36,7 +37,9 @@ from ..replay.recovery import Recovery
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
 from . import exit_requests
+from .background_errors import BackgroundErrors, TaskFailure
 from .background_work import Arguments, ConstructionRecorder
+from .batches import members_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
@@ -69,6 +72,7 @@ class ActorExecutor:
         context.early_ready.undelivered = lambda: (
             self.incarnations.waiting() + context.queue.calls()
         )
+        context.watch_tasks = self.watch_tasks
         self._self_waits = SelfWaits(self)
         self.threads = ThreadPools(self.dispatcher)
         self.loop: EventLoop | None = None
@@ -204,6 +208,8 @@ class ActorExecutor:
         self._close_journal(instance)
         if instance.recovery is not None:
             self._retained.setdefault(instance.actor, []).append(instance)
+        if self.instances.keys() <= {instance.actor}:  # Otherwise the process lives on.
+            self.context.runtime.hand_over(Ending(wait_s=BRIEF_S, will_repeat=True))
         self._upgrades.request_reload(instance, change, has_served=has_served)
 
     def _finish_start(
@@ -519,6 +525,32 @@ class ActorExecutor:
         else:
             traceback.print_exception(error)
 
+    def watch_tasks(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Report the failed background tasks of a loop, and apply the restart policy to them."""
+        BackgroundErrors(loop, self._report_task, self._crash_for_task)
+
+    def _instance_of(self, failure: TaskFailure) -> Instance | None:
+        instances = [*self.instances.values(), *self.creating.values()]
+        if failure.info is not None:
+            instances = [each for each in instances if each.actor == failure.info.actor_id]
+            # The task may be left over from an earlier incarnation in a shared worker.
+            instances = [each for each in instances if each.incarnation == failure.info.incarnation]
+        return instances[0] if len(instances) == 1 and not instances[0].ended else None
+
+    def _report_task(self, failure: TaskFailure) -> None:
+        self.context.report_failure(f"background task {failure.name}", failure.error)
+
+    def _crash_for_task(self, failure: TaskFailure) -> None:
+        instance = self._instance_of(failure)
+        if instance is None or not instance.is_crash(failure.error):
+            return
+        if instance.keys is None:
+            label = f"background task {failure.name}"
+            result = outcome.error(encode_exception(failure.error, where=label, pid=os.getpid()))
+            instance.crashes.crash(instance, label, failure.error, result)
+        elif failure.info is not None and failure.info.key is not None:
+            instance.keys.unload_in_turn(instance.keys.activations.find(failure.info.key))
+
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
         """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
         reason, is_crash = exit_requests.describe(error, label)
@@ -532,6 +564,8 @@ class ActorExecutor:
         """End an actor, and fail its pending calls with an error of this reason and fields."""
         text = f"{instance.description} is dead: {reason}; {instance.advice}"
         died = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
+        running = (each for call in instance.running_calls() for each in members_of(call))
+        died._interrupted = [object_id(each.client, each.number).hex() for each in running]
         vars(died).update(fields)
         cause = outcome.error(encode_exception(died, where=where))
         self._end_now(instance, cause, CRASHED if is_crash else EXITED)
@@ -610,6 +644,21 @@ class ActorExecutor:
         self._close_loop(instance)
         return None
 
+    def ending(self, owners: Sequence[str] = ()) -> Ending:
+        """Describe the exit of this worker. A detached actor owns the actors that it creates."""
+        instances = list(self.instances.values())
+        is_durable = any(each.details.get("durable") for each in instances)
+        return Ending([*owners, *(each.actor.hex() for each in instances)], will_repeat=is_durable)
+
+    def _hand_over(self) -> None:
+        runtime, reason = self.context.runtime, self.context.exiting or ""
+        if reason.startswith(NODE_STOPS):
+            runtime.hand_over(node_ends=True)
+        elif reason == JOB_ENDED:  # The tasks that would compute missing arguments have ended.
+            runtime.hand_over(self.ending([runtime.connection.job.hex()])._replace(wait_s=BRIEF_S))
+        else:
+            runtime.hand_over(self.ending())
+
     def close(self) -> None:
         """Run the shutdown hooks and exit functions, and then report the actors' exits."""
         instances = list(self.instances.values())
@@ -617,6 +666,7 @@ class ActorExecutor:
             if instance.error is None and (loop := self._shut_down(instance)) is not None:
                 loop.wait_for_hooks()
         self.context.run_exit_functions()
+        self._hand_over()
         for instance in instances:
             if instance.ended:
                 self.context.runtime.sender.notify(

@@ -127,7 +127,9 @@ class CallExecutor:
                         break
                     if call.returns == STREAMING:
                         value = self.filter_items(value)
-                        value = self.context.streams.run_call(value, call, method.backlog)
+                        value = self.context.streams.run_call(value, call, method)
+                        if running.cancelled == number:
+                            self._refuse_value(running, label)
                     elif call.returns > 1:
                         yielded = []
                         value = split_returns(
@@ -176,10 +178,7 @@ class CallExecutor:
                     if running.cancelled == number:
                         self._refuse_value(running, label)
                     if call.returns == STREAMING:
-                        streams = self.context.streams
-                        value = await streams.run_async(
-                            value, client, number, method.backlog, call.method
-                        )
+                        value = await self.context.streams.run_async(value, call, method)
                     elif call.returns > 1:
                         yielded = []
                         value = await split_returns_async(
@@ -332,7 +331,11 @@ class CallExecutor:
 def use_retry(method: Method, call: ActorCall, running: Execution, error: BaseException) -> bool:
     """Return whether a call runs again after this exception, and count the retry if so."""
     is_retryable = isinstance(error, method.retry_types) and not running.is_cancelled
-    if not is_retryable or call.retries == method.retries:
+    if (
+        not is_retryable
+        or call.retries == method.retries
+        or type(error) is errors.StreamStalledError
+    ):
         return False
     call.retries += 1
     return True

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _NEVER_CRASHES = (
     *(errors.ReplayError, errors.RuntimeEnvSetupError),
-    *(errors.SerializationError, errors.UpgradeError),
+    *(errors.SerializationError, errors.UpgradeError, errors.StreamStalledError),
 )
 """zray's own errors, for which a restart is no remedy even if the policy lists Exception."""
 _DRAIN_S = 1.0

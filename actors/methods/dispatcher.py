@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from threading import Thread, get_ident
@@ -24,6 +25,7 @@ from zray.serialization.exceptions import encode_exception
 
 from .. import current_task
 from ..actor_call import ActorCall, Delivery
+from ..kept_calls import ANSWERED
 from ..replay.context_switch import ContextSwitcher
 from ..telemetry.events import CoalescedSpan
 from .batches import BATCHED, members_of
@@ -33,6 +35,7 @@ from .instance import Instance
 from .mailbox import BatchTimer, Callers, Group, Reason, Skip
 
 _now = time.monotonic
+_KEPT_RECHECK_S = 1.0
 
 
 class Dispatcher:
@@ -56,6 +59,9 @@ class Dispatcher:
         self._reply_cache = context.outbound.reply_cache
         connection = context.runtime.connection
         self.callers = Callers(connection.node, self._reply_cache.running, connection.process)
+        context.streams.blocked_since = self._blocked_since
+        self._unfinished_kept: deque[tuple[Instance, ActorCall]] = deque()
+        """The duplicates from a keeper whose originals wait or run in a concurrent actor."""
         self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
 
@@ -298,6 +304,9 @@ class Dispatcher:
         """Send a reply again if a broken link may have lost it."""
         client, number, outbound = call.client, call.number, self.context.outbound
         recovery = instance.recovery
+        if client in outbound.kept_callers.keepers:
+            self._answer_kept(instance, call)
+            return
 
         def lost(reason: str = "the link to its node ended before the result had arrived") -> bytes:
             text = (
@@ -320,6 +329,28 @@ class Dispatcher:
                 recovery.log.replies.release([(client, each, result, True)], recovery.log.completed)
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
+
+    def _answer_kept(self, instance: Instance, call: ActorCall) -> None:
+        """Tell the keeper of an exited caller that a duplicate has been answered, once it has."""
+        context, recovery = self.context, instance.recovery
+        if instance.ended or call.client not in context.outbound.kept_callers.keepers:
+            return
+        with instance.lock:
+            is_unfinished = instance.mailbox.is_unfinished(call.client, call.number)
+        if is_unfinished:  # Its reply is reported, unless that has left a moment ago.
+            self._unfinished_kept.append((instance, call))
+            with context.runtime.lock:
+                context.runtime.timers.set_alarm(self._recheck_kept, _now() + _KEPT_RECHECK_S)
+        elif recovery is None:
+            context.outbound.reply(call.client, call.number, ANSWERED, False)
+        else:
+            reply = (call.client, call.number, ANSWERED, False)
+            recovery.log.replies.release([reply], recovery.log.completed)
+
+    def _recheck_kept(self) -> None:
+        for _ in range(len(self._unfinished_kept)):
+            self._answer_kept(*self._unfinished_kept.popleft())
+        self.context.runtime.sender.flush()
 
     # -- Batch timers ----------------------------------------------------------------------------
 
@@ -370,6 +401,8 @@ class Dispatcher:
                 context.runtime.sender.flush()
             elif execution is not None and recursive:
                 current_task.cancel_children(context.runtime, execution.children_to_cancel)
+            if call.returns == STREAMING:
+                context.runtime.connection.wake_waiters()  # It may be waiting for its consumer.
             return
         # If its mailbox has seen the early cancellation meanwhile, that has caused a reply.
         if queued is not None and not queued.is_cancelled:
@@ -386,6 +419,24 @@ class Dispatcher:
             return False
         with instance.lock:
             return number > instance.mailbox.last_numbers.get(process, 0)
+
+    def _blocked_since(self, call: ActorCall) -> float | None:
+        """Return the arrival time of the oldest call that waits for the slot of a running one."""
+        if (instance := self._incarnations.current.get(call.actor)) is None:
+            return None
+        keys = instance.keys
+        with instance.lock:
+            mailbox = (
+                instance.mailbox if keys is None else keys.mailbox_of(call.client, call.number)
+            )
+            calls = mailbox.waiting_behind(call)
+        if (
+            keys is None and mailbox.is_serial
+        ):  # The thread that would deliver them is the stream's.
+            calls += [each for each in self.context.queue.calls() if each.actor == call.actor]
+        return min(
+            (each.since for each in calls if each.since and not each.is_answered), default=None
+        )
 
     def waiting_calls(self) -> list[ActorCall]:
         """Return the calls that have arrived and have not started (any thread)."""

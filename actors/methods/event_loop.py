@@ -53,6 +53,10 @@ class EventLoop:
         self._context = dispatcher.context
         self._on_loop_exit = on_loop_exit
         self.loop = external or asyncio.new_event_loop()
+        self.create_unwatched = self.loop.create_task
+        """Creates the task of a call, whose exception goes to its caller."""
+        if external is None:
+            self._context.watch_tasks(self.loop)
         self.in_main_thread = False
         self._thread = threading.current_thread() if external is not None else None
         """The loop's thread, if a different thread may deliver calls."""
@@ -281,7 +285,7 @@ class EventLoop:
                 break
             method = instance.methods.get(call.method) or instance.find_method(call)
             if method is not None and (method.asynchronous or call.returns == STREAMING):
-                self._tasks[call] = self.loop.create_task(self._run(instance, group, method, call))
+                self._tasks[call] = self.create_unwatched(self._run(instance, group, method, call))
             else:
                 self._run_inline(instance, call)
                 finished = call

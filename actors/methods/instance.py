@@ -20,7 +20,7 @@ from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
-from zray.protocol.limits import GENERATOR_BACKLOG_MAX
+from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import UPGRADE, client_of, without_client
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
@@ -77,7 +77,7 @@ class Method:
 
     __slots__ = (
         *("asynchronous", "backlog", "function", "group", "label", "retries", "retry_types"),
-        *("batch_size", "batch_wait_s", "wire_name", "writable"),
+        *("batch_size", "batch_wait_s", "stall_timeout_s", "wire_name", "writable"),
     )
 
     def __init__(
@@ -104,6 +104,7 @@ class Method:
         self.writable = False
         """Whether array arguments are copied eagerly."""
         self.batch_size, self.batch_wait_s = 0, 0.0
+        self.stall_timeout_s = STREAM_STALL_S
 
 
 class Instance:
@@ -382,6 +383,8 @@ class Instance:
             retries if retry_types else 0,
             retry_types,
         )
+        if options and options.stall_timeout:
+            method.stall_timeout_s = options.stall_timeout
         if options and options.batch_size:
             method.batch_size, method.batch_wait_s = options.batch_size, options.batch_wait or 0.0
         return method

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
-from zray.protocol.deadlines import local_time
+from zray.protocol.deadlines import local_time, slack_of
 
 from ..actor_call import ActorCall, Delivery, Stamp
 from .batches import BATCHED, batch_of, members_of
@@ -354,6 +354,13 @@ class Mailbox:
         """Return the running calls. A batch counts as one."""
         return [call for group in self.groups.values() for call in group.running]
 
+    def waiting_behind(self, call: ActorCall) -> list[ActorCall]:
+        """Return the calls that need the slot of a running one."""
+        if self.is_serial:
+            return self.waiting()
+        groups = (group for group in self.groups.values() if call in group.running)
+        return [each for group in groups for each in group.waiting]
+
     def find_waiting(self, client: bytes, number: int) -> ActorCall | None:
         if (call := self._find_admitted(client, number)) is not None:
             return None if self._is_running(call) else _member(call, client, number)
@@ -365,6 +372,10 @@ class Mailbox:
     def find_running(self, client: bytes, number: int) -> ActorCall | None:
         call = self._find_admitted(client, number)
         return _member(call, client, number) if call and self._is_running(call) else None
+
+    def is_unfinished(self, client: bytes, number: int) -> bool:
+        """Return whether a concurrent actor has admitted a call, and has not finished it."""
+        return (client, number) in self._admitted
 
     def highest_admitted(self) -> dict[bytes, int]:
         """Return each caller's highest admitted number, including late calls."""
@@ -480,8 +491,10 @@ class Mailbox:
             call.is_cancelled = True
         if call.stamp and callers.is_superseded(call.client, call.stamp):
             return Reason.CANCELLED
-        if call.deadline and now >= local_time(call.deadline, callers.node, call.since or now):
-            return Reason.EXPIRED
+        if deadline := call.deadline:
+            at = local_time(deadline, callers.node, call.since or now)
+            if now >= at + slack_of(deadline):
+                return Reason.EXPIRED
         return Reason.CANCELLED if call.is_cancelled else None
 
     def _start_waiting(self, group: Group, now: float) -> ActorCall | Skip:

@@ -69,6 +69,7 @@ class SerialLoop:
         self._context, self._on_ready, self._watcher = context, on_ready, _watcher()
         self._selector = _Selector(self._select)
         self._loop = asyncio.SelectorEventLoop(self._selector)
+        context.watch_tasks(self._loop)
         self._is_done: Callable[[], object] = bool
         self._is_closed = self._is_killed = False
         self._due_at = math.inf

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import atexit
 import os
+import signal
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,8 +14,10 @@ from contextlib import suppress
 from typing import Any
 
 from zray.client.core_worker import CoreWorker
+from zray.client.handover import BRIEF_S, Ending
 from zray.errors import RuntimeEnvSetupError
 from zray.host.descendants import tag_descendants
+from zray.net.retry import start_thread
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
 from zray.protocol.runtime_env import ScriptModules
 from zray.protocol.units import CPU
@@ -45,6 +49,7 @@ class WorkerProcess(ExecutionContext):
         module_sources.imported.install()
         self._runtime_env = runtime_env
         runtime.job.env_vars = runtime_env.variables
+        self._is_dying = False
         self._code: dict[bytes, Any] = {}
         self._devices = Devices(os.environ, runtime.connection.welcome["device_variables"])
         self._thread_limits = ThreadLimits()
@@ -95,8 +100,10 @@ class WorkerProcess(ExecutionContext):
         if gpus:
             tag_descendants()
 
-    def report_failure(self, _label: str, error: BaseException) -> None:
+    def report_failure(self, label: str, error: BaseException) -> None:
         """Print the traceback to stderr, which is forwarded to the driver."""
+        self.events.record_error(error, label)
+        print(f"zray: unhandled error in {label}:", file=sys.stderr)
         traceback.print_exception(error)
 
     # -- code ------------------------------------------------------------------------------------
@@ -181,10 +188,25 @@ class WorkerProcess(ExecutionContext):
     def crash(self, status: int) -> None:
         """Send the finished results and exit, because user code has called sys.exit()."""
         self.runtime.sender.flush()
+        self.runtime.hand_over(Ending(wait_s=0.0, will_repeat=True))
         self.events.send()
         self.runtime.receiver.drain_outbound(DRAIN_S)
         time.sleep(_REPORT_S)
         self.exit_now(status)
+
+    def die_after_handover(self, ending: Ending) -> None:
+        """Hand over this worker's calls while its user code may still run, and kill it."""
+
+        def run() -> None:
+            try:
+                self.runtime.hand_over(ending._replace(wait_s=BRIEF_S))
+                self.runtime.sender.flush()
+            finally:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        if not self._is_dying:
+            self._is_dying = True
+            start_thread(threading.Thread(target=run, name="zray-handover", daemon=True))
 
     @staticmethod
     def exit_now(status: int) -> None:

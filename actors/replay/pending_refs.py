@@ -19,7 +19,7 @@ from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
-from zray.protocol.deadlines import Deadline
+from zray.protocol.deadlines import Deadline, slack_of
 from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
 from zray.protocol.method_names import WATCH_KEY, key_of, name_of
 from zray.protocol.packing import packb, unpackb
@@ -226,8 +226,9 @@ class PendingSubmissions:
 
     def _restarted(self, deadline: Sequence[Any]) -> Deadline | None:
         """Start a timeout again, because its clock may be that of another machine or boot."""
-        _node, _at, timeout_s = deadline
-        return self._runtime.deadlines.new(timeout_s)
+        _node, _at, timeout_s, *_slack = deadline
+        restarted = self._runtime.deadlines.new(timeout_s)
+        return restarted and (*restarted[:3], slack_of(deadline))
 
     def _resubmit_call(self, row: Row, inputs: list[Any], values: ValueIO, sent: SentCalls) -> int:
         actors = self._runtime.actors

@@ -54,7 +54,7 @@ class TaskInvoker:
             return  # A reconstruction repeats a task that has met its deadline.
         if running.deadline is None:  # A retry keeps it.
             running.deadline = self.context.local_deadline(deadline, None)
-        if time.monotonic() >= running.deadline:
+        if running.deadline is not None and time.monotonic() >= running.deadline:
             raise _ExpiredError
 
     def run_one(self, running: Execution, task_class: LoadedTaskClass, data: bytes) -> bytes:

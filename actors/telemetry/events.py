@@ -26,7 +26,7 @@ from zray.protocol.limits import (
     FUNCTIONS_COUNTED_MAX,
     USAGE_ROWS_MAX,
 )
-from zray.protocol.rows import TaskStats, Usage
+from zray.protocol.rows import ErrorRow, TaskStats, Usage
 
 from .resource_usage import UsageMonitor
 from .task_stats import ErrorStats, Run, Totals, totals_by_function
@@ -192,6 +192,11 @@ class EventReporter:
         """Record an exception from user code (any thread)."""
         if self.errors.record(error, where):
             self._schedule_report()
+        if self.errors.has_new_kind:  # It leaves with the reply, which may cause a kill.
+            runtime, (rows, left_out) = self._runtime, self.errors.take()
+            with runtime.lock:
+                for message in _error_messages(rows, left_out):
+                    runtime.session.outbox.call(message)
 
     def record_usage(self, name: str, is_class: bool, used: Usage) -> None:
         """Queue the resource usage of a function or class for the next report."""
@@ -235,13 +240,11 @@ class EventReporter:
         if self._used:
             used, self._used = self._used, []
             notify(messages.Events(b"", TaskStats(usage=used)))
-        errors, left_out = self.errors.take()
-        for at in range(0, len(errors), _ERRORS_PER_MESSAGE):
-            error_rows = errors[at : at + _ERRORS_PER_MESSAGE]
-            notify(messages.Events(b"", TaskStats(errors=error_rows)))
-        if dropped or left_out or request_id is not None:
+        for message in _error_messages(*self.errors.take()):
+            notify(message)
+        if dropped or request_id is not None:
             missed = totals_by_function(self.buffer.missed())
-            notify(messages.Events(b"", TaskStats(dropped, missed, [], left_out), request_id))
+            notify(messages.Events(b"", TaskStats(dropped, missed), request_id))
 
     def _pack(self, rows: list[Row], offset: float) -> bytes:
         worker, pid = self._worker, self._pid
@@ -268,3 +271,10 @@ class EventReporter:
 def _run_of(row: Row) -> Run:
     kind, name, _client, _number, began, ended, count, failed = row
     return name, kind == CALL, count, failed, ended - began
+
+
+def _error_messages(rows: list[ErrorRow], left_out: int) -> Iterator[messages.Events]:
+    for at in range(0, len(rows), _ERRORS_PER_MESSAGE):
+        yield messages.Events(b"", TaskStats(errors=rows[at : at + _ERRORS_PER_MESSAGE]))
+    if left_out:
+        yield messages.Events(b"", TaskStats(0, [], [], left_out))

@@ -52,6 +52,9 @@ class ErrorStats:
         self._lock = Lock()
         self._errors: dict[tuple[str, str, str], _ErrorGroup] = {}
         self._left_out = 0
+        self._seen: set[tuple[str, str, str]] = set()
+        self.has_new_kind = False
+        """An error since take() is this worker's first of its kind."""
 
     def record(self, error: BaseException, where: str) -> bool:
         """Record an exception from user code; return whether it is the first since take().
@@ -83,6 +86,9 @@ class ErrorStats:
             self._left_out += 1
         else:
             self._errors[group_key] = _ErrorGroup(*details, 1, time.time())
+            if group_key not in self._seen and len(self._seen) < ERROR_KINDS_MAX:
+                self._seen.add(group_key)
+                self.has_new_kind = True
         return is_first
 
     def take(self) -> tuple[list[ErrorRow], int]:
@@ -90,6 +96,7 @@ class ErrorStats:
         with self._lock:
             errors, self._errors = self._errors, {}
             left_out, self._left_out = self._left_out, 0
+            self.has_new_kind = False
         rows = [
             (*group_key, row.message, row.traceback, row.count, row.first_time)
             for group_key, row in errors.items()

@@ -11,6 +11,7 @@ Files (P = pure state machine, S = does I/O):
     recent_names.py         P  the latest named actors, to explain a failed lookup
     shared_workers.py       P  assigns actors with isolation="shared" to workers
     termination.py          P  defers replies until an actor's termination is complete
+    kept_calls.py           P  delivers the calls of processes that have exited
     death_notices.py        S  the errors and notifications that callers get when an actor dies
     remote_actors.py        S  asks a remote actor's owner node whether the actor is alive
     subscriptions.py        S  relays the state of remote actors to local processes

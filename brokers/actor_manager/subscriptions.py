@@ -96,7 +96,9 @@ class ActorSubscriptions:
                 if worker is not None:
                     owner_node = self._subscribed_at.get(actor, node_of(actor))
                     self.by_place.setdefault((owner_node, worker), set()).add(process)
-                last = started.get(process, 0) if isinstance(started, dict) else started
+                last = started  # The node itself watches for the callers whose calls it keeps.
+                if isinstance(started, dict) and process != node_of(process):
+                    last = started.get(process, 0)
                 send_states(self._sender, process, [replace(row, endpoint=endpoint, started=last)])
             if row.state == "DEAD":
                 self._forget(actor)

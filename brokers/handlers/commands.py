@@ -79,6 +79,8 @@ def perform_objects(node: Node) -> None:
                 continue
             if command.process == types.FAILOVER_HOLDER:
                 continue  # The new holder fetches it when the owner node asks again.
+            if command.process == types.KEPT_CALLS_HOLDER:
+                continue  # handover.py polls the entry.
             requester = node.sender.process_of(command.process)
             row = (command.object, command.outcome, requester.locate_ticket if requester else 0)
             located.setdefault(command.process, []).append(row)
@@ -202,7 +204,8 @@ def kill_worker(node: Node, worker: bytes) -> None:
 
 
 def _kill(node: Node, command: scheduling.Kill) -> None:
-    kill_worker(node, command.worker)
+    if not node.handovers.delay_kill(command.worker):
+        kill_worker(node, command.worker)
 
 
 def _tasks_failed(
@@ -317,17 +320,19 @@ def _state_row(node: Node, command: manager.PublishActorState) -> ActorStatus:
             endpoint = process.details["endpoint"]
     place = (actor.state, actor.worker, endpoint, actor.incarnation)
     cause = death_notices.restart_outcome(actor)
-    started = _started_calls_of(command.process, actor)
-    return ActorStatus(
-        actor.actor, *place, cause, started, death_notices.crashed_calls(actor.crash)
-    )
+    started = _started_calls_of(node, command.process, actor)
+    crash = death_notices.crashed_calls(actor.crash)
+    return ActorStatus(actor.actor, *place, cause, started, crash, owner=actor.ends_with)
 
 
-def _started_calls_of(receiver: bytes, actor: manager.Actor) -> int | dict[bytes, int] | None:
+def _started_calls_of(
+    node: Node, receiver: bytes, actor: manager.Actor
+) -> int | dict[bytes, int] | None:
     """Return the receiver's last call that had started in the actor's previous incarnation.
 
-    For a node, the result maps each of its processes to that call. None means unknown, and -1 that
-    the actor's journal deduplicates the calls, or that no incarnation has run any.
+    For a node, the result maps each caller that it may act for to that call: its own processes, and
+    remote drivers whose calls it may keep. None means unknown, and -1 that the actor's journal
+    deduplicates the calls, or that no incarnation has run any.
     """
     if actor.is_journaled:
         return -1
@@ -337,9 +342,11 @@ def _started_calls_of(receiver: bytes, actor: manager.Actor) -> int | dict[bytes
     if started_calls is None:
         return None
     if receiver == node_of(receiver):
-        return {
-            caller: last for caller, last in started_calls.items() if node_of(caller) == receiver
-        }
+        others = (
+            {each.node for each in node.cluster.members.nodes} if node.cluster else set[bytes]()
+        )
+        others = (others | {node.node_id}) - {receiver}
+        return {each: last for each, last in started_calls.items() if node_of(each) not in others}
     return started_calls.get(receiver, 0)
 
 

@@ -5,6 +5,7 @@ A handler takes the node, the calling process and its RPC.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -23,12 +24,15 @@ from ..objects.shared_values import store_shared_value
 from ..objects.types import LocateTicket
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, with_job_and_owner
 from ..processes.registry import Process
+from ..telemetry.task_stats import UNHANDLED
 from . import consumer_probes, preloading
 from .commands import cancel
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
     from ..node import Node
+
+_log = logging.getLogger(__name__)
 
 R = TypeVar("R", bound=messages.Rpc)
 Handler = Callable[["Node", Process, R], None]
@@ -343,6 +347,7 @@ def _create_actor(node: Node, process: Process, rpc: messages.CreateActor) -> No
     owner = node.fate_sharing.owner_of(process, details.pop("creator", b""))
     details["env"] = with_job_and_owner(details["env"], job, owner)
     node.objects.actor_created(process.process_id, actor_id)
+    process.calls_other_owners |= bool(details["detached"])
 
     def begin(journal_node: NodeId = b"") -> None:
         may_move = journal_node == node.node_id and details.get("survives") == "node"
@@ -411,10 +416,31 @@ def _watch_actor(node: Node, process: Process, rpc: messages.WatchActor) -> None
     cluster = node.cluster
     if cluster is not None and cluster.membership.owner_node_of(actor) != node.node_id:
         cluster.actor_subscriptions.watch(process.process_id, actor)
+    elif not node.actor_manager.knows(actor) and node.defer_rpc(process, rpc):
         return
-    if not node.actor_manager.knows(actor) and node.defer_rpc(process, rpc):
-        return
-    node.actor_manager.watch(process.process_id, actor)
+    else:
+        node.actor_manager.watch(process.process_id, actor)
+    node.handovers.on_watch(process, actor)
+
+
+@_handles(messages.HandOver)
+def _hand_over(node: Node, process: Process, rpc: messages.HandOver) -> None:
+    if node.loop.stopping is not None:
+        node.sender.reply(process, None, errors.ClusterError("the node is stopping"))
+    else:
+        _reply_with(node, process, node.handovers.hand_over(process.process_id, rpc))
+
+
+@_handles(messages.CallsAnswered)
+def _calls_answered(node: Node, _process: Process, rpc: messages.CallsAnswered) -> None:
+    node.handovers.on_answers(rpc)
+
+
+@_handles(messages.CallsLost)
+def _calls_lost(node: Node, process: Process, rpc: messages.CallsLost) -> None:
+    node.local_tables.failures.add_loss(
+        rpc.function, rpc.text, rpc.count, sender=process.process_id, now=node.clock()
+    )
 
 
 @_handles(messages.KillActor)
@@ -543,6 +569,14 @@ def _events(node: Node, process: Process, rpc: messages.Events) -> None:
         node.scheduler.auto_resources.usage.record_usage(name, used, is_class=is_class)
     if rpc.request is not None:
         node.process_queries.on_events_sent(process, rpc.request)
+
+
+@_handles(messages.UnhandledErrors)
+def _unhandled_errors(node: Node, process: Process, rpc: messages.UnhandledErrors) -> None:
+    failures = node.local_tables.failures
+    failures.add_errors(process.process_id, process.pid, rpc.errors, node.clock(), kind=UNHANDLED)
+    if rpc.lines:
+        _log.warning(f"{process} reports:\n" + "\n".join(rpc.lines))
 
 
 @_handles(messages.LineageRecords)

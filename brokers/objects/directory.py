@@ -53,6 +53,7 @@ from .reconstruction import Reconstruction
 from .replication import ObjectReplication
 from .types import (
     FAILOVER_HOLDER,
+    KEPT_CALLS_HOLDER,
     LINEAGE,
     RESTART_HOLDER,
     Absent,
@@ -89,7 +90,7 @@ class ObjectDirectory:
         self.node_id = node_id
         """This node's id, or b"" if the node is not in a cluster."""
         self.entries: dict[ObjectId, ObjectEntry] = {}
-        self.alive: set[ProcessId] = {LINEAGE, FAILOVER_HOLDER, RESTART_HOLDER}
+        self.alive: set[ProcessId] = {LINEAGE, FAILOVER_HOLDER, RESTART_HOLDER, KEPT_CALLS_HOLDER}
         """The holders whose references count: local processes, other nodes and internal holders."""
         self.nodes: set[NodeId] = set()
         """The other nodes that are connected."""
@@ -551,7 +552,9 @@ class ObjectDirectory:
         """Return whether the local value is a secondary copy of one on a connected node."""
         owner_node = self.ownership.owner_node(object_id)
         if self.is_foreign(object_id):
-            return owner_node in self.nodes and owner_node not in entry.holders
+            # The owner node of a kept call's argument may be about to leave.
+            is_needed = owner_node in entry.holders or KEPT_CALLS_HOLDER in entry.holders
+            return owner_node in self.nodes and not is_needed
         return any(
             has_value and node in entry.locations for node, has_value in entry.primary_nodes.items()
         )

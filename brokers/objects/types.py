@@ -15,6 +15,8 @@ FAILOVER_HOLDER: ProcessId = b"takeover"
 """The internal holder of a dead or draining node's objects, until its failover is complete."""
 RESTART_HOLDER: ProcessId = b"estate\0\0"
 """The internal holder of the objects that actors need in order to restart."""
+KEPT_CALLS_HOLDER: ProcessId = b"handover"
+"""The internal holder of the arguments of the calls that a node keeps for exited processes."""
 REPLICATION_WAITER: ProcessId = b"copies\0\0"
 """The internal waiter for the replicas that this node is pulling."""
 

@@ -84,7 +84,7 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
         raise RoleError("a gateway's CALL has no calls")
     refused = RefusedCalls()
     for call in message.calls:
-        reason = _reason_to_refuse(call)
+        reason = reason_to_refuse(call)
         refused.reason = refused.reason or reason
         # Refuse all calls of the message, because they must run in order.
         refused.numbers += [
@@ -93,7 +93,7 @@ def refused_calls(payloads: Sequence[Any]) -> RefusedCalls | None:
     return refused if refused.reason else None
 
 
-def _reason_to_refuse(call: MethodCall) -> str:
+def reason_to_refuse(call: MethodCall) -> str:
     """Return the reason to refuse one call, or ""."""
     is_in_range = 0 <= call.number <= TASK_NUMBER_MAX and -1 <= call.returns <= _RETURNS_MAX
     if not is_in_range or call.oldest is not None:

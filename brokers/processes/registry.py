@@ -14,6 +14,7 @@ class Process:
     """A driver, worker or observer that has completed the handshake."""
 
     __slots__ = (
+        "calls_other_owners",
         "control_channel",
         "death_subscribers",
         "details",
@@ -49,6 +50,8 @@ class Process:
         self.death_subscribers: set[bytes] = set()
         """The processes to notify of this one's death: those that were given its endpoint, and
         those whose tasks it ran."""
+        self.calls_other_owners = False
+        """The worker has a handle to an actor that may outlive its job."""
         self.sent_goodbye = False
         self.has_failed = False
         self.is_done = False

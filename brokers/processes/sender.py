@@ -49,6 +49,9 @@ class ProcessSender:
 
         A message for a remote worker may wait for others until `send_by`.
         """
+        if type(message) is messages.ActorState and peer == self._node.node_id:
+            self._node.handovers.on_states(message.states)
+            return
         header = encode(message)
         if self._node.cluster is not None and node_of(peer) != self._node.node_id:
             self._node.cluster.to_process(peer, header, payloads, send_by)

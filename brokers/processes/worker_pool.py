@@ -306,6 +306,11 @@ class WorkerPool:
         if worker is not None:
             _signal(worker, signum)
 
+    def expect_kill(self, process: bytes) -> None:
+        """Record that a worker was told to kill itself, so that its death is no crash."""
+        if (worker := self.by_process.get(process)) is not None:
+            worker.killed = True
+
     def guard(self, process: bytes, slot: int, table: LeaseTable) -> None:
         """Have the zygote pause a worker whenever its slot in the lease table has expired."""
         descriptors = () if self._has_table else (table.read_only_fd,)

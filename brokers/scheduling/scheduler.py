@@ -44,6 +44,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol import messages
+from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import is_external_process, node_of
 from zray.protocol.limits import (
     WORKERS_MAX,
@@ -93,7 +94,6 @@ if TYPE_CHECKING:
     from zray.protocol.at_most_once import AtMostOnceRecord
 
 NO_INPUTS: Mapping[int, Locality] = {}
-_JOB_ENDED = "its job has ended"
 
 
 class Scheduler:
@@ -424,11 +424,11 @@ class Scheduler:
         for worker in self.workers.values():
             if worker.state == IDLE and worker.blameless and ends_with(worker.env) == job:
                 # The worker was waiting to exit until the tasks that it submitted had finished.
-                self.commands.notify(worker.process, messages.Exit(_JOB_ENDED))
+                self.commands.notify(worker.process, messages.Exit(JOB_ENDED))
         for env in [env for env in self.idle if ends_with(env) == job]:
             pool = self.idle.pop(env)
             while pool:
-                self._end_idle(pool, _JOB_ENDED)
+                self._end_idle(pool, JOB_ENDED)
         self.spillback.job_ended(job)
         self.state.drop_keys(lambda key: ends_with(key.env) == job)
 

@@ -19,6 +19,7 @@ from zray.protocol.limits import (
 from zray.protocol.rows import ErrorRow, FunctionRow
 
 RAISED, WORKER_DIED, ACTOR_DIED = "RAISED", "WORKER_DIED", "ACTOR_DIED"
+UNHANDLED, CALLS_LOST = "UNHANDLED", "CALLS_LOST"
 
 
 class FunctionTotals(Struct):
@@ -57,7 +58,7 @@ class Failure(Struct):
     """One kind of error or death.
 
     Args:
-        kind: RAISED, WORKER_DIED or ACTOR_DIED.
+        kind: RAISED, WORKER_DIED, ACTOR_DIED, UNHANDLED or CALLS_LOST.
         function: the function, method or class.
         type: the name of the exception's type.
         place: the file and line that raised.
@@ -103,11 +104,18 @@ class Failures:
             _key, oldest = self.by_kind.popitem(last=False)
             self.dropped += oldest.count
 
-    def add_errors(self, worker: bytes, pid: int, rows: Iterable[ErrorRow], now: float) -> None:
-        """Add the errors that a worker has reported."""
-        for function, kind, place, message, traceback, count, first_at in rows:
-            fields = (function, kind, place, message, traceback, count)
-            self.add(Failure(RAISED, *fields, min(first_at, now), now, worker, pid))
+    def add_errors(
+        self, worker: bytes, pid: int, rows: Iterable[ErrorRow], now: float, *, kind: str = RAISED
+    ) -> None:
+        """Add the errors that a process has reported."""
+        for function, error, place, message, traceback, count, first_at in rows:
+            fields = (function, error, place, message, traceback, count)
+            self.add(Failure(kind, *fields, min(first_at, now), now, worker, pid))
+
+    def add_loss(self, function: str, text: str, count: int, *, sender: bytes, now: float) -> None:
+        """Record calls that may not have run, and whose sender has exited."""
+        function = function[:FUNCTION_NAME_CHARACTERS_MAX]
+        self.add(Failure(CALLS_LOST, function, "", "", text, "", count, now, now, sender, 0))
 
     def add_death(
         self, kind: str, function: str, reason: str, *, worker: bytes, pid: int, now: float

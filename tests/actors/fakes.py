@@ -51,6 +51,8 @@ class FakeRuntime(AllParts):
         self.tasks = self
         self.lineage = LineageReporter(self, self)
         self.armed = 0
+        self.alarms: dict[Callable[[], None], float] = {}
+        self.control_handlers: dict[type, Callable[[Any], None]] = {}
 
     def send(
         self, peer: bytes, header: bytes, payloads: Sequence[bytes], then: Callable[[int], object]
@@ -71,6 +73,9 @@ class FakeRuntime(AllParts):
 
     def report_in(self, _seconds: float) -> None:
         """Do nothing, because the fake has no timers."""
+
+    def read_in_background(self) -> None:
+        """Do nothing, because messages arrive only in a wait."""
 
     def wait_until(self, ready: Callable[[], bool]) -> bool:
         """Run queued arrivals until the condition holds."""

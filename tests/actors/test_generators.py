@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -55,9 +56,9 @@ class Consumer:
         return self.streams.run(produced, CALLER, TASK, backlog)
 
     async def run_async(self, produced: Any, backlog: int = PLENTY) -> int:
-        return await asyncio.wait_for(
-            self.streams.run_async(produced, CALLER, TASK, backlog), timeout=10
-        )
+        call = SimpleNamespace(client=CALLER, number=TASK, method="items")
+        method = SimpleNamespace(backlog=backlog, stall_timeout_s=20.0)
+        return await asyncio.wait_for(self.streams.run_async(produced, call, method), timeout=10)
 
 
 @pytest.fixture

@@ -262,28 +262,9 @@ def test_a_cancelled_item_is_reported_immediately_and_only_to_its_caller(
 
 def test_a_yielded_item_is_sent_immediately(runtime, outbound):
     outbound.begin_stream(CALLER, 5)
-    assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
+    outbound.send_item(CALLER, 5, 0, ONE)
     assert runtime.left() == [(CALLER, messages.Yielded, [5, 0, ONE], ())]
     assert runtime.flushed == 1
-
-
-def test_a_generator_waits_while_its_backlog_is_full(runtime, outbound):
-    outbound.begin_stream(CALLER, 5)
-    arrivals = [lambda: outbound.consumed(CALLER, 5, 1), lambda: outbound.consumed(CALLER, 5, 2)]
-    runtime.arrivals.extend(arrivals)
-    assert outbound.yield_item(CALLER, 5, 0, ONE, backlog=2)
-    assert len(runtime.arrivals) == 2, "there is credit for one more item"
-    assert outbound.yield_item(CALLER, 5, 1, ONE, backlog=2)
-    assert len(runtime.arrivals) == 1
-    assert outbound.yield_item(CALLER, 5, 2, ONE, backlog=2)
-    assert not runtime.arrivals
-
-
-def test_yield_item_returns_false_when_the_consumer_is_gone(runtime, outbound):
-    outbound.begin_stream(CALLER, 5)
-    runtime.arrivals.append(lambda: outbound.consumed(CALLER, 5, -1))
-    assert not outbound.yield_item(CALLER, 5, 0, ONE, backlog=1)
-    assert outbound.is_abandoned(CALLER, 5)
 
 
 def test_the_consumer_position_never_decreases(outbound):

@@ -44,6 +44,7 @@ class World(dict[bytes, Any]):
         self.on = self.on_any_peer = self.call_every = Mock()
         node = Mock(node_id=OWN, loop=self, scheduler=self.scheduler, processes=self.processes)
         node.actor_manager = self.manager
+        node.handovers.kept.count = 0
         cluster = Mock(node=node, members=self, remote_objects=self)
         cluster.journal_copies.other_copies = lambda: self.copies
         cluster.actor_failover.would_survive = lambda _actor: False

@@ -457,7 +457,7 @@ class SimWorker(SimRuntime):
         return (yield from self._outcome({"v": index, "refs": []}, client, number))
 
     def _yield_item(self, client: bytes, number: int, index: int, result: bytes) -> Program:
-        """Mirror ResultBatcher.yield_item(), and yield where it would block."""
+        """Mirror one step of GeneratorRunner.run(), and yield where it would block."""
         self.session.outbox.message(client, messages.Yielded(number, index, result))
         self.flush()
         outbound = self.outbound

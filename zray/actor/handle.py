@@ -232,8 +232,8 @@ class ActorMethod(CalledWithOptions):
     def _deadline(self) -> Deadline | None:
         # A call between journaled actors takes effect exactly once, even if its parent is late.
         recorder = self._runtime.hooks.recorder if self._route.is_journaled else None
-        inherits = recorder is None or not recorder.is_in_actor()
-        return self._runtime.deadlines.new(self._timeout_s, inherits=inherits)
+        inherits = self._returns != 0 and (recorder is None or not recorder.is_in_actor())
+        return self._runtime.deadlines.new_for_call(self._timeout_s, inherits=inherits)
 
     def _submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
         call = (self._route, self._call_name, self._returns, args, kwargs)
@@ -270,6 +270,9 @@ class ActorMethod(CalledWithOptions):
     def _with_options(self, options: dict[str, Any]) -> ActorMethod:
         parsed = MethodOptions.parse(options)
         parsed.refuse(("batch_size",), "changes how the method is called: set it in @zray.method")
+        parsed.refuse(
+            ("stall_timeout",), "protects the actor's other callers: set it in @zray.method"
+        )
         returns = (
             self._returns if parsed.num_returns is None else returns_of(parsed.num_returns, None)
         )

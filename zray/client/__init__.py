@@ -23,6 +23,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     name_lookup.py         finds a named actor, also for calls that follow a name
     actor_client.py        creates, calls and kills actors
     durable_routes.py      finds durable actors again after they have resumed
+    handover.py            hands unanswered calls over to a node at the exit
     reclaim.py             gives memory and leased workers back to the node
     periodic.py            the work that timers trigger
     io_thread.py           the background thread

@@ -16,7 +16,7 @@ from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
-from zray.protocol.deadlines import Deadline
+from zray.protocol.deadlines import Deadline, slack_of
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
@@ -136,6 +136,7 @@ class ActorClient:
             actor = object_id(self._connection.process, number)
             route = session.actors.route(actor, details["pending"])
             route.watched = True
+            route.owner = (actor if details["detached"] else self._connection.job).hex()
             session.references.actor_created(number)
             data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
             if pinned := [*keepalive, *arguments.keepalive]:
@@ -236,6 +237,8 @@ class ActorClient:
         cause = _killed_outcome(actor, class_name)
         if self._hooks.worker is not None:
             self._hooks.worker.before_kill(actor, cause)
+        if no_restart and (route := self._session.actors.routes.get(actor)) is not None:
+            route.excused_below = self._session.tasks.next_number
         incarnations = self._client.rpc.request(messages.KillActor(actor, no_restart))
         # The notification may still be unread, and no new call may go to that incarnation.
         with self._lock:
@@ -382,6 +385,9 @@ class ActorClient:
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
                     if deadline is not None:
                         self._deadlines.add(reserved, deadline)
+                        if may_flush and slack_of(deadline):
+                            may_flush = False  # The caller may be about to drop the reference.
+                            self._sender.flush_soon()
                 except BaseException:
                     session.actors.abort_submission(route, reserved)
                     lock.repair()

@@ -179,7 +179,7 @@ class CallTimers:
             self.finish(timer, error)
 
     def finish(self, timer: Timer, error: bytes) -> None:
-        """Remove a timer and fail its reference. That is no unhandled error."""
+        """Remove a timer and fail its reference."""
         with self._lock:
             if self.timers.pop(timer.number, None) is None:
                 return
@@ -187,7 +187,8 @@ class CallTimers:
                 self._session.callbacks.pop(timer.trigger.key, None)
                 timer.trigger = None
             placeholders.resolve(self._client, timer.number, error)
-            self._session.references.unhandled_errors.dismiss(timer.number)
+            if not _is_lost_call(timer, error):
+                self._session.references.unhandled_errors.dismiss(timer.number)
             self._has_outcomes = True
             self._client.timers.set_alarm(self._run, 0.0)
 
@@ -278,3 +279,9 @@ class CallTimers:
             for each in self.timers.copy().values()
             if each.result is None
         ]
+
+
+def _is_lost_call(timer: Timer, error: bytes) -> bool:
+    """Return whether a timer ends because its only call cannot reach a dead actor."""
+    route = timer.route
+    return timer.period_s is None and error == route.cause and timer.number >= route.excused_below

@@ -19,6 +19,7 @@ from zray.client.deadlines import Deadlines
 from zray.client.deferred_calls import DeferredCalls
 from zray.client.function_table import FunctionTable
 from zray.client.get import Getter
+from zray.client.handover import Ending, Handover
 from zray.client.hooks import Hooks, Library
 from zray.client.io_thread import IoThread
 from zray.client.job_state import JobState
@@ -111,6 +112,7 @@ class CoreWorker:
         self.eager_budget = EagerBudget()
         self.tasks = TaskClient(self, self.slab, self.deferred, self.deadlines)
         self.actors = self.actors_type(self, self.slab, self.lineage, self.job, self.deadlines)
+        self._handover = Handover(self)
 
         # Background work.
         self.periodic = Periodic(
@@ -153,6 +155,7 @@ class CoreWorker:
             budget_bytes = min(EAGER_RESULTS_BYTES_MAX, self.objects.capacity_bytes // 4)
             session.references.eager.budget_bytes = budget_bytes
         session.resolver.clock = time.monotonic
+        session.job = lambda: self.connection.job.hex()
         session.tasks.leases.record_lineage = self.lineage.record_leased_batch
         if is_driver:
             self.allow_pipelining()
@@ -198,28 +201,58 @@ class CoreWorker:
         if self.slab is not None:
             self.slab.close_if_unused(now)
 
+    def hand_over(self, ending: Ending | None = None, *, node_ends: bool = False) -> None:
+        """Make sure that the calls of this process run after its exit, or warn that they may not.
+
+        Args:
+            ending: describes the exit of a worker. The default is the end of a driver's job.
+            node_ends: the node ends with this process.
+        """
+        connection = self.connection
+        has_survivors = not node_ends or connection.welcome["role"] != "node"
+        for library in (*self.libraries.values(),):
+            library.finish(node_ends=not has_survivors)
+        if has_survivors and not connection.closed and connection.node_died is None:
+            self.deferred.finish()
+            self.sender.flush()
+            self._handover.run(ending or Ending([connection.process.hex()]))
+
+    def log_unretrieved(self) -> None:
+        """Log the errors that the exiting program has not retrieved."""
+        self.receiver.read_pending()
+        with self.lock:
+            self.session.references.unhandled_errors.close()
+        self.sender.log_unhandled_errors()
+        self.error_log.print_repeats()
+        self.sender.flush()
+
     def close(self, *, node_ends: bool = False) -> None:
         """End the session, and print the errors that were never retrieved. This is idempotent.
 
         Args:
             node_ends: the node ends with this process, so references need not be released.
         """
+        try:
+            if self.connection.role == "driver":  # A worker must hand over before it reports exits.
+                self.hand_over(node_ends=node_ends)
+        finally:
+            try:
+                self.actors.close()
+            finally:
+                self._close(node_ends)
+
+    def _close(self, node_ends: bool) -> None:
         connection = self.connection
-        for library in (*self.libraries.values(),):
-            library.finish(node_ends=node_ends)
-        self.actors.close()
         if not connection.closed and connection.node_died is None:
             self.deferred.finish()
-            self.receiver.read_pending()
             self.metrics.send()
-            with self.lock:
-                self.session.references.unhandled_errors.close()
+            self.log_unretrieved()
         if self.slab is not None:
             self.slab.close()
         if not connection.closed or self.io_thread.is_alive() or not connection.transport.closed:
             self._disconnect(node_ends)
         self.sender.log_unhandled_errors()
-        self.error_log.close()
+        self.error_log.print_repeats()
 
     def _disconnect(self, node_ends: bool) -> None:
         connection, thread = self.connection, self.io_thread

@@ -3,13 +3,15 @@
 The submitter decides: it fails the reference at the deadline and cancels the work, whatever the
 worker is doing. The worker also knows the deadline (zray/protocol/deadlines.py), so it starts no
 expired work even if the cancellation is still in transit.
+
+A one-way call, whose reference nobody holds, outlives the deadline that it has inherited.
 """
 
 from __future__ import annotations
 
 import time
 from functools import lru_cache
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -61,21 +63,24 @@ class Deadlines:
 
     def new(self, timeout_s: float | None, *, inherits: bool = True) -> Deadline | None:
         """Return the earlier of a timeout and the caller's deadline. Infinity ignores both."""
+        deadline = self.new_for_call(timeout_s, inherits=inherits)
+        return deadline and (*deadline[:3], 0.0)
+
+    def new_for_call(self, timeout_s: float | None, *, inherits: bool) -> Deadline | None:
+        """Do as new() does for an actor call, which inherits only while its reference is held."""
         inherited = self._hooks.deadline() if inherits and self._hooks.deadline else None
-        if timeout_s is None:
-            if inherited is None:
-                return None
-        elif timeout_s == inf:
+        if timeout_s == inf or (timeout_s is None and inherited is None):
             return None
-        elif inherited is None:
-            return self._node, time.monotonic() + timeout_s, timeout_s
         now = time.monotonic()
-        at = inherited if timeout_s is None else min(inherited, now + timeout_s)
-        return self._node, at, at - now
+        if timeout_s is not None and (inherited is None or now + timeout_s <= inherited):
+            return self._node, now + timeout_s, timeout_s, 0.0
+        assert inherited is not None
+        slack_s = inf if timeout_s is None else now + timeout_s - inherited
+        return self._node, inherited, inherited - now, slack_s
 
     def add(self, number: int, deadline: Deadline) -> None:
         """Enforce the deadline of a submitted task or call. The caller holds the session's lock."""
-        _node, at, _timeout_s = deadline
+        _node, at, _timeout_s, _slack_s = deadline
         heappush(self._heap, (at, number))
         if at < self._alarm_at:
             self._timers.set_alarm(self._expire, at)
@@ -95,17 +100,21 @@ class Deadlines:
         self._sender.flush()  # The node must have a task before its cancellation.
         expired = 0
         with self._connection.lock:
-            session.flush_submissions()
+            session.flush()  # It also finds the calls whose references were dropped.
             heap = self._heap
             while heap and expired < _EXPIRED_PER_RUN:
                 at, number = heap[0]
                 name = session.name_of(number)
                 if name and at > now:
                     break
-                if name:
+                later = session.actors.deadline_if_spared(number, at) if name else None
+                if later is None and name:
                     session.expire(number, deadline_exceeded(name))
                     expired += 1
-                heappop(heap)
+                if later is None or later == inf:
+                    heappop(heap)
+                else:
+                    heapreplace(heap, (later, number))
             self._alarm_at = inf
             if heap:
                 self._alarm_at, _number = heap[0]

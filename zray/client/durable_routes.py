@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from zray import errors
 from zray.host import durable_directory
 from zray.protocol import messages, outcome
+from zray.protocol.limits import HANDOVER_WAIT_S
 from zray.protocol.specs import DurableSpec
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import encode_exception
@@ -151,17 +152,33 @@ class DurableRoutes:
                 requests.append((route, ObjectRef(self._client, number), deadline))
         for route, ref, deadline in requests:
             try:
-                self._client.getter.get_one(ref, max(0.0, deadline - time.monotonic()))
+                self._await_checkpoint(route, ref, deadline, started_at + HANDOVER_WAIT_S)
             except (errors.ActorDiedError, errors.NodeDiedError):
                 continue  # An actor whose last handle was dropped has written one as it ended.
             except errors.ZrayError as error:
                 reason = "it is busy" if isinstance(error, errors.GetTimeoutError) else error
                 _log.warning(
-                    "zray: durable actor %r ends without a last checkpoint (%s). No answered call"
-                    " is lost, and the next run replays the calls with the stored code",
+                    "zray: durable actor %r ends without a last checkpoint (%s), and %d calls of"
+                    " this program may not have run. No answered call is lost, and the next run"
+                    " replays the calls with the stored code",
                     route.durable.name,
                     reason,
+                    route.work_count - (ref.key in route.pending),
                 )
+
+    def _await_checkpoint(
+        self, route: ActorRoute, ref: ObjectRef[Any], deadline: float, last_deadline: float
+    ) -> None:
+        """Wait until the deadline, and beyond it while the actor works through earlier calls."""
+        while True:
+            before = route.work_count
+            try:
+                self._client.getter.get_one(ref, max(0.0, deadline - time.monotonic()))
+                return
+            except errors.GetTimeoutError:
+                deadline = time.monotonic() + _BUSY_EXIT_S
+                if route.work_count >= before or deadline > last_deadline:
+                    raise
 
 
 def _not_running(spec: DurableSpec, actor: bytes) -> bytes:

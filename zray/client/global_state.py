@@ -7,6 +7,7 @@ worker installs its own. Imports are deferred, so that zmq and numpy load only w
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
 import threading
@@ -202,6 +203,8 @@ def connect(
     core_worker.job.namespace = namespace
     core_worker.job.env_vars = env_vars or {}
     core_worker.error_log.is_enabled = errors_to_driver
+    if not has_thread:
+        core_worker.error_log.write = _log_errors
     from zray.client import driver_logs
     from zray.client.debug_state import install
 
@@ -210,6 +213,12 @@ def connect(
     if has_thread:
         core_worker.start()
     return core_worker
+
+
+def _log_errors(lines: list[str]) -> None:
+    import logging
+
+    logging.getLogger("zray").error("\n".join(lines))
 
 
 class _SessionOptions(NamedTuple):
@@ -480,8 +489,11 @@ def _init(
     set_runtime(core_worker)
     if job_env.keys() - {"env_vars"}:
         _upload_runtime_env(core_worker, job_env)
-    if has_thread:
-        atexit.register(_at_exit)
+    atexit.register(_at_exit if has_thread else _hand_over_at_exit)
+    if (processes := sys.modules.get("multiprocessing")) and processes.parent_process():
+        from multiprocessing.util import Finalize
+
+        Finalize(None, _hand_over_at_exit, exitpriority=0)  # A forked child skips atexit.
     return _context()
 
 
@@ -526,7 +538,16 @@ def _at_exit() -> None:
         if _runtime is not None:
             _runtime.job.is_exiting = True
     thread_futures.on_program_exit()
-    shutdown()
+    with contextlib.suppress(KeyboardInterrupt):  # It has ended a wait, which has said so.
+        shutdown()
+
+
+def _hand_over_at_exit() -> None:
+    """Hand over the calls of a session that stays open, because later exit hooks may use it."""
+    if (current := _runtime) is not None and is_initialized():
+        with contextlib.suppress(KeyboardInterrupt):
+            current.hand_over(node_ends=_node is not None)
+            current.log_unretrieved()
 
 
 def _record_failure(error: BaseException | None) -> None:
@@ -538,7 +559,8 @@ def _record_failure(error: BaseException | None) -> None:
 def shutdown() -> None:
     """Disconnect from the node. An embedded node is stopped, with all its processes.
 
-    It is safe to call this function more than once.
+    Unanswered calls to actors that outlive this program are first handed over to a node, which
+    delivers them. It is safe to call this function more than once.
     """
     loop = None if _runtime is None else _runtime.hooks.reader_loop
     if loop is not None:
@@ -550,11 +572,15 @@ def shutdown() -> None:
             # A remote driver's node stays to report this process's exit status to the cluster.
             reports_exit = current.job.is_exiting and current.is_remote_driver
         set_runtime(None)
-        if current is not None:
-            current.close(node_ends=_node is not None)
-            from zray.client import thread_futures
+        try:
+            if current is not None:
+                current.close(node_ends=_node is not None)
+        finally:
+            if current is not None:
+                from zray.client import thread_futures
 
-            thread_futures.close()
-        if (node := release_own_node()) is not None:
-            node.stop(wait=not reports_exit)
-        atexit.unregister(_at_exit)
+                thread_futures.close()
+            if (node := release_own_node()) is not None:
+                node.stop(wait=not reports_exit)
+            atexit.unregister(_at_exit)
+            atexit.unregister(_hand_over_at_exit)

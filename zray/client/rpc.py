@@ -7,6 +7,7 @@ request early, the next request first reads the outstanding reply and stores it 
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from zray import errors
 from zray.client.requests import Request, RequestQueue
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.interrupts.reentrancy import REENTRANT, is_within_another_call
+from zray.net.poller import is_readable
 from zray.protocol import messages
 from zray.protocol.codec import encode
 from zray.protocol.limits import GOODBYE_TIMEOUT_S
@@ -37,8 +39,41 @@ class RpcClient:
         self._connection.refuse_reentry()
         return self.send(Request(), rpc)
 
+    def request_within(
+        self, rpc: messages.Rpc, timeout_s: float, on_wait: Callable[[], object]
+    ) -> Any:
+        """Do as request() does, but end the session if the node is silent for this long.
+
+        Args:
+            on_wait: called every second until the reply arrives.
+        """
+        connection, request = self._connection, Request()
+        socket = connection.rpc_stream.socket
+        deadline = time.monotonic() + timeout_s
+
+        def await_input() -> None:
+            while not (connection.rpc_stream.has_input or is_readable(socket.fileno(), 1.0)):
+                on_wait()
+                if time.monotonic() >= deadline:
+                    connection.node_lost(f"it has not answered for {timeout_s:g} s")
+                    return
+
+        connection.refuse_reentry()
+        with connection.rpc_lock:
+            before = socket.gettimeout()
+            socket.settimeout(timeout_s)  # A stopped node also blocks a large write.
+            try:
+                return self.send(request, rpc, before_read=await_input)
+            finally:
+                socket.settimeout(before)
+
     def send(
-        self, request: Request, rpc: messages.Rpc, *, then: Callable[[], object] = bool
+        self,
+        request: Request,
+        rpc: messages.Rpc,
+        *,
+        then: Callable[[], object] = bool,
+        before_read: Callable[[], object] = bool,
     ) -> Any:
         """Do as request() does, for a caller that needs the reply even after an interrupt.
 
@@ -61,6 +96,7 @@ class RpcClient:
                         connection.rpc_stream.send([packed], partial(run_all, map(called, steps)))
                     except OSError as error:
                         connection.node_lost(f"its socket is closed ({error})")
+                before_read()
                 self._read_until_replied(request)
         except BaseException:
             connection.after_interrupt()

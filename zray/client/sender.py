@@ -13,6 +13,7 @@ from collections.abc import Callable, Sized
 from functools import partial
 from typing import TYPE_CHECKING
 
+from zray.client.unhandled_errors import REPEAT_INTERVAL_S
 from zray.interrupts.atomic import called, run_all
 from zray.protocol import messages, relay
 from zray.session.outbox import RPC_STREAM
@@ -50,6 +51,7 @@ class Sender:
         self._requests = requests
         self._hooks = hooks
         self._error_log = error_log
+        error_log.report = self._report_errors
         self._unhandled = session.references.unhandled_errors.to_log
         self._released_at = 0.0
         self.is_synchronous = False
@@ -146,7 +148,17 @@ class Sender:
                 (references.id_of(key).hex(), error, was_raised)
                 for key, error, was_raised in references.unhandled_errors.take()
             ]
-        self._error_log.log(unhandled, time.monotonic())
+        now = time.monotonic()
+        self._error_log.log(unhandled, now)
+        if self._error_log.has_repeats and self.log_unhandled_errors not in self._timers.alarms:
+            with self._connection.lock:  # No further error may come that would print the count.
+                self._timers.set_alarm(self.log_unhandled_errors, now + REPEAT_INTERVAL_S)
+
+    def _report_errors(self, message: messages.UnhandledErrors) -> None:
+        if not self._connection.closed:
+            with self._connection.lock:
+                self._session.outbox.call(message)
+            self._timers.arm()
 
     def _send_outbox(self) -> None:
         connection, session, timers = self._connection, self._session, self._timers

@@ -1,7 +1,7 @@
 """zray.embed(), which starts a session that the program's own event loop drives.
 
-Unlike zray.init(), it starts no I/O thread, installs no exit hook, and leaves signal handlers,
-logging handlers and the environment alone.
+Unlike zray.init(), it starts no I/O thread, and leaves signal handlers, logging handlers and the
+environment alone. Its exit hook only hands over unanswered calls, and runs no callback.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def embed(
         max_in_flight: the limit on this program's unfinished tasks and actor calls. A call beyond
             it is not sent, and its reference holds a PendingCallsLimitError. See has_capacity.
         options: the options of zray.init(). By default the namespace is "default", and
-            log_to_driver and errors_to_driver are False.
+            log_to_driver is False. Unhandled errors go to the logger "zray".
 
     Returns an Embedded, which the program's loop must watch.
 
@@ -59,7 +59,7 @@ def embed(
         )
     if reconnect:
         address = _lasting_address(address)
-    settings: dict[str, Any] = {"log_to_driver": False, "errors_to_driver": False, **options}
+    settings: dict[str, Any] = {"log_to_driver": False, **options}
     settings["ignore_reinit_error"] = False  # An existing session has its own thread or loop.
     global_state.init(address, **settings, _has_thread=False)
     try:

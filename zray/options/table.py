@@ -213,6 +213,11 @@ _ROWS = (
         "In @zray.method: how long a call waits for its batch to fill. None means 0, which batches"
         " only the calls that are already queued.",
     ),
+    Option(
+        "stall_timeout", "seconds > 0", {"method": None}, timeout.positive_limit,
+        "In @zray.method, for a generator: the actor ends the stream with StreamStalledError if its"
+        " reader has taken no item, and another call has waited, for this long. None means 20 s.",
+    ),
     # Failures.
     Option(
         "max_retries", "integer >= -1", {"task": 3}, validators.integer_from(-1),
@@ -774,6 +779,7 @@ class MethodOptions(_Options):
     every: float | None
     batch_size: int | None
     batch_wait: float | None
+    stall_timeout: float | None
 
     def _check_consistency(self) -> None:
         if self.batch_wait is not None and self.batch_size is None:

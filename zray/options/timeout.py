@@ -54,7 +54,12 @@ def duration(name: str, value: Any) -> float:
 
 
 def period(name: str, value: Any) -> float:
-    if not (checked := duration(name, value)):
+    return duration(name, positive_limit(name, value))
+
+
+def positive_limit(name: str, value: Any) -> float:
+    """Accept more than 0 seconds, or infinity."""
+    if not (checked := time_limit(name, value)):
         raise WrongValueError("it must be more than 0 seconds")
     return checked
 

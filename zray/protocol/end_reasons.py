@@ -12,6 +12,8 @@ NODE_LOST: Final = "node lost"
 
 NODE_STOPPED = "its node was stopped"
 """The reason in WORKER_DIED for a worker that ends with its node, which counts as NODE_LOST."""
+JOB_ENDED, NODE_STOPS = "its job has ended", "the node stops"
+"""The reasons in EXIT after which a worker need not hand over all of its calls."""
 
 
 def shell_exit_code(returncode: int) -> int:

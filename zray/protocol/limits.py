@@ -260,6 +260,9 @@ LOG_BYTES_MAX = 16 * 1024 * 1024
 
 GENERATOR_BACKLOG_MAX = 64
 """The default number of items that a generator task may run ahead of its consumer."""
+STREAM_STALL_S = 20.0
+"""The default of `stall_timeout`. An actor ends a stream with StreamStalledError if its reader has
+taken no item, and another call has waited behind it, for this long."""
 
 TOPIC_READ_LEASE_S = 2.0
 """The time for which a node serves its publishers without the GCS. If such a node is unreachable,
@@ -276,6 +279,13 @@ TOPIC_CONFLATED_BYTES_MAX = 256 * 1024 * 1024
 ACTOR_BACKLOG_BYTES_MAX = 1 << 30
 """The maximum size of the arguments of one process's pending calls to one actor. Further calls are
 rejected."""
+
+HANDOVER_WAIT_S = 30.0
+"""An exiting process waits this long without progress to hand its actor calls over to a node. It
+then exits, and a warning counts the calls that are left."""
+KEPT_CALLS_BYTES_MAX = 1 << 30
+"""A node takes no more calls from exiting processes while it keeps this much, not counting the
+arguments in its object store. Those processes wait."""
 
 DIRECT_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
 """The maximum size of the results that a worker buffers for callers that do not read. Beyond it,

@@ -26,7 +26,17 @@ from .fields import (
 from .limits import EVENTS_BATCH_BYTES_MAX, METRIC_ROWS_MAX
 from .metrics import Metric
 from .purposes import Purpose
-from .rows import ActorStart, ActorStatus, Batch, MethodCall, Report, TaskStats, check_range
+from .rows import (
+    ActorStart,
+    ActorStatus,
+    Batch,
+    CallsToKeep,
+    ErrorRow,
+    MethodCall,
+    Report,
+    TaskStats,
+    check_range,
+)
 from .specs import (
     CodeChange,
     OpenActorSpec,
@@ -712,7 +722,7 @@ class ActorUpgraded(Rpc, tag=74):
 
 
 class ProbeConsumer(Rpc, tag=79):
-    """A generator waits for this consumer, which may have died."""
+    """A generator runs for this consumer, which may have died."""
 
     sender = "worker"
     consumer: ProcessId
@@ -738,6 +748,40 @@ class Journaled(Rpc, tag=69):
     actor: ActorId
     request: Count
     objects: list[ObjectId]
+
+
+class CallsAnswered(Rpc, tag=231):
+    """Tells the keeper of an exited caller's calls which of them have been answered.
+
+    read is the actor whose KEPT_CALLS the worker has just read, or null.
+    """
+
+    sender = "worker"
+    keeper: NodeId
+    caller: ProcessId
+    numbers: list[TaskNumber]
+    read: ActorId | None = None
+
+
+class CallsLost(Rpc, tag=232):
+    """Counts calls that an exiting process could not hand over, for the list of errors."""
+
+    sender = "client"
+    function: str
+    text: str
+    count: Count
+
+
+class UnhandledErrors(Rpc, tag=233):
+    """Reports errors that the program never retrieved.
+
+    errors has those that no worker has recorded. lines is the text for the node's log, if the
+    process does not print it.
+    """
+
+    sender = "client"
+    errors: list[ErrorRow]
+    lines: list[str]
 
 
 class Goodbye(Rpc, tag=61):
@@ -810,6 +854,17 @@ class DrainNode(Rpc, tag=70):
 
 class Request(Rpc):
     """A call whose sender always waits for an RPC_REPLY."""
+
+
+class HandOver(Request, tag=230):
+    """Asks a node to deliver the unanswered calls of the sender, which is about to exit.
+
+    The node of a remote driver passes them on to `keeper`. The reply is null.
+    """
+
+    sender = "client"
+    keeper: bytes
+    batch: CallsToKeep
 
 
 class Preload(Request, tag=107):
@@ -1010,6 +1065,26 @@ class Unpin(Control, tag=85):
     """
 
     objects: list[ObjectId]
+
+
+class KeptCalls(Control, tag=234):
+    """Calls of an exited caller, whose answers the worker reports to `keeper`.
+
+    A message without calls ends those reports.
+    """
+
+    receiver = "worker"
+    keeper: NodeId
+    caller: ProcessId
+    incarnation: Count
+    calls: list[MethodCall]
+
+
+class OwnerEnded(Control, tag=235):
+    """The worker's job or owner has ended. It hands over its calls and kills itself."""
+
+    receiver = "worker"
+    owner: str
 
 
 class Exit(Control, tag=86):

@@ -57,6 +57,10 @@ def is_pinned(method: Any) -> bool:
     return PINNED in options_of(method)
 
 
+def has_idempotency_key(method: Any) -> bool:
+    return isinstance(method, bytes) and len(unpackb(method)) > 3
+
+
 def with_options(method: str | bytes, options: dict[str, Any]) -> bytes:
     """Add options to a method field that has no idempotency key."""
     return packb((name_of(method), group_of(method), {**options_of(method), **options}))

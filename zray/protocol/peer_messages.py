@@ -33,7 +33,7 @@ from .limits import PROTOCOL_VERSION
 from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
-from .rows import ActorStatus
+from .rows import ActorStatus, CallsToKeep, MethodCall
 from .specs import OpenActorSpec, check_actor_spec
 
 OwnedNodes = Collection[NodeId]
@@ -493,6 +493,54 @@ class ActorReply(Reply, tag=158, kw_only=True):
     senders = _NODES_AND_CLIENTS
     incarnations: Count = 0
     error: str = ""
+
+
+class HandOver(Request, tag=236, kw_only=True):
+    """Asks the receiver to keep the calls of a remote driver that is about to exit.
+
+    objects has the [object, nested references] that end with the sender. The receiver copies them
+    before it sends HAND_OVER_REPLY.
+    """
+
+    senders = _ALL
+    caller: ProcessId
+    batch: CallsToKeep
+    objects: list[tuple[ObjectId, list[ObjectId]]]
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        own = (self.caller, *(each for each, _nested in self.objects))
+        return all(node_of(each) in sender for each in own)
+
+
+class HandOverReply(Reply, tag=237, kw_only=True):
+    """error is empty if the sender keeps the calls. With is_full, a later request may succeed."""
+
+    error: str = ""
+    is_full: bool = False
+
+
+class KeptCalls(PeerMessage, tag=238):
+    """Calls that the sender keeps for an exited caller, for a worker of the receiver."""
+
+    worker: ProcessId
+    caller: ProcessId
+    incarnation: Count
+    calls: list[MethodCall]
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return node_of(self.worker) in receiver
+
+
+class CallsAnswered(PeerMessage, tag=kind_of(messages.CallsAnswered)):
+    """The report of a worker of the sender about calls that the receiver keeps."""
+
+    keeper: NodeId
+    caller: ProcessId
+    numbers: list[Count]
+    read: ActorId | None = None
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return self.keeper in receiver
 
 
 class RenewActorLease(PeerMessage, tag=153):

@@ -115,7 +115,7 @@ class MethodCall(Row, gc=False):
 
     method is a name, or bytes that also have the call's options and its idempotency key. If later
     calls have overtaken this one, oldest is the lowest number that may still arrive. deadline is
-    [node, time on that node, seconds left].
+    [node, time on that node, seconds left, slack].
     """
 
     actor: ActorId
@@ -125,6 +125,36 @@ class MethodCall(Row, gc=False):
     arguments: bytes
     oldest: int | None = None
     deadline: Deadline | None = None
+
+
+UNSENT = -1
+NOTHING_LOST = -1
+"""Replaces the last started call for a journaled actor, which recovers every call's outcome."""
+
+
+class KeptCall(Row):
+    """An unanswered call of an exiting process.
+
+    retries is -1 if it is unlimited. sent_to is the incarnation that may have the call, or -1. refs
+    has the objects and actors that the call keeps alive.
+    """
+
+    call: MethodCall
+    retries: CountOrMinusOne
+    sent_to: CountOrMinusOne
+    refs: list[ObjectId]
+
+
+class CallsToKeep(Row):
+    """Calls to one actor, in the order in which they must run."""
+
+    actor: ActorId
+    class_name: str
+    calls: list[KeptCall]
+
+    def __post_init__(self) -> None:
+        if any(each.call.actor != self.actor for each in self.calls):
+            raise ValueError("a call is for another actor")
 
 
 class ActorStart(Row):
@@ -150,7 +180,8 @@ class ActorStatus(Row):
 
     cause is the error for lost calls. started is the client's last call that had started in the
     previous incarnation (by client, if the receiver is a node), null if that is unknown, and -1 if
-    no call was lost. A DEAD actor has the reason that zray.watch() reports.
+    no call was lost. A DEAD actor has the reason that zray.watch() reports. owner is the driver or
+    the actor with which it ends, in hex.
     """
 
     actor: ActorId
@@ -162,6 +193,7 @@ class ActorStatus(Row):
     started: CountOrMinusOne | dict[ProcessId, Count] | None = None
     crash: CrashedCalls | None = None
     reason: EndReason | None = None
+    owner: str = ""
 
 
 class ShardCounts(NamedTuple):

@@ -279,7 +279,8 @@ _ERRORS = StateTable(
     "errors",
     "",
     {
-        "kind": "RAISED by user code, WORKER_DIED or ACTOR_DIED",
+        "kind": "RAISED by user code, WORKER_DIED, ACTOR_DIED, UNHANDLED for another error that the"
+        " caller never retrieved, or CALLS_LOST for calls whose sender has exited",
         "function": "the function, Class.method or class",
         "type": "the type of the error",
         "message": "the first line of the latest message",

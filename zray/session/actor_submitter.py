@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import filterfalse
+from math import inf
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -32,6 +33,7 @@ from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.codec import encode_unbounded
+from zray.protocol.deadlines import slack_of, without_inherited
 from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
@@ -49,7 +51,7 @@ from zray.protocol.limits import (
 )
 from zray.protocol.method_names import group_of, is_pinned, key_of
 from zray.protocol.packing import packb
-from zray.protocol.rows import MethodCall
+from zray.protocol.rows import NOTHING_LOST, MethodCall
 from zray.protocol.specs import DurableSpec
 
 from .outbox import Outbox
@@ -72,8 +74,6 @@ from .routes import (
 
 _ALL = slice(None)
 _WITH_OBJECTS = bytes([outcome.RECORD])
-NOTHING_LOST = -1
-"""Replaces the last started call for a journaled actor, which recovers every call's outcome."""
 
 
 class ActorSubmitter:
@@ -91,6 +91,8 @@ class ActorSubmitter:
         """Returns the outcome of such a call after its shard has ended."""
         self.cancelled: dict[int, bytes] = {}
         """The errors of calls that are being cancelled at a worker, used if that worker dies."""
+        self._inheriting: set[ActorId] = set()
+        """The actors whose outgoing calls may have inherited deadlines."""
         self.congested: set[ProcessId] = set()
         """Remote processes that apply backpressure. Calls to them wait here."""
         self.unlocated: dict[ActorId, ActorRoute] = {}
@@ -265,16 +267,54 @@ class ActorSubmitter:
         follows = route.successor is not None and not is_pinned(call.method)
         if follows and self._pass_on(route, [call]):
             return
+        if route.state in (DEAD, UNBOUND):
+            self.references.unhandled_errors.forget_raised(route.cause)
         if route.state == DEAD:
             self.fail(route, call.number, route.cause)
             return
-        route.outgoing.append(_row(route, call))
+        route.outgoing.append(row_of(route, call))
+        if call.deadline is not None and slack_of(call.deadline):
+            self._inheriting.add(route.actor)
         if route.process is not None:
             self.dirty[route.actor] = route
         else:
             self.unlocated[route.actor] = route
             if route.state == UNBOUND:
                 self.on_unbound_call()
+
+    def deadline_if_spared(self, number: int, at: float) -> float | None:
+        """Return the later deadline of a one-way call that has inherited `at`, or else None."""
+        route = self.by_number.get(number)
+        if route is None:
+            return None
+        call = route.pending[number]
+        self._lift_if_one_way(call)
+        if call.deadline is None:
+            return inf
+        _node, own_at, _timeout_s, _slack_s = call.deadline
+        return own_at if own_at > at else None
+
+    def _lift_if_one_way(self, call: ActorCall) -> None:
+        """Remove the inherited deadline of a call if no process holds any of its references."""
+        references = self.references
+        numbers = [return_number(call.number, index) for index in range(max(1, call.returns))]
+        is_one_way = call.returns >= 0 and all(
+            each in references.dropped_pending and each not in references.unpublished
+            for each in numbers
+        )
+        if is_one_way and call.deadline is not None:
+            call.deadline = without_inherited(call.deadline)
+
+    def _lift_outgoing(self) -> None:
+        """Send one-way calls without their inherited deadlines, so that nested work has none."""
+        self.references.collect()
+        for actor in self._inheriting & self.dirty.keys():
+            route = self.dirty[actor]
+            for row in route.outgoing:
+                if row.deadline is not None:
+                    self._lift_if_one_way(call := route.pending[row.number])
+                    row.deadline = call.deadline
+        self._inheriting &= self.unlocated.keys()
 
     def _update_unlocated(self, route: ActorRoute) -> None:
         """Update `unlocated` after a route's process or outgoing calls have changed."""
@@ -286,6 +326,8 @@ class ActorSubmitter:
     def flush(self) -> None:
         """Turn outgoing calls into one message for each worker."""
         dirty = self.dirty
+        if self._inheriting:
+            self._lift_outgoing()
         if self.congested:
             for actor, route in list(dirty.items()):
                 if route.process in self.congested:
@@ -556,7 +598,7 @@ class ActorSubmitter:
         for call in calls:
             # The target may have received later calls of this process through another handle.
             call.is_late, number = True, call.number
-            row = replace(_row(route, call), actor=target.actor, oldest=oldest)
+            row = replace(row_of(route, call), actor=target.actor, oldest=oldest)
             nbytes = len(call.arguments or b"")
             atomically(
                 partial(target.pending.__setitem__, number, call),
@@ -692,7 +734,7 @@ class ActorSubmitter:
     @staticmethod
     def _resend(route: ActorRoute, calls: list[ActorCall]) -> None:
         """Resend calls ahead of all others. The worker drops duplicates by their numbers."""
-        rows = [_row(route, call) for call in calls]
+        rows = [row_of(route, call) for call in calls]
         route.outgoing = rows + route.outgoing
         route.resent = route.resent or bool(rows)
 
@@ -714,6 +756,8 @@ class ActorSubmitter:
             outcome_bytes = self.end_of(route)
         for index in range(call.arrived, max(1, call.returns)):
             self.references.arrived(return_number(number, index), outcome_bytes)
+            if number < route.excused_below and outcome_bytes == route.cause:
+                self.references.unhandled_errors.dismiss(return_number(number, index))
         route.pending_bytes -= len(call.arguments or b"")
         self._forget_watch(number)
         del route.pending[number]
@@ -803,7 +847,7 @@ def _queue_key(route: ActorRoute, call: ActorCall) -> QueueKey:
     return call.sender, "" if is_plain else key_of(method) or group_of(method)
 
 
-def _row(route: ActorRoute, call: ActorCall) -> MethodCall:
+def row_of(route: ActorRoute, call: ActorCall) -> MethodCall:
     """Return a call's row of CALL."""
     assert call.arguments is not None
     oldest = None

@@ -118,6 +118,7 @@ class ActorRoute:
         "data_only",
         "durable",
         "end_reason",
+        "excused_below",
         "has_order",
         "highest_overtaking",
         "identity",
@@ -129,6 +130,7 @@ class ActorRoute:
         "last_dead_incarnation",
         "name",
         "outgoing",
+        "owner",
         "pending",
         "pending_bytes",
         "pending_calls_max",
@@ -161,6 +163,11 @@ class ActorRoute:
         """A later session of this process, and its unbound route for this name."""
         self.class_name = ""
         """Set by its handles, for the state API."""
+        self.owner = ""
+        """The driver or the actor with which the actor ends, in hex, once this process knows."""
+        self.excused_below = 0
+        """The calls below this number were made before the program itself killed the actor, so
+        their failure is no unhandled error."""
         self.state = PENDING
         self.process: ProcessId | None = None
         self.incarnation = -1

@@ -13,7 +13,8 @@ import msgpack
 from zray.interrupts.atomic import atomically
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
-from zray.protocol.end_reasons import CRASHED, NODE_LOST
+from zray.protocol.deadlines import slack_of
+from zray.protocol.end_reasons import CRASHED, KILLED, NODE_LOST
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
     ProcessId,
@@ -97,6 +98,8 @@ class Session:
         """The part of `flushable` that handling an incoming message can fill."""
         self.on_cancel_request: Callable[[int, bool, bool], None] = lambda *_fields: None
         """Called with the lock held. The arguments are number, force and recursive."""
+        self.job: Callable[[], str] = process.hex
+        """Returns the id of this process's job, in hex."""
         self.unhandled = 0
 
     @property
@@ -307,7 +310,9 @@ class Session:
     def _expires_alone(self, route: ActorRoute, number: int) -> bool:
         is_local = route.process is not None and node_of(route.process) == self.node
         is_ordinary = route.has_order and not route.is_journaled  # A journaled one may be async.
-        return is_local and is_ordinary and route.pending[number].returns >= 0
+        call = route.pending[number]
+        is_own = call.deadline is not None and not slack_of(call.deadline)
+        return is_local and is_ordinary and is_own and call.returns >= 0
 
     def pending_numbers(self) -> set[int]:
         """Return the numbers of all tasks and calls that have no outcome."""
@@ -436,11 +441,16 @@ class Session:
             actor, cause = status.actor, status.cause
             if status.crash is not None:
                 self._on_calls_crashed(status, status.crash)
+            route = self.actors.routes.get(actor)
             if status.state == DEAD:
+                if route is not None and status.reason == KILLED and route.owner == self.job():
+                    route.excused_below = self.tasks.next_number
                 self.watches.actor_ended(actor, status.reason or NODE_LOST, cause)
                 self.actors.actor_ended(actor, status.reason or NODE_LOST, cause)
             else:
                 assert not isinstance(status.started, dict), "only a node gets the calls by client"
+                if route is not None:
+                    route.owner = status.owner
                 place = (status.state, status.process, status.endpoint, status.incarnation)
                 self.actors.state_changed(actor, *place, cause, status.started)
 

@@ -100,6 +100,10 @@ class UnhandledErrorTracker:
         """Mark an error as unretrieved again: it was only read into a future."""
         failure = self.keys[key] = _Failure(error)
         failure.refs = 1
+        self.forget_raised(error)
+
+    def forget_raised(self, error: bytes) -> None:
+        """Have later failures with this error logged, although the program has seen it before."""
         self._causes.pop(hash(error), None)
 
     def mark_all_retrieved(self, keys: Iterable[Key], results: Collection[Key]) -> None:

@@ -34,7 +34,7 @@ from zray.groups.fan_out import (
 )
 from zray.protocol import outcome
 from zray.protocol.end_reasons import UNREFERENCED
-from zray.protocol.limits import INLINE_BYTES_MAX, TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
+from zray.protocol.limits import TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
 from zray.remote_function import refs_of
 from zray.serialization import blob
@@ -573,19 +573,17 @@ class Publisher(Library):
         return count
 
     def finish(self, *, node_ends: bool) -> None:
-        """Wait for the messages that would be lost with this process, and report the drops."""
+        """Turn the queued messages into calls, which the handover takes, and report the drops."""
         runtime, deadline = self._runtime, time.monotonic() + _CLOSE_WAIT_S
         with contextlib.suppress(errors.ZrayError, OSError):  # The node has died.
             runtime.connection.check_usable()
             if not node_ends:
                 self._release_held()
             self._start_renewing()
-            while not node_ends and any(self._unsafe()) and time.monotonic() < deadline:
+            while not node_ends and self._queue and time.monotonic() < deadline:
                 runtime.receiver.wait_until(bool, _STEP_S)
         if not node_ends:
             self._drop_queued("the session has ended")
-            for topic in self._unsafe():
-                self._drop(topic, "the session has ended before a subscriber has got them")
         self._forget_backlogs()
         for topic_id, (_time, count) in _warned.copy().items():
             if count != dropped[topic_id]:
@@ -606,23 +604,6 @@ class Publisher(Library):
         with runtime.lock:
             while self._awaited:  # close() of embed() would cancel a call that has a callback.
                 runtime.session.callbacks.pop(self._awaited.popitem()[0], None)
-
-    def _unsafe(self) -> list[Subscriptions]:
-        """Return the topic of each message that still needs this process."""
-        with self._lock:
-            unsafe = [each.topic for each in self._queue.copy()]
-            for topic in self._topics.copy().values():
-                for each in topic.by_key.values():
-                    self._settle(topic, each)
-                    if each.route.process == self._runtime.connection.process:
-                        continue  # This program serves the subscriber, which ends too.
-                    unsent = {call.number for call in each.route.outgoing[:]}
-                    unsafe += [
-                        topic
-                        for number, nbytes, *_rest in each.backlog
-                        if number in unsent or nbytes > INLINE_BYTES_MAX  # It is in the store.
-                    ]
-        return unsafe
 
 
 def encoded_key(key: str | bytes) -> bytes:

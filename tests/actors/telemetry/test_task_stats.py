@@ -1,5 +1,6 @@
 """Tests a worker's per-function run counts and error summaries."""
 
+import contextlib
 from types import SimpleNamespace
 
 import pytest
@@ -93,14 +94,30 @@ def test_runs_are_summed_by_function():
 @pytest.fixture
 def events():
     sent = []
+
+    def send(rpc):
+        sent.append(plain(encode(rpc)))
+
     runtime = SimpleNamespace(
+        lock=contextlib.nullcontext(),
+        session=SimpleNamespace(outbox=SimpleNamespace(call=send)),
         connection=SimpleNamespace(process=b"worker--"),
         send_reports=lambda: None,
-        sender=SimpleNamespace(notify=lambda rpc: sent.append(plain(encode(rpc)))),
+        sender=SimpleNamespace(notify=send),
         timers=SimpleNamespace(report_in=lambda _seconds: None),
         sent=sent,
     )
     return EventReporter(runtime), runtime
+
+
+def test_only_the_first_error_of_a_kind_is_sent_before_the_next_report(events):
+    noted, runtime = events
+    for error in (ValueError(), ValueError(), KeyError()):
+        noted.record_error(caught(error), "f")
+    assert [[row[1] for row in fields[1][2]] for _kind, *fields in runtime.sent] == [
+        ["ValueError"],
+        ["ValueError", "KeyError"],
+    ]
 
 
 def test_the_sums_are_exact_although_events_are_dropped(events):

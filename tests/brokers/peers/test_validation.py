@@ -66,6 +66,7 @@ ACTOR = {
     "placement": {},
     "resources": {},
 }
+CALL = [_object(OTHER), 7, "method", 1, b"arguments"]
 HONEST: dict[type, list[Any]] = {
     peer_messages.LinkHello: [GREETING],
     peer_messages.Offer: [LOAD],
@@ -126,6 +127,14 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.WorkersExited: [],
     peer_messages.ActorRequest: [1, _object(OURS)],
     peer_messages.ActorReply: [1, 1, ""],
+    peer_messages.HandOver: [
+        *(1, _process(THEIRS)),
+        [_object(OTHER), "Class", [[CALL, 0, -1, [_object(THEIRS)]]]],
+        [[_object(THEIRS), [_object(OTHER)]]],
+    ],
+    peer_messages.HandOverReply: [1, "", False],
+    peer_messages.KeptCalls: [_process(OURS), _process(OTHER), 1, [CALL]],
+    peer_messages.CallsAnswered: [OURS, _process(OTHER), [7], _object(OTHER)],
     peer_messages.Evacuate: [[[_object(OURS), [_object(OTHER)]]]],
     peer_messages.Replicate: [[[_object(THEIRS), [_object(OTHER)], None]], True],
     peer_messages.ReplicateAck: [[_object(OURS)]],
@@ -165,6 +174,7 @@ SPEAKS_FOR_ALL = {
     peer_messages.ActorLeaseRenewed,
     peer_messages.WorkersExited,
     peer_messages.ActorReply,  # Refers to a request that was sent to the sender.
+    peer_messages.HandOverReply,
     peer_messages.FailoverBegin,  # The GCS names the successor.
     peer_messages.Replicate,  # May concern a dead node, and only asks to store a replica.
     peer_messages.JournalPart,  # Journal replication checks the executing node.

@@ -28,7 +28,7 @@ def test_similar_errors_are_printed_once_and_counted(capsys):
     assert err.count("raised ValueError: number 0") == 1
     assert "Traceback" in err
     assert err.endswith("zray: … and 41 more like it\n")
-    told.close()
+    told.print_repeats()
     assert capsys.readouterr().err == ""
 
 
@@ -50,7 +50,7 @@ def test_later_repeats_are_summarized_periodically_and_at_exit(capsys):
     headline = "work (pid 7, node abababab) raised ValueError: again"
     assert capsys.readouterr().err == f"zray: … and 3 more like it: {headline}\n"
     told.log(left(one), 12.0)
-    told.close()
+    told.print_repeats()
     assert capsys.readouterr().err == f"zray: … and 1 more like it: {headline}\n"
 
 
@@ -60,7 +60,7 @@ def test_an_actor_death_is_printed_once_unless_a_call_has_raised_it(capsys):
     told.log(left(died, was_raised=True), 0.0)
     assert capsys.readouterr().err == ""
     told.log(left(died, died), 0.0)
-    told.close()
+    told.print_repeats()
     assert capsys.readouterr().err == "zray: unhandled error: 1d: its worker died\n"
 
 
@@ -68,15 +68,33 @@ def test_an_actor_death_is_printed_once_unless_a_call_has_raised_it(capsys):
     "error",
     [
         errors.TaskCancelledError("task f was cancelled"),
-        errors.ActorDiedError("actor A is dead: …", reason="zray.kill() ended it"),
+        errors.ActorDiedError("actor A is dead: …", actor_id="1d", reason="zray.kill() ended it"),
         errors.ActorPlacementGroupRemovedError("its placement group was removed"),
     ],
 )
 def test_intentional_errors_are_not_printed(capsys, error):
     told = UnhandledErrorLog()
     told.log(left(raised(error)), 0.0)
-    told.close()
+    told.print_repeats()
     assert capsys.readouterr().err == ""
+
+
+def test_a_call_to_a_killed_actor_is_printed_and_counted_for_the_node(capsys):
+    told, sent = UnhandledErrorLog(), []
+    told.report = sent.append
+    died = errors.ActorDiedError("actor A is dead", actor_id="aa", reason="zray.kill() ended it")
+    told.log(left(*[raised(died)] * 3), 0.0)
+    assert capsys.readouterr().err.endswith("actor A is dead\nzray: … and 2 more like it\n")
+    ((row,),) = [each.errors for each in sent]
+    assert row[1:6] == ("ActorDiedError", "aa", "actor A is dead", "", 3)
+
+
+def test_the_node_gets_the_text_if_this_process_prints_none(capsys):
+    told, sent = UnhandledErrorLog(), []
+    told.report, told.is_enabled = sent.append, False
+    told.log(left(raised(ValueError("hidden"))), 0.0)
+    assert capsys.readouterr().err == ""
+    assert "raised ValueError: hidden" in sent[0].lines[0]
 
 
 def test_the_exception_is_not_unpickled_for_printing(capsys):

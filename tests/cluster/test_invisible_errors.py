@@ -1,0 +1,131 @@
+"""Tests that errors which no reference carries reach a log and the node's list of errors."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import uuid
+
+import pytest
+
+import zray
+from tests.printed import printed
+from tests.waiting import wait_until
+from zray.util import state
+
+POLICY = zray.RestartPolicy(on=(ConnectionError,), backoff=(0.01, 0.01))
+CREATOR = """
+import asyncio, logging, sys, zray
+
+logging.basicConfig(format="%(name)s %(levelname)s %(message)s")
+
+@zray.remote(num_cpus=0, lifetime="detached", name="sink")
+class Sink:
+    def take(self, key, value): raise ValueError(value)
+    def tick(self): raise KeyError("from a timer")
+    def ready(self): pass
+
+options = {"errors_to_driver": False} if sys.argv[1] == "quiet" else {}
+with (zray.init if sys.argv[1] == "quiet" else zray.embed)(namespace="errors", **options):
+    sink, topic = Sink.remote(), zray.topic("events")
+    topic.subscribe(sink.take)
+    topic.publish("", "from a subscriber")
+    zray.wait([sink.tick.options(after=0.01).remote()], timeout=30)
+    zray.kill(sink)
+    for each in range(7):
+        zray.wait([sink.ready.remote()], timeout=30)
+"""
+
+
+def listed(text):
+    return [row for row in state.list_errors(detail=True) if text in str(row)]
+
+
+@pytest.mark.parametrize("kind", ["embed", "quiet"])
+def test_errors_of_subscribers_and_dead_actors_are_logged_and_listed(place, kind):
+    place.start()
+    _out, err = place.launch(CREATOR, kind).communicate(timeout=60)
+    with zray.init(str(place.node)):
+        wait_until(lambda: listed("from a subscriber") and listed("from a timer"))
+        wait_until(lambda: sum(row["count"] for row in listed("ActorDiedError")) == 7)
+    if kind == "quiet":
+        assert err == ""
+    log = (place.node / "node.log").read_text() if kind == "quiet" else err
+    assert "ValueError: from a subscriber" in log
+    assert "KeyError: 'from a timer'" in log
+    assert "is dead" in log
+    assert kind == "quiet" or err.startswith("zray ERROR")
+
+
+class Feed:
+    def __init__(self, key=None):
+        self.birth = uuid.uuid4()
+
+    def __getstate__(self):
+        return {"birth": self.birth}
+
+    async def start(self, error):
+        async def receive():
+            await asyncio.sleep(0)
+            raise error
+
+        self.task = asyncio.create_task(receive())
+
+    async def handle(self, error):
+        await self.start(error)
+        await asyncio.sleep(0.2)  # The task has failed meanwhile.
+        with pytest.raises(type(error)):
+            await self.task
+
+    async def identity(self):
+        return os.getpid(), id(self), self.birth, zray.fencing_token()
+
+
+KINDS = {
+    "async": {},
+    "shared": {"isolation": "shared"},
+    "groups": {"concurrency_groups": {"io": 2}},
+    "state": {"recovery": "state"},
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_failed_background_task_is_reported_and_restarts_its_actor_by_the_policy(own_node, kind):
+    feed = zray.remote(Feed).options(restart_policy=POLICY, **KINDS[kind]).remote()
+    first = zray.get(feed.identity.remote())
+    with printed() as output:
+        zray.get(feed.start.remote(KeyError("not in the policy")))
+        wait_until(lambda: listed("not in the policy"))
+        wait_until(lambda: "KeyError: 'not in the policy'" in output())
+    assert "background task Feed.start.<locals>.receive" in output()
+    assert zray.get(feed.identity.remote()) == first
+
+    zray.get(feed.start.remote(ConnectionError("the feed has closed")))
+    identity = feed.identity.options(max_task_retries=1)
+    wait_until(lambda: zray.get(identity.remote())[-1] == 2)
+    wait_until(lambda: listed("the feed has closed"))
+
+
+def test_an_exception_that_the_creator_awaits_later_is_not_reported(own_node):
+    feed = zray.remote(Feed).options(restart_policy=POLICY).remote()
+    first = zray.get(feed.identity.remote())
+    zray.get(feed.handle.remote(ConnectionError("handled")))
+    zray.get(feed.start.remote(KeyError("a later one")))
+    wait_until(lambda: listed("a later one"))
+    assert not listed("ConnectionError")
+    assert zray.get(feed.identity.remote()) == first
+
+
+def test_a_failed_background_task_of_a_key_is_reported(own_node):
+    feeds = zray.KeyedActors(Feed, name="feeds", shards=1)
+    with printed() as output:
+        zray.get(feeds["a"].start.remote(KeyError("of a key")))
+        wait_until(lambda: listed("of a key") and "KeyError: 'of a key'" in output())
+
+
+def test_a_timer_whose_actor_has_died_is_reported(own_node):
+    feed = zray.remote(Feed).remote()
+    feed.identity.options(after=3600).remote()
+    with printed() as output:
+        os.kill(zray.get(feed.identity.remote())[0], 9)
+        wait_until(lambda: "unhandled error" in output() and listed("ActorDiedError"))
