@@ -181,3 +181,17 @@ def test_a_publisher_that_exits_sends_the_values_that_it_holds(place: Place):
         newest = dict.fromkeys(("init", "init array", "embed", "embed array"), 49)
         wait_until(lambda: dict(get(display.read.remote())) == newest, 30)
         assert len(get(display.read.remote())) <= 8
+
+
+@pytest.mark.slow
+def test_a_publisher_that_exits_at_once_reports_no_loss_for_a_stale_subscription(place: Place):
+    place.start()
+    first = serve(place, "single")
+    first.terminate()
+    first.communicate(timeout=30)
+    serve(place, "single")
+    program = PUBLISHER.partition("assert")[0]
+    publisher = place.launch(program, str(place.node), "0", "3")
+    assert publisher.communicate(timeout=30) == ("", "")
+    with zray.init(str(place.node), namespace="default"):
+        wait_until(lambda: seen() == [0, 1, 2], 30)

@@ -40,7 +40,7 @@ from zray.remote_function import refs_of
 from zray.serialization import blob
 from zray.serialization.exceptions import report_of
 from zray.serialization.plain_values import argument_for_gateway
-from zray.session.routes import DEAD, UNBOUND
+from zray.session.routes import DEAD, PENDING, UNBOUND
 
 from .conflation import Held
 from .subscriptions import Delivery, Row, Subscription, Subscriptions, Sweeper
@@ -58,6 +58,7 @@ _CLOSE_WAIT_S = 5.0
 _RETRY_S = 0.1
 _STEP_S = 0.01
 _SETTLE_S = 0.25
+_STATE_WAIT_S = 0.25
 _OFFERED_MAX = 256
 """The backlog at which offer() refuses a message."""
 _METRIC = "topic_dropped", "Messages of topics that a publisher has dropped."
@@ -573,15 +574,17 @@ class Publisher(Library):
         return count
 
     def finish(self, *, node_ends: bool) -> None:
-        """Turn the queued messages into calls, which the handover takes, and report the drops."""
+        """Turn the queued and the held messages into calls for the handover; report the drops."""
         runtime, deadline = self._runtime, time.monotonic() + _CLOSE_WAIT_S
         with contextlib.suppress(errors.ZrayError, OSError):  # The node has died.
             runtime.connection.check_usable()
-            if not node_ends:
-                self._release_held()
             self._start_renewing()
             while not node_ends and self._queue and time.monotonic() < deadline:
                 runtime.receiver.wait_until(bool, _STEP_S)
+            if not node_ends:
+                self._release_held()  # The queue may have added to them.
+                # A message for a stale row must be settled here, or it would be reported as lost.
+                runtime.receiver.wait_until(self._knows_subscribers, _STATE_WAIT_S)
         if not node_ends:
             self._drop_queued("the session has ended")
         self._forget_backlogs()
@@ -589,6 +592,10 @@ class Publisher(Library):
             if count != dropped[topic_id]:
                 self._warn(topic_id, "")
         self._topics.clear()
+
+    def _knows_subscribers(self) -> bool:
+        routes = [each.route for each in self._unsettled.copy()]
+        return all(route.was_alive or route.state != PENDING for route in routes)
 
     def _forget_backlogs(self) -> None:
         """Release the results, and count the messages that the death of the node has lost."""
