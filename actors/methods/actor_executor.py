@@ -542,7 +542,7 @@ class ActorExecutor:
 
     def _crash_for_task(self, failure: TaskFailure) -> None:
         instance = self._instance_of(failure)
-        if instance is None or not instance.is_crash(failure.error):
+        if instance is None or instance.is_stopping or not instance.is_crash(failure.error):
             return
         if instance.keys is None:
             label = f"background task {failure.name}"

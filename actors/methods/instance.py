@@ -124,6 +124,7 @@ class Instance:
         "has_started",
         "incarnation",
         "init_coroutine",
+        "is_stopping",
         "keys",
         "lock",
         "loop",
@@ -166,6 +167,8 @@ class Instance:
         self.transient = Transient()
         self.construction: Construction | None = None
         """Set if the creation of a concurrent actor has made tasks, threads or sockets."""
+        self.is_stopping = False
+        """An upgrade is stopping the background work, so an exception from it is no crash."""
         self.handed_over: Mapping[bytes, int] = _NO_CALLS
         """Each caller's highest call that ran before an upgrade, if the actor has no journal."""
         self.init_coroutine: Coroutine[Any, Any, None] | None = None

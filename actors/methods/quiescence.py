@@ -69,6 +69,7 @@ class Quiescence:
                 f"its {describe(threads[0])} would go on in the shared worker. {_START_ADVICE}"
             )
         trial, substitutes = self._save_while_running(is_restarted=True)
+        self._instance.is_stopping = True
         if hook is not None:  # A stop flag that the hook sets must not stop the new loop.
             flags = {name: each for name, each in self._saved().items() if type(each) is bool}
             substitutes = flags | substitutes

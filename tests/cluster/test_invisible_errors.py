@@ -26,11 +26,14 @@ class Sink:
     def ready(self): pass
 
 options = {"errors_to_driver": False} if sys.argv[1] == "quiet" else {}
-with (zray.init if sys.argv[1] == "quiet" else zray.embed)(namespace="errors", **options):
+with (zray.init if sys.argv[1] == "quiet" else zray.embed)(namespace="errors", **options) as session:
     sink, topic = Sink.remote(), zray.topic("events")
     topic.subscribe(sink.take)
     topic.publish("", "from a subscriber")
-    zray.wait([sink.tick.options(after=0.01).remote()], timeout=30)
+    timer = sink.tick.options(after=0.01).remote()
+    while not zray.wait([timer], timeout=0.01)[0]:
+        if sys.argv[1] == "embed":
+            session.process()
     zray.kill(sink)
     for each in range(7):
         zray.wait([sink.ready.remote()], timeout=30)
@@ -114,6 +117,32 @@ def test_an_exception_that_the_creator_awaits_later_is_not_reported(own_node):
     wait_until(lambda: listed("a later one"))
     assert not listed("ConnectionError")
     assert zray.get(feed.identity.remote()) == first
+
+
+def test_a_task_that_fails_because_an_upgrade_stops_it_causes_no_crash(own_node):
+    class Receiver:
+        def __init__(self):
+            self.count = 0
+
+        async def __zray_start__(self):
+            self.closed = asyncio.get_running_loop().create_future()
+            self.task = asyncio.create_task(self.receive())
+
+        async def receive(self):
+            await self.closed
+
+        async def __ray_shutdown__(self):
+            self.closed.set_exception(ConnectionError("the socket was closed"))
+            await asyncio.sleep(0.3)
+
+        async def add(self):
+            self.count += 1
+            return self.count
+
+    receiver = zray.remote(Receiver).options(restart_policy=POLICY).remote()
+    zray.get(receiver.add.remote())
+    zray.upgrade(receiver, Receiver)
+    assert zray.get(receiver.add.remote()) == 2
 
 
 def test_a_failed_background_task_of_a_key_is_reported(own_node):

@@ -26,11 +26,7 @@ from zray.serialization.exceptions import report_of
 REPEAT_INTERVAL_S = 10.0
 """The minimum interval between two reports of a kind's repeat count."""
 _KINDS_MAX = 1000
-_DELIBERATE_ERRORS = (
-    errors.TaskCancelledError,
-    errors.TaskPlacementGroupRemovedError,
-    errors.ActorPlacementGroupRemovedError,
-)
+_DELIBERATE_ERRORS = (errors.TaskCancelledError, errors.TaskPlacementGroupRemovedError)
 # These must match the death reasons in brokers/ and actors/.
 _EXITS = (
     "it ended itself: exit_actor()",
@@ -166,7 +162,8 @@ def _is_deliberate(report: errors.ZrayError, object_id: str) -> bool:
     if not isinstance(report, errors.ActorDiedError):
         return isinstance(report, _DELIBERATE_ERRORS)
     if object_id == report.actor_id:
-        return report.reason.startswith(_DELIBERATE_DEATHS)
+        is_removed = isinstance(report, errors.ActorPlacementGroupRemovedError)
+        return is_removed or report.reason.startswith(_DELIBERATE_DEATHS)
     if report.reason.startswith(_EXITS):
         return report._interrupted is None or object_id in report._interrupted
     return report.reason.startswith(_UNREFERENCED)  # Only timers and topics call such an actor.

@@ -61,7 +61,9 @@ def test_an_actor_death_is_printed_once_unless_a_call_has_raised_it(capsys):
     assert capsys.readouterr().err == ""
     told.log(left(died, died), 0.0)
     told.print_repeats()
-    assert capsys.readouterr().err == "zray: unhandled error: 1d: its worker died\n"
+    assert capsys.readouterr().err == (
+        "zray: unhandled error: 1d: its worker died\nzray: … and 1 more like it\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -69,7 +71,7 @@ def test_an_actor_death_is_printed_once_unless_a_call_has_raised_it(capsys):
     [
         errors.TaskCancelledError("task f was cancelled"),
         errors.ActorDiedError("actor A is dead: …", actor_id="1d", reason="zray.kill() ended it"),
-        errors.ActorPlacementGroupRemovedError("its placement group was removed"),
+        errors.ActorPlacementGroupRemovedError("its placement group was removed", actor_id="1d"),
     ],
 )
 def test_intentional_errors_are_not_printed(capsys, error):
