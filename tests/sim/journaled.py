@@ -256,7 +256,7 @@ class SimExecutionContext(ExecutionContext):
         self.early_ready = EarlyReady(self.outbound)
         self.events = cast("Any", SimpleNamespace(span=None, record=lambda *_all, **_more: None))
         self.values = cast("Any", _Values())
-        self.streams = cast("Any", None)
+        self.streams = cast("Any", SimpleNamespace())
         self.main_thread = threading.get_ident()
         self.exiting = None
         self.shared = False
