@@ -209,7 +209,9 @@ class ActorExecutor:
         if instance.recovery is not None:
             self._retained.setdefault(instance.actor, []).append(instance)
         if self.instances.keys() <= {instance.actor}:  # Otherwise the process lives on.
-            self.context.runtime.hand_over(Ending(wait_s=BRIEF_S, will_repeat=True))
+            has_journal = instance.recovery is not None
+            ending = Ending(wait_s=BRIEF_S, will_repeat=has_journal, keeps_timers=True)
+            self.context.runtime.hand_over(ending)
         self._upgrades.request_reload(instance, change, has_served=has_served)
 
     def _finish_start(

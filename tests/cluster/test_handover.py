@@ -186,3 +186,21 @@ def test_a_served_object_gets_the_calls_of_a_program_that_has_exited(session):
     assert not run(session, "for each in range(3000): log.add.remote(each)")
     print(file=service.stdin, flush=True)
     await_lines(zray.get_actor("log"), [*range(3000)])
+
+
+@pytest.mark.parametrize("options", [{"max_task_retries": -1}, {"recovery": "state"}])
+def test_an_upgrade_loses_no_call_or_timer_of_its_actor(own_node, tmp_path, options):
+    class Sender:
+        def send(self, log):
+            for each in range(3000):
+                log.add.remote(each)
+            log.add.options(after=3600).remote("later")
+
+    log = Log.options(recovery="replay").remote()
+    log.wait_for.remote(tmp_path / "gate")
+    sender = zray.remote(Sender).options(max_restarts=1, **options).remote()
+    zray.get(sender.send.remote(log))
+    zray.upgrade(sender, Sender)
+    (tmp_path / "gate").touch()
+    await_lines(log, [*range(3000)])
+    assert lost() == 0

@@ -49,6 +49,8 @@ class Ending(NamedTuple):
     will_repeat: bool = False
     """A later incarnation or attempt sends the calls with idempotency keys again. The actor may
     have forgotten those keys before a kept copy arrives, so none is made."""
+    keeps_timers: bool = False
+    """The next incarnation takes the timers over, as after an upgrade."""
 
 
 class _Backlog(NamedTuple):
@@ -94,7 +96,8 @@ class Handover:
                 self._warn(backlog.route, backlog.stuck, backlog.reason)
                 if failure:
                     self._warn(backlog.route, backlog.ready, failure)
-            self._warn_of_timers(ending)
+            if not ending.keeps_timers:
+                self._warn_of_timers(ending)
 
     # -- Selecting the calls ---------------------------------------------------------------------
 
