@@ -288,4 +288,4 @@ def test_bridges_repeat_and_lose_nothing_after_a_restart_of_the_node(
             zray.topic("u").publish(message, [])
         assert [viewer.recv() for _ in sent] == sent
     assert stop(child) == 0
-    assert not (sink.poll(0) or viewer.poll(0))
+    assert (sink.poll(0), viewer.poll(0)) == (0, 0)
