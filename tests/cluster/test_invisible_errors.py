@@ -26,7 +26,8 @@ class Sink:
     def ready(self): pass
 
 options = {"errors_to_driver": False} if sys.argv[1] == "quiet" else {}
-with (zray.init if sys.argv[1] == "quiet" else zray.embed)(namespace="errors", **options) as session:
+start = zray.init if sys.argv[1] == "quiet" else zray.embed
+with start(namespace="errors", **options) as session:
     sink, topic = Sink.remote(), zray.topic("events")
     topic.subscribe(sink.take)
     topic.publish("", "from a subscriber")
