@@ -95,6 +95,10 @@ class BackgroundErrors:
         name = getattr(coro, "__qualname__", "")
         origin = _Origin(name, current_task.current(), parent)
         task.add_done_callback(partial(self._on_done, origin))
+        if origin.execution is not None and (info := origin.execution.info) is not None:
+            if info.tasks is None:
+                info.tasks = weakref.WeakSet()
+            info.tasks.add(task)
         return task
 
     def _on_done(self, origin: _Origin, task: Any) -> None:

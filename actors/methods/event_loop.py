@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, cast
 
 from zray.client.actor_client import STREAMING
 from zray.client.hooks import ReaderLoop
@@ -23,6 +24,7 @@ from zray.net.retry import start_thread
 
 from .. import current_task
 from ..actor_call import ActorCall
+from .background_work import owned_by
 from .dispatcher import Dispatcher
 from .instance import Instance, Method
 from .mailbox import Group
@@ -352,10 +354,19 @@ class EventLoop:
     # -- ending ----------------------------------------------------------------------------------
 
     def abandon(self, instance: Instance) -> None:
-        """Cancel the running calls of an actor that has ended (any thread)."""
+        """Cancel the calls and the background tasks of an actor that has ended (any thread)."""
         for call in instance.running_calls():
             if call.execution is not None:
                 call.execution.cancel_task()
+        if (tasks := instance.place.tasks) and (value := instance.value) is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self.loop.call_soon_threadsafe(self._cancel_background, value, tasks)
+
+    def _cancel_background(self, value: Any, tasks: Iterable[asyncio.Task[Any]]) -> None:
+        """Spare the tasks of a library, which the other actors of a shared worker may use."""
+        running = [each for each in tasks if each.get_loop() is self.loop and not each.done()]
+        for task in owned_by(value, running, is_shared=True):
+            cast("asyncio.Task[Any]", task).cancel()
 
     @calls_user_code
     def _cancel_tasks(self) -> None:

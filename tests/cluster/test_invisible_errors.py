@@ -146,6 +146,22 @@ def test_a_task_that_fails_because_an_upgrade_stops_it_causes_no_crash(own_node)
     assert zray.get(receiver.add.remote()) == 2
 
 
+def test_a_restart_in_a_shared_worker_cancels_the_other_tasks_of_the_actor(own_node, tmp_path):
+    class Listener(Feed):
+        async def listen(self):
+            self.listener = asyncio.create_task(self.wait())
+
+        async def wait(self):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                (tmp_path / "cancelled").touch()
+
+    feed = zray.remote(Listener).options(restart_policy=POLICY, isolation="shared").remote()
+    zray.get([feed.listen.remote(), feed.start.remote(ConnectionError())])
+    wait_until((tmp_path / "cancelled").exists)
+
+
 def test_a_failed_background_task_of_a_key_is_reported(own_node):
     feeds = zray.KeyedActors(Feed, name="feeds", shards=1)
     with printed() as output:

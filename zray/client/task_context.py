@@ -12,6 +12,7 @@ from zray.protocol.specs import DurableSpec
 
 if TYPE_CHECKING:
     import asyncio
+    from weakref import WeakSet
 
     from zray.store.journal_reader import DatabaseAnchor
 
@@ -44,6 +45,7 @@ class ExecutionInfo:
         "pending_calls_max",
         "printed_name",
         "resources",
+        "tasks",
     )
 
     def __init__(
@@ -64,6 +66,8 @@ class ExecutionInfo:
         """Whether the actor repeats a call or an __init__ that an earlier incarnation completed."""
         self.has_ended = False
         """Whether this incarnation of the actor has ended, which its timers then do too."""
+        self.tasks: WeakSet[Any] | None = None
+        """The asyncio tasks that this incarnation has created."""
         self.methods: Mapping[str, Sequence[Any]] = {}
         self.pending_calls_max = -1
         self.durable: DurableSpec | None = None
