@@ -25,7 +25,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class Construction(NamedTuple):
-    """What __init__ or __setstate__ has created that a pickle cannot have."""
+    """The unpicklable attributes and the work that __init__ or __setstate__ has created."""
 
     attributes: frozenset[str]
     work: WeakSet[Work]
