@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import pickle
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from zray.client.core_worker import CoreWorker
@@ -21,6 +22,7 @@ from .actor_call import Delivery, deliveries_of
 
 ANSWERED = pickle.dumps("zray: the reply to this call has left", 5)
 """The stand-in for a reply."""
+_RECENT_ERRORS_MAX = 64
 
 
 class KeptCallers:
@@ -30,6 +32,8 @@ class KeptCallers:
         self._runtime = runtime
         self.keepers: dict[ProcessId, frozenset[NodeId]] = {}
         """The nodes that await the answers to each caller. Such a node removes itself."""
+        self.recent_errors: deque[tuple[ProcessId, int, bytes]] = deque(maxlen=_RECENT_ERRORS_MAX)
+        """The last replies with an exception. A caller that was exiting has not read them."""
 
     def on_calls(
         self, message: messages.KeptCalls, enqueue: Callable[[list[Delivery]], None]
@@ -46,6 +50,12 @@ class KeptCallers:
             return
         with runtime.lock:
             self.keepers[caller] = keepers | {keeper}
+            numbers = {call.number for call in message.calls}
+            runtime.session.references.unhandled_errors.to_log.extend(
+                (object_id(caller, number), result)
+                for client, number, result in self.recent_errors.copy()
+                if client == caller and number in numbers
+            )
         runtime.receiver.read_in_background()  # The caller's streams are not among these calls.
         enqueue(deliveries_of(caller, message.calls, message.incarnation, time.monotonic()))
         runtime.sender.notify(messages.CallsAnswered(keeper, caller, [], message.calls[0].actor))

@@ -18,6 +18,7 @@ from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import (
     CALLS_MAX,
+    DIRECT_BACKLOG_BYTES_MAX,
     INLINE_BYTES_MAX,
     RESULT_DELAY_MAX_US,
     RESULT_DELAY_US,
@@ -41,6 +42,9 @@ _DELAY_S, _DELAY_MAX_S = RESULT_DELAY_US / 1e6, RESULT_DELAY_MAX_US / 1e6
 _PROBE_S_MIN, _PROBE_S_RUNNING, _PROBE_S_MAX = 0.05, 0.25, 1.0
 """The backoff with which generators probe their consumers: the first delay of one that waits, that
 of one that runs, and the longest."""
+_STREAMS_BYTES_MAX = DIRECT_BACKLOG_BYTES_MAX // 8
+"""While a consumer has this much to read, each of its generators waits after every item. Many
+streams of one stopped process would otherwise stop the worker for all callers."""
 _first_of = itemgetter(0)
 _SEPARATE_BYTES_MIN = 4 * 1024
 _SEPARATE_MAX = 512
@@ -286,6 +290,9 @@ class ResultBatcher:
     def has_credit(self, client: bytes, number: int, sent: int, backlog: int) -> bool:
         """Return whether a generator that has sent `sent` items may continue, or must stop."""
         credit = self._credit.get((client, number), -1)
+        transport = self.runtime.connection.transport
+        if transport.unsent_bytes and transport.backlog_bytes_for(client) > _STREAMS_BYTES_MAX:
+            backlog = 1
         if credit < 0 or sent - credit < backlog:
             return True
         is_first = (client, number) not in self._limits

@@ -301,6 +301,7 @@ class Node:
 
     def run(self) -> None:
         """Run the event loop until the node is stopped, then shut down."""
+        self.handovers.report_earlier_loss()
         inbox_fd = self.inbox.descriptor
         more, due_at = True, 0.0
         while self.loop.stopping is None or self._is_handing_over():

@@ -544,12 +544,14 @@ class ActorExecutor:
 
     def _crash_for_task(self, failure: TaskFailure) -> None:
         instance = self._instance_of(failure)
-        if instance is None or instance.is_stopping or not instance.is_crash(failure.error):
+        if instance is None or instance.is_stopping:
+            return
+        if (error := next(filter(instance.is_crash, failure.leaves), None)) is None:
             return
         if instance.keys is None:
             label = f"background task {failure.name}"
-            result = outcome.error(encode_exception(failure.error, where=label, pid=os.getpid()))
-            instance.crashes.crash(instance, label, failure.error, result)
+            result = outcome.error(encode_exception(error, where=label, pid=os.getpid()))
+            instance.crashes.crash(instance, label, error, result)
         elif failure.info is not None and failure.info.key is not None:
             instance.keys.unload_in_turn(instance.keys.activations.find(failure.info.key))
 

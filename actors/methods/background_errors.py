@@ -11,9 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import inspect
 import weakref
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from zray.client.task_context import Execution, ExecutionInfo
@@ -34,6 +37,14 @@ class TaskFailure(NamedTuple):
     name: str
     error: BaseException
 
+    @property
+    def leaves(self) -> list[BaseException]:
+        """The exception, and those within it if it is a group, as a TaskGroup raises."""
+        found = [self.error]
+        for each in found:
+            found += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        return found
+
 
 class _Origin(NamedTuple):
     """The name of a task's coroutine, and the call and the task that have created it."""
@@ -50,7 +61,12 @@ class _Failed:
         self.task: weakref.ref[Any] = weakref.ref(task)
         self.origin = origin
         info = None if origin.execution is None else origin.execution.info
-        self.failure = TaskFailure(info, origin.name or task.get_name(), task._exception)
+        error = task._exception
+        while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        self.raised = task._exception
+        self.key = id(self.raised)
+        self.failure = TaskFailure(info, origin.name, error)
         self.report_at: float | None = now + _REPORT_AFTER_S
         self.is_collected = False
 
@@ -92,7 +108,7 @@ class BackgroundErrors:
         running = asyncio.current_task(self._loop)
         parent = None if running is None else weakref.ref(running)
         task: asyncio.Task[Any] = self._create_task(coro, **options)
-        name = getattr(coro, "__qualname__", "")
+        name = getattr(coro, "__qualname__", "") or task.get_name()
         origin = _Origin(name, current_task.current(), parent)
         task.add_done_callback(partial(self._on_done, origin))
         if origin.execution is not None and (info := origin.execution.info) is not None:
@@ -105,8 +121,25 @@ class BackgroundErrors:
         # exception() would count as a retrieval. An exit has its own path.
         if task._log_traceback and isinstance(task._exception, Exception):
             failed = _Failed(task, origin, self._loop.time())
-            self._failed[id(task._exception)] = failed
+            self._failed[failed.key] = failed
             self._check_in(_CHECK_S, failed)
+            for outer in self._gathering(task):
+                outer.add_done_callback(partial(self._on_done, origin))
+
+    def _gathering(self, task: Any) -> Iterator[Any]:
+        """Yield the futures of asyncio.gather() that are about to take over a task's exception.
+
+        No hook sees their creation. The task's other callbacks are next in the loop's queue.
+        """
+        ready = getattr(self._loop, "_ready", deque[Any]()).copy()
+        own = takewhile(lambda handle: handle._args and handle._args[0] is task, ready)
+        callbacks = [handle._callback for handle in own]
+        for callback in callbacks:
+            if getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback":
+                outer = inspect.getclosurevars(callback).nonlocals.get("outer")
+                if outer is not None and not outer.done():
+                    callbacks += [each for each, _context in outer._callbacks or ()]
+                    yield outer
 
     def _check_in(self, delay_s: float, failed: _Failed) -> None:
         self._loop.call_later(delay_s, self._check, failed, context=contextvars.Context())
@@ -122,8 +155,8 @@ class BackgroundErrors:
         if is_unretrieved and not is_abandoned:
             self._check_in(_SLOW_CHECK_S if failed.report_at is None else _CHECK_S, failed)
             return
-        if self._failed.get(id(failed.failure.error)) is failed:
-            del self._failed[id(failed.failure.error)]
+        if self._failed.get(failed.key) is failed:
+            del self._failed[failed.key]
         if is_unretrieved:
             if task is not None:
                 task.exception()  # Otherwise asyncio would log it again.

@@ -6,12 +6,17 @@ it passes the calls on to the node that runs their actor, which first copies the
 
 from __future__ import annotations
 
+import contextlib
+import json
 import logging
+import os
 from collections import Counter
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from zray import errors
+from zray.host.fsync import write_atomically
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of
 from zray.protocol.limits import HANDOVER_WAIT_S
@@ -33,6 +38,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _COPY_POLL_S = 0.005
+_COUNT_FILE = "kept-calls.json"
+_RECORD_S = 1.0
 _KILL_GRACE_S = 2.0
 """The time that a worker of an ended job gets for its handover, before it is killed."""
 
@@ -43,6 +50,9 @@ class Handovers:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.kept = KeptCalls()
+        self._recorded = 0
+        """The count in the node's directory, from which the next node learns of a loss."""
+        self._will_record = False
 
     def join(self, cluster: Cluster) -> None:
         cluster.members.on_request(peer_messages.HandOver, self._on_peer_request)
@@ -147,6 +157,7 @@ class Handovers:
     def _keep(self, caller: ProcessId, batch: CallsToKeep) -> None:
         self.kept.add(caller, batch)
         self._perform()
+        self._record_count()  # The caller exits once it has the reply.
 
     def on_states(self, states: list[ActorStatus]) -> None:
         """Handle the ACTOR_STATE of actors that this node watches itself."""
@@ -178,6 +189,7 @@ class Handovers:
         for command in self.kept.commands.take():
             if isinstance(command, kept_calls.ReportLoss):
                 self._report(command)
+        self._record_count()
 
     def _perform(self) -> None:
         node = self._node
@@ -193,6 +205,12 @@ class Handovers:
                 self._send(command)
             elif isinstance(command, kept_calls.Watch):
                 self._watch(command.actor)
+        if self.kept.count < self._recorded:
+            if not self.kept.count:
+                self._record_count()
+            elif not self._will_record:
+                self._will_record = True
+                node.loop.call_at(node.loop.now + _RECORD_S, self._record_count)
 
     def _release(self, objects: list[ObjectId]) -> None:
         # Deferred like any REMOVE_REF, because the worker's ADD_REF may still be unread.
@@ -212,6 +230,43 @@ class Handovers:
             node.sender.notify(worker, messages.KeptCalls(node.node_id, *fields))
         else:
             node.cluster.members.send(node_of(worker), peer_messages.KeptCalls(worker, *fields))
+
+    # -- Losses ----------------------------------------------------------------------------------
+
+    def _record_count(self) -> None:
+        self._will_record, count = False, self.kept.count
+        if count == self._recorded:
+            return
+        self._recorded, path = count, os.path.join(self._node.directory, _COUNT_FILE)
+        try:
+            if count:
+                write_atomically(
+                    path, json.dumps({"format": 1, "calls": count}).encode(), sync=False
+                )
+            else:
+                Path(path).unlink(missing_ok=True)
+        except OSError as error:
+            _log.warning(f"the number of kept calls, {count}, cannot be recorded: {error}")
+
+    def report_earlier_loss(self) -> None:
+        """Count the calls that the previous node in this directory has kept when it died."""
+        node = self._node
+        path = Path(node.directory, _COUNT_FILE)
+        try:
+            count = int(json.loads(path.read_bytes())["calls"])
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, KeyError, TypeError):  # A power loss may leave it empty.
+            count = 0
+        text = (
+            f"up to {count or 'an unknown number of'} calls of exited programs may not have run:"
+            " the previous node in this directory has died while it kept them"
+        )
+        _log.warning(text)
+        failures = node.local_tables.failures
+        failures.add_loss("", text, count or 1, sender=node.node_id, now=node.clock())
+        with contextlib.suppress(OSError):
+            path.unlink()
 
     def _report(self, loss: kept_calls.ReportLoss) -> None:
         node = self._node

@@ -37,7 +37,7 @@ class FakeRuntime(AllParts):
         self.lock = threading.RLock()
         self.session = Session(ME, NODE, lambda what, reason: b"\x02" + what.encode())
         self.welcome: dict[str, Any] = {"resources": {}, "device_variables": {}}
-        self.transport = SimpleNamespace(backlog_bytes=0, send=self.send)
+        self.transport = SimpleNamespace(backlog_bytes=0, unsent_bytes={}, send=self.send)
         self.hooks, self.job = Hooks(), JobState()
         self.flushed = 0
         self.flush_began = 0.0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import signal
 
 import pytest
@@ -51,8 +53,8 @@ class Log:
     def add_refs(self, refs):
         self.lines += zray.get(refs)
 
-    def fail(self):
-        raise KeyError("nobody is left to read this")
+    def fail(self, text="nobody is left to read this"):
+        raise type(text, (KeyError,), {})(text)  # Each is a new kind, which is not just counted.
 
     def wait_for(self, gate):
         wait_until(gate.exists, 120)
@@ -151,6 +153,76 @@ def test_a_node_that_stops_counts_the_calls_that_it_keeps(place):
     run(place, "for each in range(5): log.add.remote(each)")
     place.run("stop", "--dir", str(place.node))
     assert "Log.add: 5 calls" in (place.node / "node.log").read_text()
+
+
+def test_the_next_node_counts_the_calls_that_a_killed_one_has_kept(place):
+    place.start()
+    with zray.init(str(place.node), namespace="handover"):
+        Log.remote().wait_for.remote(place.folder / "never")
+    run(place, "for each in range(5): log.add.remote(each)")
+    assert json.loads((place.node / "kept-calls.json").read_text()) == {"format": 1, "calls": 6}
+    place.node_process(str(place.node)).kill()
+    place.await_no_process()
+    place.start()
+    with zray.init(str(place.node)):
+        assert lost() == 6
+    assert "up to 6 calls" in (place.node / "node.log").read_text()
+    assert not (place.node / "kept-calls.json").exists()
+
+
+def test_a_warning_counts_the_one_way_calls_that_are_pending_when_the_node_dies(session):
+    Log.remote().wait_for.remote(session.folder / "never")
+    text = """
+for each in range(7): log.add.remote(each)
+held = log.add.remote("held")
+print("sent", flush=True)
+try:
+    zray.get(held)
+except zray.exceptions.NodeDiedError:
+    pass
+"""
+    child = session.launch(SENDER + text)
+    assert line_of(child) == "sent"
+    session.node_process(str(session.node)).kill()
+    assert "7 one-way calls to actor 'log' may be lost" in child.communicate(timeout=60)[1]
+
+
+@pytest.mark.parametrize("cause", ["max_in_flight", "node"])
+def test_an_embedding_program_counts_its_refused_one_way_calls(session, cause):
+    Log.remote().wait_for.remote(session.folder / "never")
+    text = """
+import select, sys, zray
+
+embedded = zray.embed("auto", namespace="handover", reconnect=True, max_in_flight=1)
+log = zray.get_actor("log")
+first = log.add.remote("first")
+print("ready", flush=True)
+while sys.argv[1] == "node" and embedded.is_connected:
+    select.select([embedded], [], [], 0.1)
+    embedded.process()
+embedded.process()
+for each in range(50):
+    log.add.remote(each)
+    assert log.add.remote("retrieved").exception()
+"""
+    child = session.launch(text, cause)
+    assert line_of(child) == "ready"
+    if cause == "node":
+        session.node_process(str(session.node)).kill()
+    err = child.communicate(timeout=60)[1]
+    assert err.count("unhandled error") == 1, err
+    assert sum(map(int, re.findall(r"and (\d+) more like it", err))) == 49, err
+
+
+def test_the_error_of_a_last_call_reaches_a_log_whenever_its_reply_arrives(session):
+    log, workers = Log.remote(), session.node / "workers.log"
+    zray.get(log.read.remote())
+    for each in range(6):
+        printed = run(session, f"zray.get(log.read.remote()); log.fail.remote('number {each}')")
+        if f"number {each}" not in printed:
+            wait_until(
+                lambda each=each: workers.exists() and f"number {each}" in workers.read_text()
+            )
 
 
 def test_a_warning_counts_the_timers_that_end_with_their_program(session):

@@ -110,6 +110,38 @@ def test_a_failed_background_task_is_reported_and_restarts_its_actor_by_the_poli
     wait_until(lambda: listed("the feed has closed"))
 
 
+@pytest.mark.parametrize("how", ["gather", "nested gather", "task group"])
+def test_a_failure_inside_a_group_of_background_tasks_restarts_the_actor(own_node, how):
+    class Group(Feed):
+        async def receive(self):
+            raise ConnectionError("inside a group")
+
+        async def in_group(self):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.receive())
+
+        async def start(self):
+            if how == "task group":
+                self.task = asyncio.create_task(self.in_group())
+            else:
+                inner = self.receive() if how == "gather" else asyncio.gather(self.receive())
+                self.task = asyncio.gather(asyncio.Event().wait(), inner)
+
+        async def handle(self):
+            await asyncio.gather(self.receive(), return_exceptions=True)
+            with pytest.raises(ConnectionError):
+                await asyncio.gather(self.receive(), self.receive())
+            await asyncio.sleep(0.2)
+
+    feed = zray.remote(Group).options(restart_policy=POLICY).remote()
+    zray.get(feed.handle.remote())
+    assert (zray.get(feed.identity.remote())[-1], listed("inside a group")) == (1, [])
+    zray.get(feed.start.remote())
+    identity = feed.identity.options(max_task_retries=1)
+    wait_until(lambda: zray.get(identity.remote())[-1] == 2)
+    assert wait_until(lambda: listed("inside a group"))[0]["type"] == "ConnectionError"
+
+
 def test_an_exception_that_the_creator_awaits_later_is_not_reported(own_node):
     feed = zray.remote(Feed).options(restart_policy=POLICY).remote()
     first = zray.get(feed.identity.remote())

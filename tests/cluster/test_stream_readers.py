@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import itertools
 import math
+import os
+import signal
 import time
 
 import pytest
@@ -121,6 +123,49 @@ def test_a_stalled_stream_fails_after_its_sent_items_once_another_call_waits(kin
         items.extend(map(zray.get, stream))
     assert items == [*range(len(items))]
     assert len(items) >= 64
+
+
+def test_many_streams_of_a_stopped_process_do_not_stop_an_async_actor():
+    @zray.remote(num_cpus=0)
+    class Source:
+        def __init__(self):
+            self.sent, self.gate = 0, asyncio.Event()
+
+        async def items(self):
+            await self.gate.wait()
+            for _ in range(100):
+                self.sent += 1
+                yield bytes(60_000)
+
+        async def rest(self):
+            """Let the streams run, and return once all of them wait."""
+            self.gate.set()
+            before = -1
+            while before != (before := self.sent):
+                await asyncio.sleep(0.2)
+
+        async def ping(self):
+            return "pong"
+
+    @zray.remote(num_cpus=0)
+    class Reader:
+        def start(self, source):
+            self.streams = [source.items.remote() for _ in range(40)]
+            zray.get(source.ping.remote())
+            return os.getpid()
+
+        def finish(self):
+            return sum(1 for stream in self.streams for _ref in stream)
+
+    source, reader = Source.remote(), Reader.remote()
+    pid = zray.get(reader.start.remote(source))
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        zray.get(source.rest.remote(), timeout=30)
+        assert zray.get(source.ping.remote(), timeout=30) == "pong"
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    assert zray.get(reader.finish.remote(), timeout=60) == 4000
 
 
 def test_a_stream_that_holds_up_no_call_may_pause():

@@ -524,3 +524,32 @@ def test_a_bridge_needs_no_module_of_the_application(
         pass
     key, value, buffer = message
     assert (key, msgpack.unpackb(value)[0], buffer) == (b"buy", 1, image.tobytes())
+
+
+def test_the_lookup_of_a_busy_shard_delays_no_other_name(
+    start: Start, connect: Connect, tmp_path: Path
+):
+    class Blocker:
+        def __init__(self, _key: Any = None) -> None:
+            pass
+
+        def block(self, folder: Path) -> None:
+            (folder / "started").touch()
+            wait_until((folder / "gate").exists, 120)
+
+        def ping(self) -> str:
+            return "pong"
+
+    keys = zray.KeyedActors(Blocker, name="blocked", shards=1, num_cpus=0)
+    _idle = zray.remote(Blocker).options(name="idle", num_cpus=0).remote()
+    keys["a"].block.remote(tmp_path)
+    wait_until((tmp_path / "started").exists)
+    _gateway, address = start("blocked", "--export=idle")
+    client = connect(address)
+    client.send('blocked["b"].ping')
+    try:
+        assert client.call("idle.ping") == "pong"
+    finally:
+        (tmp_path / "gate").touch()
+    assert client.receive()[2] == "pong"
+    keys.close()

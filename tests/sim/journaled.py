@@ -233,6 +233,9 @@ class _Runtime(AllParts):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._worker, name)
 
+    def hand_over(self, *_ending: Any, **_more: Any) -> None:
+        """Do nothing. tests/property/test_kept_calls_machine.py has the model of a handover."""
+
     def _call_actor(self, route: ActorRoute, method: str | bytes, *rest: Any) -> int:
         """Call an actor with numbers and strings as arguments."""
         return call_rows(self._worker, route, method, *rest)

@@ -242,6 +242,9 @@ class SimWorkers:
         self.world.log(f"{self.node.name} kills {self.world.name(process)}")
         self.world.after(0.0001, "kill", lambda: self._kill(process))
 
+    def expect_kill(self, _process: bytes) -> None:
+        return None
+
     def _kill(self, process: bytes) -> None:
         victim = self.world.processes.get(process)
         if victim is not None:

@@ -75,7 +75,10 @@ class SimWorker(SimRuntime):
         self.unsent: tuple[Any, ...] = ()
         self.connection = self.sender = self  # The result batcher uses this worker as its runtime.
         self.rpc = SimpleNamespace(queue=SimpleNamespace(prefetches=[]))
-        self.timers = SimpleNamespace(set_alarm=lambda *_: None)  # It probes no consumers.
+        self.timers = SimpleNamespace(
+            set_alarm=lambda *_: None, alarms={}
+        )  # It probes no consumer.
+        self.transport = SimpleNamespace(unsent_bytes={})
         self.forwarded: list[bytes] = []
         self.outbound = ResultBatcher(cast(CoreWorker, self))
         self.classes: dict[tuple[bytes, int], LoadedTaskClass] = {}
@@ -238,6 +241,9 @@ class SimWorker(SimRuntime):
             if self.in_user_code:
                 self.crash("exit requested during user code")
             self.exiting = True
+        elif isinstance(message, messages.OwnerEnded):
+            if self.uses_cpu:  # The others hang, until the node kills them.
+                self.crash("its owner has ended")
         elif isinstance(message, messages.EndActor):
             self.read_all()
             end = ActorEnd(message.actor, message.incarnation, killed=message.killed)

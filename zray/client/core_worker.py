@@ -210,6 +210,8 @@ class CoreWorker:
         """
         connection = self.connection
         has_survivors = not node_ends or connection.welcome["role"] != "node"
+        if connection.node_died is not None:
+            self._handover.warn_of_lost_node()
         for library in (*self.libraries.values(),):
             library.finish(node_ends=not has_survivors)
         if has_survivors and not connection.closed and connection.node_died is None:
@@ -222,9 +224,15 @@ class CoreWorker:
         self.receiver.read_pending()
         with self.lock:
             self.session.references.unhandled_errors.close()
+        self.log_dropped_errors()
+        self.sender.flush()
+
+    def log_dropped_errors(self) -> None:
+        """Log the errors of all dropped references, with their counts, also in a lost session."""
+        with self.lock:
+            self.session.references.collect()
         self.sender.log_unhandled_errors()
         self.error_log.print_repeats()
-        self.sender.flush()
 
     def close(self, *, node_ends: bool = False) -> None:
         """End the session, and print the errors that were never retrieved. This is idempotent.
@@ -251,6 +259,8 @@ class CoreWorker:
             self.slab.close()
         if not connection.closed or self.io_thread.is_alive() or not connection.transport.closed:
             self._disconnect(node_ends)
+        if connection.node_died is not None:
+            self.log_dropped_errors()
         self.sender.log_unhandled_errors()
         self.error_log.print_repeats()
 

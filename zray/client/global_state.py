@@ -548,6 +548,8 @@ def _hand_over_at_exit() -> None:
         with contextlib.suppress(KeyboardInterrupt):
             current.hand_over(node_ends=_node is not None)
             current.log_unretrieved()
+    elif current is not None and current.connection.pid == os.getpid():
+        current.log_dropped_errors()
 
 
 def _record_failure(error: BaseException | None) -> None:

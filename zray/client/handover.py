@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -98,6 +99,23 @@ class Handover:
                     self._warn(backlog.route, backlog.ready, failure)
             if not ending.keeps_timers:
                 self._warn_of_timers(ending)
+
+    def warn_of_lost_node(self) -> None:
+        """Count the unanswered one-way calls. The references of the others fail."""
+        references = self._session.references
+        with self._client.lock:
+            references.collect()
+            by_number = self._session.actors.by_number
+            lost = {each for each in by_number if each in references.dropped_pending} - self._done
+            counts = Counter(
+                route
+                for number in lost
+                if self._is_wanted(route := by_number[number], route.pending[number], Ending())
+            )
+        self._done |= lost
+        for route, count in counts.items():
+            text = "zray: %d one-way calls to %s may be lost, because the node is gone"
+            _log.warning(text, count, _describe(route))
 
     # -- Selecting the calls ---------------------------------------------------------------------
 

@@ -52,6 +52,7 @@ class Sender:
         self._hooks = hooks
         self._error_log = error_log
         error_log.report = self._report_errors
+        error_log.has_node = lambda: connection.node_died is None
         self._unhandled = session.references.unhandled_errors.to_log
         self._released_at = 0.0
         self.is_synchronous = False

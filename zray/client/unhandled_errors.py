@@ -63,6 +63,8 @@ class UnhandledErrorLog:
         """An embedding program replaces this, because its output goes through `logging`."""
         self.report: Callable[[messages.UnhandledErrors], None] = lambda _message: None
         """Queues a message for the node."""
+        self.has_node: Callable[[], bool] = lambda: True
+        """Returns False once the node is lost. Only this process can then log anything."""
         self._kinds: dict[str, _Kind] = {}
         self._lock = threading.Lock()
 
@@ -123,7 +125,9 @@ class UnhandledErrorLog:
             if lines:
                 self.write(lines)
             lines = []
-        if rows or lines:
+        if lines and not self.has_node():
+            self.write(lines)
+        elif rows or lines:
             self.report(messages.UnhandledErrors(rows, [*map(_packable, lines)]))
 
     def _take_fresh(self, fresh: dict[str, str], now: float) -> list[str]:

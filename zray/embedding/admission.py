@@ -138,19 +138,25 @@ class Admission:
             if self._in_flight_max is None:
                 raise error  # The actor's max_pending_calls, which raises in every other program.
             self._warn(error)
-        runtime, result = self._runtime, _outcome_of(error)
+        runtime, unhandled = self._runtime, self._session.references.unhandled_errors
+        # The outcome is unique, so that retrieving one refusal does not excuse the others.
+        result = _outcome_of(error, f"refused call {self.refused}")
         with runtime.lock:
             number = self._session.tasks.take_numbers()
             if returns == STREAMING:
                 self._session.streams.start(number)
-            runtime.results.update(dict.fromkeys(_keys_of(number, returns), result))
+            for key in _keys_of(number, returns):
+                runtime.results[key] = result
+                unhandled.record(key, result)
         self.refused += 1
         if runtime.connection.closed:
             runtime.sender.flush()  # No timer collects the dropped references of a lost session.
+        else:
+            runtime.sender.flush_soon()
         return number
 
     def _warn(self, error: errors.ZrayError) -> None:
-        """Log a refusal now and then, because the program may never look at the reference."""
+        """Log a refusal now and then, because the program may handle it in silence."""
         if (now := time.monotonic()) >= self._warn_at:
             self._warn_at = now + _WARNING_INTERVAL_S
             _log.warning("zray: a call was refused: %s", error)
@@ -169,6 +175,7 @@ class Admission:
         """Make `error` the outcome of all unfinished calls, and notify every waiter."""
         session, result = self._session, _outcome_of(error)
         with self._runtime.lock:
+            session.references.collect()  # It finds the one-way calls, which a warning counts.
             for number, returns in self._unfinished():
                 for key in _keys_of(number, returns):
                     session.results.setdefault(key, result)
@@ -196,5 +203,5 @@ def _keys_of(number: int, returns: int) -> Iterable[Key]:
     return (return_number(number, index) for index in range(max(1, returns)))
 
 
-def _outcome_of(error: errors.ZrayError) -> bytes:
-    return outcome.error(encode_exception(error.with_traceback(None), where="zray.embed"))
+def _outcome_of(error: errors.ZrayError, where: str = "zray.embed") -> bytes:
+    return outcome.error(encode_exception(error.with_traceback(None), where=where))

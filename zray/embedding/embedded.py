@@ -348,6 +348,7 @@ class Embedded:
             self._on_node_lost()
         self._poll_others()
         if reconnector is not None and (session := reconnector.take()) is not None:
+            self._runtime.log_dropped_errors()
             self._attach(session.runtime, session.served)
             global_state.replace_session(session.runtime, session.node)
             _log.warning("zray: connected again, to the node at %s", session.runtime.directory)

@@ -8,7 +8,6 @@ counts as dead once that session is lost.
 from __future__ import annotations
 
 import logging
-import queue
 import threading
 import time
 from collections import defaultdict, deque
@@ -71,8 +70,7 @@ class ActorCalls:
         """The refs of delivered results. The event loop drops them after the session's iteration,
         because a ref that is dropped during it causes an extra flush."""
         self._is_closed = False
-        self._names: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-        threading.Thread(target=self._lookup_loop, name="zray-names", daemon=True).start()
+        self._shard_counts: defaultdict[str, dict[bytes, int]] = defaultdict(dict)
 
     def execute_commands(self) -> None:
         commands = self._gateway.commands
@@ -88,7 +86,7 @@ class ActorCalls:
         if commands.lookups:
             finds, commands.lookups = commands.lookups, []
             for name in finds:
-                self._names.put(name)
+                self._start_lookup(name)
         if commands.cancels:
             cancels, commands.cancels = commands.cancels, []
             for call in cancels:
@@ -390,29 +388,36 @@ class ActorCalls:
             self._route_count = count
             self._gateway.evict_dead(_is_dead)
 
-    def _lookup_loop(self) -> None:
-        """Look up the queued actor names one by one. This runs in its own thread."""
-        shard_counts: defaultdict[str, dict[bytes, int]] = defaultdict(dict)
-        while (name := self._names.get()) is not None and not self._is_closed:
-            try:
-                handle = named_handle(name, self._namespace)
-                is_served = handle is not None and handle._route.is_served
-                if handle is None:
-                    methods = keyed_methods(name, self._namespace, shard_counts[name])
-                else:
-                    if is_served:
-                        handle._route.name = None  # The gateway follows names, with new methods.
-                    methods = methods_of(handle)
-            except Exception as error:
-                self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
+    def _start_lookup(self, name: str) -> None:
+        """Start a thread, because a lookup may wait for a busy shard. An export has at most one."""
+        thread = threading.Thread(
+            target=self._look_up, args=(name,), name="zray-names", daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError as error:
+            self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
+
+    def _look_up(self, name: str) -> None:
+        if self._is_closed:
+            return
+        try:
+            handle = named_handle(name, self._namespace)
+            is_served = handle is not None and handle._route.is_served
+            if handle is None:
+                methods = keyed_methods(name, self._namespace, self._shard_counts[name])
             else:
-                found = (name, methods, _incarnations_of(methods or {}), is_served)
-                self._loop.call_soon(self._gateway.on_actor_found, *found)
+                if is_served:
+                    handle._route.name = None  # The gateway follows names, with new methods.
+                methods = methods_of(handle)
+        except Exception as error:
+            self._loop.call_soon(self._gateway.on_lookup_failed, name, error)
+        else:
+            found = (name, methods, _incarnations_of(methods or {}), is_served)
+            self._loop.call_soon(self._gateway.on_actor_found, *found)
 
     def close(self) -> None:
-        """Stop the lookup thread."""
         self._is_closed = True  # A lookup without a session would start a node.
-        self._names.put(None)
         if self._notices:
             text = "%d calls of %s are lost, because the node is lost or their actors are full"
             _log.warning(text, len(self._notices), DISCONNECT_HOOK)

@@ -116,6 +116,10 @@ class DirectTransport:
     def backlog_bytes(self) -> int:
         return sum(self.unsent_bytes.values()) if self.unsent_bytes else 0
 
+    def backlog_bytes_for(self, peer: bytes) -> int:
+        channel = self._by_peer.get(peer)
+        return 0 if channel is None else self.unsent_bytes.get(channel.descriptor, 0)
+
     @property
     def needs_retry(self) -> bool:
         """Whether a connect or accept lacked kernel resources, so retry() must be called."""
