@@ -161,7 +161,7 @@ def cases_of(seed, senders):
     columns = map(cycle, (KINDS, SIZES, EXITS, FATES, (False, False, True), range(senders)))
     cases = []
     for at, (kind, size, how, fate, *rest) in enumerate(zip(*columns, strict=True)):
-        if (kind, fate) == ("keyed", "starting"):  # A key has no start that could be slow.
+        if kind == "keyed" and fate in ("starting", "stopped"):  # get_actor() asks a shard.
             fate = "busy"
         cases.append(Case(f"case-{seed}-{at}", kind, size, how, fate, *rest))
     return cases
