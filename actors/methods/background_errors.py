@@ -131,8 +131,9 @@ class BackgroundErrors:
 
         No hook sees their creation. The task's other callbacks are next in the loop's queue.
         """
-        ready = getattr(self._loop, "_ready", deque[Any]()).copy()
-        own = takewhile(lambda handle: handle._args and handle._args[0] is task, ready)
+        ready = getattr(self._loop, "_ready", deque[Any]())
+        handles = (ready[at] for at in range(len(ready)))  # Other threads may append to it.
+        own = takewhile(lambda handle: handle._args and handle._args[0] is task, handles)
         callbacks = [handle._callback for handle in own]
         for callback in callbacks:
             if getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback":
