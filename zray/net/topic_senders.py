@@ -8,6 +8,7 @@ not writable, and only such a connection has a queue in libzmq. The counts are u
 from __future__ import annotations
 
 import fcntl
+import math
 import select
 import termios
 import time
@@ -30,6 +31,8 @@ _ABSENCE_S = 300.0
 """How long a disconnected SUB socket counts as missing messages, unless one connects."""
 _CAUGHT_UP_S = 0.05
 """A slow reader's connection is writable after each read, until libzmq has filled it again."""
+_RELEASE_S = 1.0
+"""The time that libzmq gets to free the messages of a disconnected SUB socket."""
 _BATCH_BYTES = 8192
 """libzmq moves this much from a peer's queue into a buffer before it writes."""
 _PUB_LINGER_S, _PUSH_LINGER_S = 1.0, 5.0
@@ -79,13 +82,16 @@ class _Reader:
         """libzmq drops its messages until it has caught up."""
         self.kernel_bytes = 0
         self.writable_since: float | None = None
-        self.lag_bytes = 0
-        """The bytes that were published while it was not writable."""
+        self.blocked_share = 0.0
+        """The share of the bytes that were published while it was not writable, as an
+        exponentially weighted moving average."""
         self.stalled_bytes = 0
         """The bytes that were published since it last read anything."""
 
     def observe(self, kernel_bytes: int | None, nbytes: int, sent: int, now: float) -> None:
         """Take a sample: the length of the kernel's queue, or None if the queue has room."""
+        decay = math.exp(-4 * nbytes / _PUB_BYTES_MAX)
+        self.blocked_share *= decay
         if kernel_bytes is None:
             self.stalled_bytes = 0
             if self.writable_since is None:
@@ -93,19 +99,24 @@ class _Reader:
             elif now - self.writable_since >= _CAUGHT_UP_S:
                 self.caught_up = sent
                 self.is_skipped = False
-                self.lag_bytes = 0
+                self.blocked_share = 0.0
         else:
             self.writable_since = None
-            self.lag_bytes += nbytes
+            self.blocked_share += 1 - decay
             has_read = kernel_bytes != self.kernel_bytes
             self.stalled_bytes = 0 if has_read else self.stalled_bytes + nbytes
         self.kernel_bytes = kernel_bytes or 0
 
+    @property
+    def is_blocked(self) -> bool:
+        return self.writable_since is None
+
 
 class PubSender:
-    """Publishes to SUB sockets. One that is too far behind loses messages, and no other does."""
+    """Publishes to SUB sockets. One that is too far behind loses messages, and no other does.
 
-    is_full = False
+    The caller stops at `is_full`, which means that libzmq is late to send or free messages.
+    """
 
     def __init__(self, bound: BoundSocket, on_loss: OnLoss) -> None:
         self._bound, self._on_loss = bound, on_loss
@@ -117,7 +128,9 @@ class PubSender:
         self._skipped = 0
         self._absent_until: deque[float] = deque()
         """For each SUB socket that was disconnected, the time until which its losses count."""
-        self._bytes_max = _PUB_BYTES_MAX
+        self._released_by = 0.0
+        """Until then, the unsent bytes may belong to a SUB socket that was disconnected."""
+        self.is_full = False
         bound.socket.setsockopt(zmq.XPUB_NODROP, 1)
 
     def send(self, frames: Frames) -> None:
@@ -139,9 +152,12 @@ class PubSender:
             self._on_loss(len(self._absent_until), _TOO_FAR_BEHIND)
 
     def flush(self) -> None:
-        """Notice the SUB sockets that have come or gone."""
-        if self._bound.receive(128) or len(self._readers) != len(self._bound.connections):
+        """Notice the SUB sockets that have come or gone, and the messages that libzmq has freed."""
+        has_subscriptions = bool(self._bound.receive(128))
+        if has_subscriptions or self.is_full or len(self._readers) != len(self._bound.connections):
             self._sample(0)
+        if self.is_full:
+            self._limit_bytes()
 
     def tick(self) -> None:
         self._sample(0)
@@ -177,15 +193,23 @@ class PubSender:
             reader.is_skipped = reader.is_skipped or is_behind or reader.caught_up == oldest
         self._skipped = max(1, sum(reader.is_skipped for reader in readers))
 
-    def _limit_bytes(self) -> None:
-        if not self._unsent.exceeds(self._bytes_max):
-            if not self._unsent.exceeds(_PUB_BYTES_MAX):
-                self._bytes_max = _PUB_BYTES_MAX
-            return
-        self._bytes_max += _PUB_BYTES_MAX // 2  # libzmq frees the messages a moment later.
+    def _culprits(self) -> list[Connection]:
+        """Return the connections that evidently hold the unsent bytes."""
         live = self._live()
         stalled = [each for each in live if live[each].stalled_bytes >= _PUB_BYTES_MAX // 2]
-        for connection in stalled or sorted(live, key=lambda each: live[each].lag_bytes)[-1:]:
+        if stalled or not live or time.monotonic() < self._released_by:
+            return stalled
+        slowest = max(live, key=lambda each: (live[each].blocked_share, live[each].is_blocked))
+        return [slowest] if live[slowest].is_blocked else []
+
+    def _limit_bytes(self) -> None:
+        self.is_full = self._unsent.exceeds(_PUB_BYTES_MAX * 3 // 2)
+        if not self._unsent.exceeds(_PUB_BYTES_MAX):
+            self._released_by = 0.0
+            return
+        live = self._live()
+        for connection in self._culprits():
+            self._released_by = time.monotonic() + _RELEASE_S
             self._bound.disconnect(connection)
             self._readers[connection] = None
             self._absent_until.append(time.monotonic() + _ABSENCE_S)

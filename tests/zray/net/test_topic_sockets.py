@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -30,38 +30,81 @@ def path() -> Iterator[str]:
         yield f"ipc://{folder}/socket"
 
 
-@pytest.mark.parametrize("is_tcp", [False, True])
+class Bridge:
+    """A PUB socket with small limits, a subscriber that reads each message, and a slow one."""
+
+    def __init__(self, context: Any, address: str) -> None:
+        self.bound = BoundSocket(PUB, address, None, lambda _member: True)
+        self.losses: list[int] = []
+        self.sender = PubSender(self.bound, lambda count, _reason: self.losses.append(count))
+        self.reader, self.slow = context.socket(zmq.SUB), context.socket(zmq.SUB)
+        for each in (self.reader, self.slow):
+            each.subscribe(b"")
+            each.connect(self.bound.address)
+
+    def flush_until(self, condition: Callable[[], bool]) -> None:
+        wait_until(lambda: (self.sender.flush(), condition())[1])
+
+    def publish(self, number: int, nbytes: int) -> None:
+        frames = [b"%d" % number, bytes(nbytes)]
+        self.sender.send(frames)
+        assert self.reader.recv_multipart() == frames
+
+
+@pytest.fixture(params=["ipc", "tcp"])
+def bridge(request: Any, context: Any, path: str, monkeypatch: Any) -> Iterator[Bridge]:
+    monkeypatch.setitem(topic_sockets.UNREAD_MESSAGES_MAX, PUB, 300)
+    monkeypatch.setattr(topic_senders, "_PUB_BYTES_MAX", 6 << 20)
+    bridge = Bridge(context, "tcp://127.0.0.1:0" if request.param == "tcp" else path)
+    bridge.flush_until(lambda: len(bridge.bound.connections) == 2)
+    yield bridge
+    bridge.sender.close()
+    for each in (bridge.reader, bridge.slow):
+        each.close(0)
+
+
 @pytest.mark.parametrize("nbytes", [10_000, 30_000, 1 << 20])
 @pytest.mark.parametrize("reads_every", [0, 10])
 def test_a_slow_subscriber_costs_the_other_nothing_and_its_losses_are_counted(
-    context: Any, path: str, monkeypatch: Any, is_tcp: bool, nbytes: int, reads_every: int
+    bridge: Bridge, nbytes: int, reads_every: int
 ) -> None:
-    monkeypatch.setitem(topic_sockets.UNREAD_MESSAGES_MAX, PUB, 300)
-    monkeypatch.setattr(topic_senders, "_PUB_BYTES_MAX", 6 << 20)
-    bound = BoundSocket(PUB, "tcp://127.0.0.1:0" if is_tcp else path, None, lambda _member: True)
-    losses: list[int] = []
-    sender = PubSender(bound, lambda count, _reason: losses.append(count))
-    reader, slow = context.socket(zmq.SUB), context.socket(zmq.SUB)
-    for each in (reader, slow):
-        each.subscribe(b"")
-        each.connect(bound.address)
-    wait_until(lambda: (sender.flush(), len(bound.connections) == 2)[1])
+    sender, slow = bridge.sender, bridge.slow
     count, got = max(60, 25_000_000 // nbytes), 0
     for number in range(count):
-        frames = [b"%d" % number, bytes(nbytes)]
-        sender.send(frames)
-        assert reader.recv_multipart() == frames
+        bridge.publish(number, nbytes)
         if reads_every and number % reads_every == 0 and slow.poll(0):
             got += bool(slow.recv_multipart())
-        sender.flush()
-        assert not sender._unsent.exceeds(13 << 20)
-    while slow.poll(100):
+        assert not sender._unsent.exceeds(11 << 20)
+        bridge.flush_until(lambda: not sender.is_full)
+    while got + sum(bridge.losses) < count:  # This times out if a loss was not counted.
         got += bool(slow.recv_multipart())
         sender.flush()
-    sender.close()
-    for each in (reader, slow):
-        each.close(0)
-    assert got < count <= got + sum(losses)
+    assert sum(bridge.losses)
+
+
+@pytest.mark.parametrize("release_s", [0.0, 3600.0])
+def test_messages_that_libzmq_frees_late_pause_the_sender_and_cost_no_other_connection(
+    bridge: Bridge, monkeypatch: Any, release_s: float
+) -> None:
+    monkeypatch.setattr(topic_senders, "_RELEASE_S", release_s)
+    disconnect, disconnected = bridge.bound.disconnect, []
+    monkeypatch.setattr(bridge.bound, "disconnect", disconnected.append)
+    for number in range(40):
+        bridge.publish(number, 1 << 20)
+    assert bridge.sender.is_full
+    (connection,) = disconnected
+    disconnect(connection)
+    bridge.flush_until(lambda: not bridge.sender.is_full)
+    bridge.publish(40, 1 << 20)
+
+
+def test_a_subscriber_that_is_behind_now_ranks_above_one_that_was_often_busy() -> None:
+    busy, behind = topic_senders._Reader(0), topic_senders._Reader(0)
+    for sent in range(100_000):
+        busy.observe(sent if sent % 5 else None, 1 << 20, sent, 0.0)
+    for sent in range(256):
+        behind.observe(sent, 1 << 20, sent, 0.0)
+    assert behind.blocked_share > busy.blocked_share > 0.5
 
 
 @pytest.mark.parametrize("binds", [False, True])
