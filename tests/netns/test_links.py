@@ -1,5 +1,7 @@
 """Tests that resets, full links, closed ports, DNS, NAT and new addresses end no actor."""
 
+import re
+
 import pytest
 
 from tests.netns.hosts import BULK_PORT, PORT
@@ -52,6 +54,13 @@ COUNT = """
     print(zray.get(counter.add.remote()))
 """
 
+FETCH = """
+    import numpy, zray
+    zray.init()
+    ones = zray.remote(resources={"worker": 1})(lambda: numpy.ones(8_000_000, "u1"))
+    zray.get(ones.remote())
+"""
+
 
 def next_turn(caller):
     caller.expect(f"turn {caller.output.count('is done')} is done", 60)
@@ -60,6 +69,23 @@ def next_turn(caller):
 def finish(caller):
     caller.send()
     caller.wait(90)
+
+
+def wait_for_an_idle_transfer_connection(head, worker):
+    """Wait until the head knows the worker's transfer connection, and owes it no acknowledgement.
+
+    A node announces itself there at its next tick, and a firewall would reset the delayed ACK.
+    """
+
+    def statistics():
+        return worker.run(f"ss -Htni state established dport = :{BULK_PORT}")
+
+    def has_carried_an_object():
+        head.python(FETCH).wait()
+        return re.search(r"bytes_acked:\d{7}", statistics())
+
+    wait_until(has_carried_an_object, 90)
+    wait_until(lambda: "unacked:" not in statistics())
 
 
 def test_resets_and_a_closed_transfer_port_only_delay_calls_and_objects(hosts):
@@ -88,6 +114,7 @@ def test_a_firewall_that_resets_every_packet_is_not_taken_for_an_exit(hosts):
     head, worker = hosts.add("head"), hosts.add("worker")
     head.start_head("--lease-s", "30")
     worker.join(head)
+    wait_for_an_idle_transfer_connection(head, worker)
     caller = head.python(CALLER.replace("5_000_000", "5"), "1")
     next_turn(caller)
     worker.firewall("meta l4proto tcp reject with tcp reset")
