@@ -16,7 +16,7 @@ from types import CellType
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from zray.serialization.start_hook import attributes_of
+from zray.serialization.start_hook import attributes_of, declared_transient
 
 from .resources import CONTAINERS, PRIMITIVES, is_resource, members_of
 
@@ -51,8 +51,7 @@ class ConstructionRecorder:
 
     def finish(self, value: Any, arguments: Arguments, *, is_shared: bool) -> Construction | None:
         """Return what was created meanwhile, or None if it is nothing but data."""
-        declared = getattr(type(value), "__zray_transient__", ())
-        declared = [declared] if isinstance(declared, str) else declared
+        declared = declared_transient(value)
         attributes = frozenset(
             name
             for name, each in attributes_of(value).items()

@@ -56,6 +56,13 @@ def serve(place: Place, *arguments: str):
     return service
 
 
+def serve_and_restart(place: Place) -> None:
+    first = serve(place, "single")
+    first.terminate()
+    first.communicate(timeout=30)
+    serve(place, "single")
+
+
 def publish_anew(place: Place, first: int, end: int) -> None:
     assert place.drive(PUBLISHER, str(place.node), str(first), str(end)) == "0\n"
 
@@ -75,10 +82,7 @@ def restart_node(place: Place) -> None:
 @pytest.mark.slow
 def test_a_served_object_gets_each_message_once_after_its_restart_and_the_nodes(place: Place):
     place.start()
-    first = serve(place, "single")
-    first.terminate()
-    first.communicate(timeout=30)
-    serve(place, "single")
+    serve_and_restart(place)
     publish_anew(place, 0, 100)
     with zray.init(str(place.node), namespace="default"):
         assert seen() == [*range(100)]
@@ -186,10 +190,7 @@ def test_a_publisher_that_exits_sends_the_values_that_it_holds(place: Place):
 @pytest.mark.slow
 def test_a_publisher_that_exits_at_once_reports_no_loss_for_a_stale_subscription(place: Place):
     place.start()
-    first = serve(place, "single")
-    first.terminate()
-    first.communicate(timeout=30)
-    serve(place, "single")
+    serve_and_restart(place)
     program = PUBLISHER.partition("assert")[0]
     publisher = place.launch(program, str(place.node), "0", "3")
     assert publisher.communicate(timeout=30) == ("", "")

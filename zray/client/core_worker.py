@@ -261,8 +261,9 @@ class CoreWorker:
             self._disconnect(node_ends)
         if connection.node_died is not None:
             self.log_dropped_errors()
-        self.sender.log_unhandled_errors()
-        self.error_log.print_repeats()
+        else:
+            self.sender.log_unhandled_errors()
+            self.error_log.print_repeats()
 
     def _disconnect(self, node_ends: bool) -> None:
         connection, thread = self.connection, self.io_thread

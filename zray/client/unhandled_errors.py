@@ -21,7 +21,7 @@ from zray.client.driver_logs import write_lines
 from zray.protocol import messages
 from zray.protocol.limits import ERROR_MESSAGE_CHARACTERS_MAX
 from zray.protocol.rows import ErrorRow
-from zray.serialization.exceptions import report_of
+from zray.serialization.exceptions import report_or_error_of
 
 REPEAT_INTERVAL_S = 10.0
 """The minimum interval between two reports of a kind's repeat count."""
@@ -87,7 +87,8 @@ class UnhandledErrorLog:
             fresh: dict[str, str] = {}
             reports: dict[bytes, errors.ZrayError] = {}  # One actor's death fails many calls.
             for object_id, packed, was_raised in unhandled:
-                report = reports.get(packed) or reports.setdefault(packed, _decode(packed))
+                if (report := reports.get(packed)) is None:
+                    report = reports[packed] = report_or_error_of(packed[1:])
                 is_from_worker = isinstance(report, errors.TaskError)
                 if _is_deliberate(report, object_id) or (was_raised and not is_from_worker):
                     continue
@@ -152,13 +153,6 @@ class UnhandledErrorLog:
         return [
             f"zray: … and {count} more like it" + (f": {kind.headline}" if with_headline else "")
         ]
-
-
-def _decode(packed: bytes) -> errors.ZrayError:
-    try:
-        return report_of(packed[1:])
-    except errors.SerializationError as error:
-        return error
 
 
 def _is_deliberate(report: errors.ZrayError, object_id: str) -> bool:

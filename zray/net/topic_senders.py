@@ -7,10 +7,8 @@ not writable, and only such a connection has a queue in libzmq. The counts are u
 
 from __future__ import annotations
 
-import fcntl
 import math
 import select
-import termios
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -18,7 +16,7 @@ from collections.abc import Callable, Sequence
 import zmq
 
 from .curve_router import Socket
-from .tcp_connections import Connection
+from .tcp_connections import Connection, unsent_bytes
 from .topic_sockets import PUB, PUSH, UNREAD_MESSAGES_MAX, BoundSocket, ConnectedSocket
 
 Frames = Sequence[bytes | memoryview]
@@ -178,7 +176,7 @@ class PubSender:
         writable, now = dict(poll.poll(0)), time.monotonic()
         for connection, reader in self._live().items():
             descriptor = connection.descriptor
-            queued = None if descriptor in writable else _kernel_bytes(descriptor)
+            queued = None if descriptor in writable else unsent_bytes(descriptor) or None
             # libzmq's thread may not have seen the messages since the previous sample.
             reader.observe(queued, nbytes, self._sent_at_sample, now)
         self._sent_at_sample = self._sent
@@ -228,14 +226,6 @@ class PubSender:
 
 
 _TOO_FAR_BEHIND = "a SUB socket was disconnected, because it had left too many bytes unread"
-
-
-def _kernel_bytes(descriptor: int) -> int | None:
-    """Return the length of a connection's send queue, or None if it has closed."""
-    try:
-        return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), "little")
-    except OSError:
-        return None
 
 
 class PushSender:

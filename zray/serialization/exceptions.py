@@ -125,6 +125,14 @@ def report_of(data: bytes | memoryview) -> ZrayError:
     )
 
 
+def report_or_error_of(data: bytes | memoryview) -> ZrayError:
+    """Do as report_of() does, but return the SerializationError of garbled data."""
+    try:
+        return report_of(data)
+    except SerializationError as error:
+        return error
+
+
 def _rest_of_message(error: BaseException) -> str:
     """Return what one_line() omits of a message, for a caller that lacks the exception's class."""
     try:

@@ -14,7 +14,7 @@ import copyreg
 import gc
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import cache
 from types import CoroutineType, FunctionType, ModuleType
 from typing import Any
@@ -143,10 +143,16 @@ def run_start_hook(value: Any, wait: Callable[[Any], object] | None = None) -> T
     return transient_since(before, value)
 
 
+def declared_transient(value: Any) -> Collection[str]:
+    """Return the names in the __zray_transient__ of an instance's class."""
+    declared: Collection[str] = getattr(type(value), DECLARATION, ())
+    return [declared] if isinstance(declared, str) else declared
+
+
 def transient_since(before: dict[str, Any], value: Any) -> Transient:
     """Return the transient attributes of an instance, given those from before __zray_start__."""
-    transient, declared = Transient(), getattr(type(value), DECLARATION, ())
-    declared = [declared] if isinstance(declared, str) else declared
+    transient = Transient()
+    declared = declared_transient(value)
     for name in declared:
         earlier = before.get(name, UNSET)
         transient.substitutes[name] = earlier if type(earlier) in PLAIN else UNSET

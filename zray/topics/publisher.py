@@ -38,7 +38,7 @@ from zray.protocol.limits import TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
 from zray.remote_function import refs_of
 from zray.serialization import blob
-from zray.serialization.exceptions import report_of
+from zray.serialization.exceptions import report_or_error_of
 from zray.serialization.plain_values import argument_for_gateway
 from zray.session.routes import DEAD, PENDING, UNBOUND
 
@@ -651,10 +651,7 @@ def _first_result(method: ActorMethod, number: int) -> ObjectRef[Any]:
 
 @lru_cache(maxsize=1)  # One death fails a whole backlog with the same outcome.
 def _error_of(result: bytes) -> errors.ZrayError:
-    try:
-        return report_of(result[1:])
-    except errors.SerializationError as error:
-        return error
+    return report_or_error_of(result[1:])
 
 
 def _is_answered(deliveries: list[tuple[Subscription, int]]) -> bool:
