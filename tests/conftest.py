@@ -12,16 +12,19 @@ import signal
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TextIO
 
 import pytest
 
+from tests.knobs import Marks, marks_file, shrunk, tiny_choice
 from tests.leaks import Snapshot
 from tests.slow import is_long, is_slow
 from tests.watchdog import time_limit
 
 STDERR = pytest.StashKey[TextIO]()
+MARKS = pytest.StashKey[Marks]()
 # Unix socket paths are limited to 107 bytes, and TMPDIR on macOS already takes 50.
 SHORT_TMP = Path("/tmp") if Path("/tmp").is_dir() else Path(tempfile.gettempdir())
 
@@ -35,6 +38,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--every-combination", action="store_true", help="tests/behaviour: not only all pairs"
     )
+    parser.addoption("--limits", metavar="SEED", help="a seeded choice of tiny limits, or `all`")
+    parser.addoption("--marks", action="store_true", help="print the limits that tests reach")
     parser.addoption(
         "--elsewhere", action="store_true", help="the fixture `node` connects by zray://, always"
     )
@@ -50,6 +55,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "node(**options): of init() for the fixtures of that name")
     config.addinivalue_line("markers", "any_driver: `node` is embedded, then reached by zray://")
     config.addinivalue_line("markers", "on_the_node(reason): left out for a zray:// driver")
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    seed = config.getoption("--limits")
+    return [] if seed is None else [f"tiny limits: {tiny_choice(seed)}"]
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -112,6 +122,43 @@ def run_folder() -> Iterator[Path]:
             else:
                 os.environ[name] = value
         shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _limits_of_the_run(request: pytest.FixtureRequest, run_folder: Path) -> Iterator[None]:
+    """Apply --limits and --marks before any node starts."""
+    seed = request.config.getoption("--limits")
+    with ExitStack() as stack:
+        if seed is not None:
+            stack.enter_context(shrunk(tiny_choice(seed)))
+        if request.config.getoption("--marks"):
+            stack.enter_context(marks_file())
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _limits_of_the_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Apply the test's `reaches` markers before its own nodes start."""
+    wanted = [marker.args for marker in request.node.iter_markers("reaches")]
+    if not wanted and not request.config.getoption("--marks"):
+        yield
+        return
+    with shrunk(dict(args for args in wanted if len(args) == 2)), marks_file() as path:
+        request.node.stash[MARKS] = Marks(path)
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a test that has not reached the limits that it names."""
+    result = yield
+    if MARKS in item.stash:
+        reached = item.stash[MARKS].reached()
+        if reached and item.config.getoption("--marks"):
+            print(f"\n{item.nodeid} reaches", *sorted(reached), file=item.config.stash[STDERR])
+        missed = {marker.args[0] for marker in item.iter_markers("reaches")} - reached
+        assert not missed, f"the test has not reached {sorted(missed)}"
+    return result
 
 
 @pytest.fixture

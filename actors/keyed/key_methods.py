@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.actor import METHOD_OPTIONS
 from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.method_names import DELETE_KEY, IF_EXISTS, KILL_KEY, options_of
 from zray.protocol.packing import packb, unpackb
@@ -34,7 +35,7 @@ UNLOAD = "__zray_unload__"
 _CALL_0_2 = "__zray_call__"
 
 
-@functools.lru_cache(maxsize=8192)
+@functools.lru_cache(maxsize=knobs.memoized(8192))
 def split_address(method: str | bytes) -> tuple[bytes | None, str | bytes]:
     """Split a wire name without an idempotency key into its key and the name that keys share."""
     if isinstance(method, bytes):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.arguments import ArgumentRecord, stored_inputs, unpack_record
 from zray.protocol.ids import return_number
 
@@ -47,7 +48,7 @@ def members_of(call: ActorCall) -> list[ActorCall]:
     return call.members
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=knobs.memoized(256))
 def _signature_of(function: Callable[..., Any], *, is_bound: bool) -> inspect.Signature:
     signature = inspect.signature(function)
     return signature.replace(parameters=[*signature.parameters.values()][is_bound:])

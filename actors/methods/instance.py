@@ -20,6 +20,7 @@ from zray.client import global_state
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
+from zray.protocol import knobs
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import UPGRADE, client_of, without_client
 from zray.protocol.rows import ActorStart
@@ -429,7 +430,7 @@ class Instance:
         return tuple(retry_exceptions) if retry_exceptions else ()
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=knobs.memoized(64))
 def _is_async(cls: Any) -> bool:
     return ClassInfo(cls).asynchronous
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from zray.errors import ClusterError
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.serialization import blob
 from zray.serialization.module_sources import is_users_class
 
@@ -221,7 +221,7 @@ class _OutputChecksum(_Checksum):
         super()._add_container(value, depth, has_data=has_data)
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=knobs.memoized(256))
 def _is_value(kind: Any) -> bool:
     modules = {base.__module__.partition(".")[0] for base in kind.__mro__}
     return issubclass(kind, Enum) or bool(
@@ -229,7 +229,7 @@ def _is_value(kind: Any) -> bool:
     )
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=knobs.memoized(256))
 def _is_record(kind: Any) -> bool:
     """Return whether the public attributes of a class's instances are their content."""
     if kind.__module__.startswith("zray.") or issubclass(kind, dict | list | tuple):

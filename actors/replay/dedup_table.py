@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.method_names import key_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.store import journal_reader
@@ -276,7 +276,7 @@ def _target_of(method: str | bytes) -> tuple[str, bytes | None]:
     return name_of(method), key_of(method)
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=knobs.memoized(256))
 def _entry_prefix(method: str) -> bytes:
     return method.encode() + b"\0"
 

@@ -21,6 +21,7 @@ from zlib import crc32
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import key_of
 from zray.protocol.packing import packb, unpackb
@@ -62,7 +63,7 @@ def keyed_prefix(method: str | bytes, parent: ParentId, finished: list[ParentId]
     return _name_prefix(method) + _LIST_OF_THREE + key
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def _name_prefix(method: str | bytes) -> bytes:
     if isinstance(method, bytes):
         return _LIST_OF_FOUR + method[1:]  # Replaces the header of a list of three.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from zray import errors
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.rows import ActorStatus, CrashedCalls
@@ -25,7 +25,7 @@ _AFTER_SERVED = _AFTER_ALL + 1
 """The incarnation numbers of a dead actor. The second marks a served object, whose callers must
 stop sending at once, because their later calls go to the next holder of its name."""
 _RECREATE_ADVICE = "make a new one"
-_CACHE_SIZE = 256
+_CACHE_SIZE = knobs.memoized(256)
 """The number of serialized errors to cache, because many callers may get the same one."""
 
 

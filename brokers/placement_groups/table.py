@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import OptionError, RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.autoscaling import Shape
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.labels import parse_selector
@@ -120,6 +121,7 @@ def read_spec(group: bytes, fields: object, job: bytes, owner: bytes) -> GroupSp
         message = f"a strategy is one of {', '.join(STRATEGIES)}, not {strategy!r}"
         raise OptionError(message, option="strategy")
     if type(bundles) is not list or not 0 < len(bundles) <= BUNDLES_MAX:
+        knobs.reached("BUNDLES_MAX")
         raise OptionError(f"a placement group has 1 to {BUNDLES_MAX} bundles", option="bundles")
     checked = tuple(_read_bundle(bundle) for bundle in bundles)
     if detached:

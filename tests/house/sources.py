@@ -52,6 +52,15 @@ class Source:
             parts.pop()
         return ".".join(parts)
 
+    def imported_module(self, node: ast.ImportFrom) -> str:
+        """Return the absolute name of the module that a `from` statement names."""
+        if not node.level:
+            return node.module or ""
+        parts = self.module.split(".")
+        # A package's own __init__ counts itself as the first level.
+        cut = node.level - (self.path.name == "__init__.py")
+        return ".".join([*parts[: len(parts) - cut], *([node.module] if node.module else [])])
+
     @property
     def docstring(self) -> str:
         """Return the module's docstring, or ""."""

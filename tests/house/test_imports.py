@@ -16,6 +16,7 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 
 # The layers, lowest first. A module may import from its own layer and from earlier ones.
 LAYERS: tuple[tuple[str, ...], ...] = (
+    ("zray.protocol.knobs",),
     ("zray.host.syscalls", "zray.host.operating_system", "zray.host.stdlib_patches"),
     (
         "zray.errors",
@@ -88,8 +89,12 @@ IMPURE_LIBRARIES = {
     *("random", "secrets", "select", "selectors", "shutil", "signal", "socket", "subprocess"),
     *("tempfile", "threading", "time", "uuid", "zmq"),
 }
-# Only for paths: remote tracebacks omit zray's frames, which are recognized by directory.
-ALLOWED = {("zray.serialization.exception_fields", "os")}
+ALLOWED = {
+    # Only for paths: remote tracebacks omit zray's frames, which are recognized by directory.
+    ("zray.serialization.exception_fields", "os"),
+    # Only for the environment variables that tests set.
+    ("zray.protocol.knobs", "os"),
+}
 # Each library is confined to one package, so that sockets and tables have a single owner.
 ONLY_IN = {"zmq": ("zray.net",), "lmdb": ("zray.brokers.storage", "zray.actors.keyed")}
 
@@ -117,15 +122,6 @@ def is_in(module: str, package: str) -> bool:
     return module == package or module.startswith(package + ".")
 
 
-def _absolute(source: Source, node: ast.ImportFrom) -> str:
-    if not node.level:
-        return node.module or ""
-    parts = source.module.split(".")
-    # A package's own __init__ counts itself as the first level.
-    cut = node.level - (source.path.name == "__init__.py")
-    return ".".join([*parts[: len(parts) - cut], *([node.module] if node.module else [])])
-
-
 def _lines_for_types(source: Source) -> set[int]:
     """Return the lines under `if TYPE_CHECKING`, which load nothing at run time."""
     return {
@@ -149,7 +145,7 @@ def imports() -> tuple[Import, ...]:
             if isinstance(node, ast.Import):
                 result += [Import(source, alias.name, node.lineno) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
-                base = _absolute(source, node)
+                base = source.imported_module(node)
                 for alias in node.names:
                     full = f"{base}.{alias.name}"
                     target = full if full in modules() else base

@@ -18,7 +18,7 @@ from zray.client.name_lookup import find_actor, route_flags
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.ray_ids import ActorID
 from zray.options.table import MethodOptions
-from zray.protocol import method_names
+from zray.protocol import knobs, method_names
 from zray.protocol.deadlines import Deadline
 from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
@@ -561,7 +561,7 @@ def restore_packed(actor: bytes, packed: bytes, key: bytes | None = None) -> Act
     return handle if key is None else handle._of_key(key)
 
 
-@functools.lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=knobs.memoized(256))
 def _unpack_class_fields(packed: bytes) -> tuple[Any, ...]:
     """Return the arguments of restore_handle() that describe the class and its options."""
     return tuple(unpackb(packed))

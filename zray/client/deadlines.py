@@ -16,7 +16,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ _EXPIRED_PER_RUN = 256
 """Bounds the time that an embedding program's loop spends here in one iteration."""
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=knobs.memoized(256))
 def deadline_exceeded(name: str) -> bytes:
     """Return the outcome of an expired task or call. Overload makes many, so it is cached."""
     error = errors.DeadlineExceededError(

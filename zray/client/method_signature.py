@@ -13,6 +13,7 @@ from math import inf
 from types import FunctionType
 from typing import Any
 
+from zray.protocol import knobs
 from zray.serialization.annotations import signature_of
 
 ANY = "*_ **__"
@@ -54,7 +55,7 @@ def _encode_parameter(parameter: inspect.Parameter) -> str:
     return prefix + parameter.name + "=" * (parameter.default is not parameter.empty)
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def _signature(parameters: str) -> inspect.Signature:
     parsed = []
     for part in parameters.split():
@@ -83,13 +84,13 @@ def positional_bounds(parameters: Iterable[inspect.Parameter]) -> tuple[float, f
     return minimum, maximum
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def positional_range(parameters: str) -> tuple[float, float]:
     """Return the minimum and maximum number of positional arguments of a compact signature."""
     return positional_bounds(_signature(parameters).parameters.values())
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def check_arguments(method: str, parameters: str, count: int, *names: str) -> None:
     """Raise TypeError unless the method accepts `count` positional arguments and these keywords."""
     try:

@@ -17,7 +17,7 @@ from zray.client.rpc import RpcClient
 from zray.interrupts.atomic import atomically
 from zray.interrupts.locks import interrupt_safe
 from zray.net.fds import release_in_child
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import ObjectId, ProcessId, node_of
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.outcome import ON_DISK
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 Ref = TypeVar("Ref")
 _STORED = outcome.STORED
-_stored_location = lru_cache(maxsize=1024)(outcome.stored_location)
+_stored_location = lru_cache(maxsize=knobs.memoized(1024))(outcome.stored_location)
 """Locations repeat, because objects are read again and extents are reused."""
 
 

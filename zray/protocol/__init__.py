@@ -17,6 +17,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     fields.py             The constrained types of message fields.
     ids.py                The ids of nodes, processes, tasks, objects and actors.
     journal_records.py    The records from which lost actors are revived.
+    knobs.py              Declares limits, and lets tests shrink them.
     labels.py             Label selectors for nodes.
     legacy_arguments.py   Readers for the argument formats of release 0.1.
     limits.py             All limits, timeouts and sizes.

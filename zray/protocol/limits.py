@@ -4,6 +4,8 @@ Assertions at the end keep the values in proportion. Values that users set are o
 (zray/options/table.py).
 """
 
+from zray.protocol import knobs
+
 PROTOCOL_VERSION = 5
 """The first element of every header. A peer with another version is rejected at HELLO."""
 
@@ -411,7 +413,7 @@ LINEAGE_BATCH_MAX = 1024
 LINEAGE_RECORD_BYTES_MAX = 4096
 """The maximum size of one lineage record. References that do not fit are omitted."""
 
-BUNDLES_MAX = 1000
+BUNDLES_MAX = knobs.raises(1000)
 """The maximum number of bundles in a placement group."""
 
 EVENTS_REPLY_S = 0.25

@@ -8,6 +8,8 @@ brokers/peers/authorization.py validates the calls of gateways.
 from functools import lru_cache
 from typing import Any
 
+from zray.protocol import knobs
+
 from .packing import packb, unpackb
 
 DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_watch__"
@@ -39,7 +41,7 @@ def key_of(method: Any) -> bytes | None:
     return options_of(method).get("key")
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=knobs.memoized(4096))
 def client_of(method: Any) -> list[Any] | None:
     """Return the CLIENT option of a call, or None if its caller is not a gateway."""
     return options_of(method).get(CLIENT)

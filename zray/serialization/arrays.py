@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
+from zray.protocol import knobs
+
 Reduced = tuple[Callable[..., Any], tuple[Any, ...]]
 
 _dumps, _loads = pickle.dumps, pickle.loads
@@ -113,7 +115,7 @@ def describe(value: Any) -> tuple[bytes, memoryview] | None:
     return _description(exported[0], value.shape, value.flags.writeable), exported[1].raw()
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def _description(name: str, shape: tuple[int, ...], is_writeable: bool) -> bytes:
     return _dumps((name, shape) if is_writeable else (name, shape, "read-only"), 5)
 
@@ -127,7 +129,7 @@ def rebuild(description: bytes, memory: memoryview, *, writable: bool) -> Any:
     return result
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def _parse_description(description: bytes) -> tuple[Any, tuple[int, ...], Any, bool]:
     import numpy as np
 

@@ -16,6 +16,7 @@ from types import CellType, CodeType, FunctionType
 from typing import Any
 
 from zray.interrupts.atomic import succeeds_on_retry
+from zray.protocol import knobs
 
 from . import class_cache, functions, legacy_pickles
 from .pickler import dump_fast
@@ -94,7 +95,7 @@ class _LoadedFirst:
         return load_closure, (self._data,)
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=knobs.memoized(1024))
 def load_closure(data: bytes) -> Any:
     """Return the closure with this pickle. Stored pickles name this function."""
     return functions.load(data)

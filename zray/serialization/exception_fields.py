@@ -14,6 +14,8 @@ import os
 from types import CodeType, MemberDescriptorType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from zray.protocol import knobs
+
 if TYPE_CHECKING:
     import traceback
     from collections.abc import Callable
@@ -94,7 +96,7 @@ def link(
         descriptor.__set__(error, value)
 
 
-@functools.lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=knobs.memoized(256))
 def _members(cls: Any) -> dict[str, Any]:
     """Return the descriptors of the fields that instances store outside their __dict__."""
     members: dict[str, Any] = {}
@@ -227,7 +229,7 @@ def mix(report: BaseException, cause: BaseException) -> Any:
     return mixed
 
 
-@functools.lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=knobs.memoized(256))
 def _mixed_class(report_class: Any, cause_class: Any) -> type[Any]:
     """Create the class "TaskError(X)".
 

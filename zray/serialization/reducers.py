@@ -20,6 +20,7 @@ from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
 from zray.errors import SerializationError
+from zray.protocol import knobs
 
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
@@ -93,7 +94,7 @@ def dump_by_value(
     return file.getvalue()
 
 
-@lru_cache(maxsize=2)
+@lru_cache(maxsize=knobs.memoized(2))
 def by_value_pickler(*, persistent: bool = False) -> Any:
     """Return a subclass of cloudpickle's Pickler that uses the custom reducers.
 

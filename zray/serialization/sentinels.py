@@ -17,6 +17,8 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
+from zray.protocol import knobs
+
 from . import class_state
 from .snapshots import is_by_reference
 
@@ -75,7 +77,7 @@ def _variables(cls: type[Any]) -> tuple[list[tuple[tuple[str, ...], Any]], set[A
     return variables, compared
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=knobs.memoized(4096))
 def _compared_names(code: CodeType) -> set[Any]:
     instructions = list(dis.get_instructions(code))
     near = (

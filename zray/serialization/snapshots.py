@@ -34,6 +34,8 @@ from types import (
 )
 from typing import Any
 
+from zray.protocol import knobs
+
 from . import snapshots
 from .annotations import annotations_of
 
@@ -128,7 +130,7 @@ def is_by_reference(value: Any) -> bool:
     return not (registered and any(f"{name}.".startswith(f"{each}.") for each in registered))
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=knobs.memoized(4096))
 def global_names(code: CodeType) -> tuple[str, ...] | None:
     """Return the globals that code reads, or None if it may write one.
 

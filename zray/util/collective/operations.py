@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from zray.protocol import knobs
 from zray.util.collective.arrays import FlatArray
 from zray.util.collective.group_manager import JoinedGroup, get_group
 from zray.util.collective.types import UFUNCS, ReduceOp
@@ -129,7 +130,7 @@ def _transfer(tensor: Any, entry: JoinedGroup, *, source: int, target: int) -> N
         flat.write_back()
 
 
-@lru_cache(maxsize=1000)
+@lru_cache(maxsize=knobs.memoized(1000))
 def _describe_call(
     operation: str, dtype: np.dtype[Any] | str, shape: tuple[int, ...], op: ReduceOp | None = None
 ) -> str:
