@@ -9,50 +9,50 @@ from zray.protocol import knobs
 PROTOCOL_VERSION = 5
 """The first element of every header. A peer with another version is rejected at HELLO."""
 
-INLINE_BYTES_MAX = 64 * 1024
+INLINE_BYTES_MAX = knobs.tunes(64 * 1024)
 """Values up to this size are sent inside messages. Larger ones go to shared memory."""
 
-EAGER_BYTES_MAX = (4 << 20) + INLINE_BYTES_MAX
+EAGER_BYTES_MAX = knobs.tunes((4 << 20) + INLINE_BYTES_MAX)
 """Up to this size, an argument or a result that its receiver reads crosses the network in the
 message that needs it: 4 MiB of data plus its serialization overhead."""
-EAGER_TASK_BYTES_MAX = 128 * 1024
+EAGER_TASK_BYTES_MAX = knobs.tunes(128 * 1024)
 """The same limit for the arguments of a task. The node logs and replicates those as lineage, so an
 object is cheaper for larger ones."""
-EAGER_WINDOW_BYTES_MAX = 16 << 20
+EAGER_WINDOW_BYTES_MAX = knobs.tunes(16 << 20)
 """The most credit for such results that a caller grants one worker for one function."""
-EAGER_RESULTS_BYTES_MAX = 128 << 20
+EAGER_RESULTS_BYTES_MAX = knobs.tunes(128 << 20)
 """A caller's budget for that credit and for the results that it holds, but at most a quarter of
 the store's size. Further results are stored as objects."""
-EAGER_ARGUMENTS_BYTES_MAX = 32 << 20
+EAGER_ARGUMENTS_BYTES_MAX = knobs.tunes(32 << 20)
 """A caller's budget for such arguments of pending calls. Further ones are stored as objects."""
 
 SLAB_PART_BYTES_MIN = 8 * 1024
 """Larger arguments of a task go into a slab, on a node that is not in a cluster. A task's message
 passes through the node and is copied a dozen times; an actor call's is not, and stays inline."""
-SLAB_PART_BYTES_MAX = 256 * 1024
+SLAB_PART_BYTES_MAX = knobs.tunes(256 * 1024)
 """Larger arguments are an object of their own."""
 SLAB_BYTES = 4 << 20
 """The size of a slab, but at most 1/64 of the store."""
 
-PIGGYBACK_BYTES_MAX = 512
+PIGGYBACK_BYTES_MAX = knobs.tunes(512)
 """A value up to this size is sent along with a nested reference to it, so the reader does not have
 to ask the node."""
-PIGGYBACK_FIRST_REFS_MAX = 4
+PIGGYBACK_FIRST_REFS_MAX = knobs.tunes(4)
 """For this many references in a value, an inline value of any size is sent along the first time
 that the reference leaves its owner. The node gets a copy too."""
 COPIED_VALUE_BYTES_MIN = 2 * 1024
 """A smaller value is always copied into the arguments, however many calls take its reference."""
-COPIED_BYTES_MAX = 32 * 1024
+COPIED_BYTES_MAX = knobs.tunes(32 * 1024)
 """A larger value moves to shared memory after so many bytes of repeated copies."""
 BATCH_TASKS = 128
 """The number of tasks in a full batch, which is one message and one queue entry. A worker that runs
 a range of the batch receives the arguments of the whole batch."""
 
-BATCH_TASKS_MAX = 512
+BATCH_TASKS_MAX = knobs.tunes(512)
 """The batch size for tasks so short that one worker gets the whole batch. A batch costs three
 processes 0.6 ms, which is longer than 128 such tasks take."""
 
-BATCH_BYTES_MAX = 256 * 1024
+BATCH_BYTES_MAX = knobs.waits(256 * 1024)
 """A batch is closed early when its arguments reach this size, so that splitting it stays cheap."""
 
 MAP_CHUNK_TASKS = 2048
@@ -61,7 +61,7 @@ MAP_CHUNK_TASKS = 2048
 FLUSH_DELAY_US = 2_000
 """The flush delay: the longest time that a partial batch waits for more tasks."""
 
-FLUSH_DELAY_MAX_US = 8_000
+FLUSH_DELAY_MAX_US = knobs.tunes(8_000)
 """The flush delay in a long stream of submissions. Calls that are slow to submit, such as those
 with arrays, would otherwise leave in small batches, each of which wakes four processes."""
 
@@ -72,10 +72,10 @@ follow."""
 RESULT_DELAY_US = 300
 """The longest time that a worker holds a result in order to batch it with others."""
 
-RESULT_DELAY_MAX_US = 2_400
+RESULT_DELAY_MAX_US = knobs.tunes(2_400)
 """The same delay in a long stream of results of short tasks."""
 
-REPORT_DELAY_MAX_US = 10_000
+REPORT_DELAY_MAX_US = knobs.tunes(10_000)
 """The longest time that a node holds the results of a worker that has further tasks, in order to
 send them to another node together with those of other workers."""
 
@@ -85,10 +85,10 @@ SLACK_SHARE = 0.25
 WORKER_BACKLOG_US = 5_000
 """The estimated duration of the tasks that the node queues at one worker, in its basic window."""
 
-REFILL_US_MAX = 120_000
+REFILL_US_MAX = knobs.tunes(120_000)
 """The estimated duration of the tasks that a worker gets at once from a long queue."""
 
-WORKER_BACKLOG_TASKS_MAX = 4096
+WORKER_BACKLOG_TASKS_MAX = knobs.waits(4096)
 """The maximum number of tasks queued at one worker, whatever their estimated duration."""
 
 TASK_ESTIMATE_US = 500
@@ -155,25 +155,25 @@ WORKER_START_TIMEOUT_S = 30.0
 ENVIRONMENT_SETUP_S = 600
 """The timeout for installing the packages of a runtime_env, unless its config sets another."""
 
-ENVIRONMENT_FILES_BYTES_MAX = 500 * 1024 * 1024
+ENVIRONMENT_FILES_BYTES_MAX = knobs.raises(500 * 1024 * 1024)
 """The maximum size of one directory or module of a runtime_env."""
 
-SCRIPT_MODULES_BYTES_MAX = 8 * 1024 * 1024
+SCRIPT_MODULES_BYTES_MAX = knobs.raises(8 * 1024 * 1024)
 """The total size of the source files below a script's folder that are sent to other machines."""
 
-SCRIPT_MODULES_FILES_MAX = 2_000
+SCRIPT_MODULES_FILES_MAX = knobs.raises(2_000)
 """The number of source files below a script's folder that are sent to other machines."""
 
-SCRIPT_SEARCH_ENTRIES_MAX = 20_000
+SCRIPT_SEARCH_ENTRIES_MAX = knobs.raises(20_000)
 """The search for the source files below a script's folder ends after this many entries."""
 
-ENVIRONMENT_KEEP_S = 5.0
+ENVIRONMENT_KEEP_S = knobs.rebuilds(5.0)
 """A node keeps the files of a runtime_env for this long after their last use."""
 
-WORKER_STARTS_FAILED_MAX = 8
+WORKER_STARTS_FAILED_MAX = knobs.raises(8)
 """A node exits if this many workers in a row die during startup, because it can run nothing."""
 
-WORKERS_MAX = 4000
+WORKERS_MAX = knobs.waits(4000)
 """The maximum number of worker processes on one node, including blocked ones."""
 
 NODE_START_TIMEOUT_S = 60.0
@@ -209,58 +209,58 @@ node which tasks were lost."""
 STORE_FULL_WAIT_S = 2.0
 """An allocation waits this long for spilling and releases before it fails."""
 
-CHANNEL_MESSAGE_BYTES_MAX = 256 * 1024 * 1024
+CHANNEL_MESSAGE_BYTES_MAX = knobs.raises(256 * 1024 * 1024)
 """The largest message on a control channel or RPC stream. A larger length is a protocol error."""
 
-SOCKET_MESSAGE_BYTES_MAX = 512 * 1024 * 1024
+SOCKET_MESSAGE_BYTES_MAX = knobs.raises(512 * 1024 * 1024)
 """The largest frame that the node's ZeroMQ socket accepts (ZMQ_MAXMSGSIZE)."""
 
-DIRECT_MESSAGE_BYTES_MAX = 512 * 1024 * 1024
+DIRECT_MESSAGE_BYTES_MAX = knobs.raises(512 * 1024 * 1024)
 """The largest frame on a direct channel. A larger one is a protocol error."""
 
-CALLS_BYTES_MAX = 1024 * 1024
+CALLS_BYTES_MAX = knobs.waits(1024 * 1024)
 """The maximum size of the arguments in one CALL, not counting its last call. A larger backlog for
 an actor is split into several messages."""
 
-CALLS_MAX = 1024
+CALLS_MAX = knobs.waits(1024)
 """The maximum number of calls in one CALL and of outcomes in one REPLIES, so that a program which
 drives zray from its own event loop can do other work between messages."""
 
-ENVELOPE_BYTES_MAX = 1024 * 1024
+ENVELOPE_BYTES_MAX = knobs.waits(1024 * 1024)
 """The largest fragment of a message to a process on another node."""
 
-HELLO_BYTES_MAX = 1024 * 1024
+HELLO_BYTES_MAX = knobs.raises(1024 * 1024)
 """The largest first message of a connection, which arrives before the peer is authenticated."""
 
 HELLO_TIMEOUT_S = 10.0
 """A connection that has not sent HELLO within this time is closed."""
 
-UNNAMED_CONNECTIONS_MAX = 256
+UNNAMED_CONNECTIONS_MAX = knobs.raises(256)
 """The maximum number of connections that have not sent HELLO yet. One more closes the oldest."""
 
-OPTION_BYTES_MAX = 16 * 1024 * 1024
+OPTION_BYTES_MAX = knobs.raises(16 * 1024 * 1024)
 """The maximum size of a user's option, name or key. A larger one is rejected before it is sent."""
 
-KV_VALUE_BYTES_MAX = 64 * 1024 * 1024
+KV_VALUE_BYTES_MAX = knobs.raises(64 * 1024 * 1024)
 """The maximum size of a value in the key-value table. Larger values belong in the object store."""
 
-IPC_PATH_BYTES_MAX = 107
+IPC_PATH_BYTES_MAX = knobs.raises(107)
 """The longest Unix socket path that every kernel accepts."""
 
 FUNCTION_BYTES_WARN = 10 * 1024 * 1024
 """Exporting code larger than this prints a warning."""
 
-FUNCTION_BYTES_MAX = 100 * 1024 * 1024
+FUNCTION_BYTES_MAX = knobs.raises(100 * 1024 * 1024)
 """Exported code larger than this is rejected: put() the data and pass its reference instead."""
 
-OUTPUT_BACKLOG_BYTES_MAX = 4 * 1024 * 1024
+OUTPUT_BACKLOG_BYTES_MAX = knobs.counts(4 * 1024 * 1024)
 """The maximum output buffered for a driver that does not read. Further lines are dropped and
 counted."""
 
-LOG_BYTES_MAX = 16 * 1024 * 1024
+LOG_BYTES_MAX = knobs.counts(16 * 1024 * 1024)
 """A long-running node rotates a log file at this size and keeps one older file."""
 
-GENERATOR_BACKLOG_MAX = 64
+GENERATOR_BACKLOG_MAX = knobs.waits(64)
 """The default number of items that a generator task may run ahead of its consumer."""
 STREAM_STALL_S = 20.0
 """The default of `stall_timeout`. An actor ends a stream with StreamStalledError if its reader has
@@ -270,147 +270,147 @@ TOPIC_READ_LEASE_S = 2.0
 """The time for which a node serves its publishers without the GCS. If such a node is unreachable,
 subscribe() waits this long."""
 
-TOPIC_BACKLOG_MAX = 50_000
+TOPIC_BACKLOG_MAX = knobs.counts(50_000)
 """The default number of unanswered messages from one publisher to one subscriber of a topic.
 Further ones are dropped and counted."""
-TOPIC_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
+TOPIC_BACKLOG_BYTES_MAX = knobs.counts(64 * 1024 * 1024)
 """The size of those messages at which further ones are dropped too."""
 
-TOPIC_CONFLATED_BYTES_MAX = 256 * 1024 * 1024
+TOPIC_CONFLATED_BYTES_MAX = knobs.counts(256 * 1024 * 1024)
 """The size of the values that one publisher holds for one subscription with conflate=True."""
-ACTOR_BACKLOG_BYTES_MAX = 1 << 30
+ACTOR_BACKLOG_BYTES_MAX = knobs.raises(1 << 30)
 """The maximum size of the arguments of one process's pending calls to one actor. Further calls are
 rejected."""
 
 HANDOVER_WAIT_S = 30.0
 """An exiting process waits this long without progress to hand its actor calls over to a node. It
 then exits, and a warning counts the calls that are left."""
-KEPT_CALLS_BYTES_MAX = 1 << 30
+KEPT_CALLS_BYTES_MAX = knobs.waits(1 << 30)
 """A node takes no more calls from exiting processes while it keeps this much, not counting the
 arguments in its object store. Those processes wait."""
 
-DIRECT_BACKLOG_BYTES_MAX = 64 * 1024 * 1024
+DIRECT_BACKLOG_BYTES_MAX = knobs.waits(64 * 1024 * 1024)
 """The maximum size of the results that a worker buffers for callers that do not read. Beyond it,
 the worker applies backpressure and starts no new work."""
 
 DRAIN_INTERVAL_S = 0.1
 """A process that expects results but is not waiting for any reads its sockets at this interval."""
 
-RECEIVE_QUEUE_MESSAGES_MAX = 256
+RECEIVE_QUEUE_MESSAGES_MAX = knobs.waits(256)
 """The maximum number of messages from one sender in a receive queue. The rest stay with the
 sender."""
 
-REPLY_BACKLOG_BYTES_MAX = 512 * 1024 * 1024
+REPLY_BACKLOG_BYTES_MAX = knobs.raises(512 * 1024 * 1024)
 """The node disconnects a process that has more unread replies than this."""
 
-CONTROL_BACKLOG_BYTES_MAX = 1024 * 1024
+CONTROL_BACKLOG_BYTES_MAX = knobs.waits(1024 * 1024)
 """If a control channel has this much unread data, the node skips requests that it will repeat."""
 
-GATEWAY_CALL_BYTES_MAX = 16 * 1024 * 1024
+GATEWAY_CALL_BYTES_MAX = knobs.raises(16 * 1024 * 1024)
 """The maximum size of the arguments of one gateway call. They are sent inline, never through the
 bulk port."""
 
-GATEWAY_CLIENT_CALLS_MAX = 1000
+GATEWAY_CLIENT_CALLS_MAX = knobs.raises(1000)
 """The maximum number of pending calls of one gateway client. Further calls are rejected."""
 
-GATEWAY_BACKLOG_BYTES_MAX = 16 * 1024 * 1024
+GATEWAY_BACKLOG_BYTES_MAX = knobs.waits(16 * 1024 * 1024)
 """A gateway takes no further result for a client that has this many bytes of unsent replies."""
 
-GATEWAY_UNREAD_BYTES_MAX = 64 * 1024 * 1024
+GATEWAY_UNREAD_BYTES_MAX = knobs.raises(64 * 1024 * 1024)
 """A gateway disconnects a client whose unsent replies, apart from the largest, exceed this. Only a
 client that goes on sending calls that the gateway refuses can reach it."""
 
 GATEWAY_STALL_S = 300.0
 """A gateway disconnects a client that has a full backlog and accepts no reply for this long."""
 
-GATEWAY_CALLEES_MAX = 65_536
+GATEWAY_CALLEES_MAX = knobs.raises(65_536)
 """The maximum number of actors and keys with __zray_disconnect__ that one connection may call."""
 
 GATEWAY_REDEPLOY_S = 5.0
 """After an exported actor has died, calls wait this long for a new actor with its name."""
 
-GATEWAY_BUFFERS_MAX = 4096
+GATEWAY_BUFFERS_MAX = knobs.raises(4096)
 """The maximum number of numeric arrays in the arguments of one gateway call."""
 
-LINEAGE_BYTES_MAX = 1 << 30
+LINEAGE_BYTES_MAX = knobs.raises(1 << 30)
 """The default cap on the lineage of one job. Beyond it, the node first drops the records that no
 object needs, and then those of the oldest objects, which `zray-node status` counts."""
 
 LINEAGE_COPIES = 1
 """The default number of other nodes that keep a replica of a node's lineage."""
 
-LINEAGE_MESSAGE_BYTES_MAX = 256 * 1024
+LINEAGE_MESSAGE_BYTES_MAX = knobs.waits(256 * 1024)
 """The size of one lineage replication message. The next is sent when this one is acknowledged."""
 
-EVENTS_MAX = 1_000_000
+EVENTS_MAX = knobs.counts(1_000_000)
 """The number of scheduling events that a node keeps. Older ones are dropped and counted."""
 
 EVENTS_DELAY_S = 0.5
 """The longest time before a worker reports the events of work that bypassed the node."""
 
-EVENTS_UNSENT_MAX = 16384
+EVENTS_UNSENT_MAX = knobs.counts(16384)
 """The maximum number of events that a worker buffers between reports. A quarter is reserved for
 runs longer than 1 ms. Further events are dropped and counted."""
 
-EVENTS_BATCH_MAX = 512
+EVENTS_BATCH_MAX = knobs.waits(512)
 """The maximum number of events in one EVENTS message."""
 
-EVENTS_BATCH_BYTES_MAX = 1024 * 1024
+EVENTS_BATCH_BYTES_MAX = knobs.raises(1024 * 1024)
 """The maximum size of the packed events in one EVENTS message."""
 
-FUNCTIONS_COUNTED_MAX = 1000
+FUNCTIONS_COUNTED_MAX = knobs.counts(1000)
 """The number of functions for which a node keeps statistics. Further ones are counted as
 "other"."""
 
-FUNCTION_NAME_CHARACTERS_MAX = 200
+FUNCTION_NAME_CHARACTERS_MAX = knobs.counts(200)
 """The maximum length of a function name in events and statistics."""
 
-USAGE_ROWS_MAX = 32
+USAGE_ROWS_MAX = knobs.counts(32)
 """The maximum number of resource usage rows (of long tasks and actors) in one EVENTS message.
 Further rows are omitted."""
 
-ERROR_KINDS_MAX = 32
+ERROR_KINDS_MAX = knobs.counts(32)
 """The maximum number of distinct errors in one report of a worker. Further ones are only
 counted."""
 
-ERRORS_KEPT_MAX = 500
+ERRORS_KEPT_MAX = knobs.counts(500)
 """The number of distinct errors that a node remembers. It keeps the latest."""
 
-ERROR_MESSAGE_CHARACTERS_MAX = 1000
+ERROR_MESSAGE_CHARACTERS_MAX = knobs.counts(1000)
 """The maximum length of a message in the list of errors."""
 
-ERROR_TRACEBACK_BYTES_MAX = 4096
+ERROR_TRACEBACK_BYTES_MAX = knobs.counts(4096)
 """The maximum size of a traceback in the list of errors. The end is kept, because it shows where
 the error was raised."""
 
-METRIC_ROWS_MAX = 512
+METRIC_ROWS_MAX = knobs.waits(512)
 """The maximum number of rows in one METRICS message."""
 
-METRIC_SERIES_MAX = 10_000
+METRIC_SERIES_MAX = knobs.counts(10_000)
 """The number of metric series (a name with its tags) that a node keeps. Further ones are dropped
 and counted."""
 
-METRIC_TAGS_MAX = 32
+METRIC_TAGS_MAX = knobs.raises(32)
 """The maximum number of tags of a metric."""
 
-METRIC_TEXT_MAX = 500
+METRIC_TEXT_MAX = knobs.raises(500)
 """The maximum length of a metric's name, description or tag, in characters."""
 
-METRIC_BUCKETS_MAX = 200
+METRIC_BUCKETS_MAX = knobs.raises(200)
 """The maximum number of bucket boundaries of a histogram."""
 
-LINEAGE_UNSENT_MAX = 16384
+LINEAGE_UNSENT_MAX = knobs.counts(16384)
 """The maximum number of lineage records that a process buffers until it reports them with its
 events. Further submissions are counted, and are missing from `zray-node lineage`."""
 
-LINEAGE_CALLS_MAX = 1024
+LINEAGE_CALLS_MAX = knobs.counts(1024)
 """The part of that buffer for actor calls that take references, and for runs that submit work. A
 larger part would slow down every call."""
 
-LINEAGE_BATCH_MAX = 1024
+LINEAGE_BATCH_MAX = knobs.waits(1024)
 """The maximum number of lineage records in one message."""
 
-LINEAGE_RECORD_BYTES_MAX = 4096
+LINEAGE_RECORD_BYTES_MAX = knobs.counts(4096)
 """The maximum size of one lineage record. References that do not fit are omitted."""
 
 BUNDLES_MAX = knobs.raises(1000)
@@ -422,10 +422,10 @@ EVENTS_REPLY_S = 0.25
 SIGTERM_DRAIN_S = 25.0
 """The default time for which a node drains after SIGTERM. Slurm and Kubernetes wait for 30 s."""
 
-JOB_LOG_BYTES_MAX = 4 * 1024 * 1024
+JOB_LOG_BYTES_MAX = knobs.counts(4 * 1024 * 1024)
 """The GCS keeps this much of the latest output of each detached job."""
 
-DETACHED_JOBS_KEPT = 100
+DETACHED_JOBS_KEPT = knobs.counts(100)
 """The number of ended detached jobs that the GCS keeps, with their output."""
 
 UPGRADE_DRAIN_S = 10.0
@@ -441,27 +441,27 @@ missing."""
 QUERY_TIMEOUT_S = 30.0
 """The timeout of a whole cluster-wide query, however many pages the replies have."""
 
-QUERIES_MAX = 256
+QUERIES_MAX = knobs.raises(256)
 """The maximum number of queries that a node has in progress, and of replies that it keeps for other
 nodes to fetch."""
 
 QUERY_PAGE_BYTES = 256 * 1024
 """The size of one page of a query reply between nodes."""
 
-QUERY_ROWS_MAX = 100_000
+QUERY_ROWS_MAX = knobs.counts(100_000)
 """The maximum number of rows in a query reply, whatever limit the caller asked for."""
 
 PROCESS_STATE_S = 0.5
 """A process that has not reported its state within this time is shown as unresponsive."""
 
-PROCESS_STATE_BYTES_MAX = 256 * 1024
+PROCESS_STATE_BYTES_MAX = knobs.counts(256 * 1024)
 """The maximum size of a process's state report. Stack traces are truncated to fit."""
 
 STALL_S = 30.0
 """The default of the setting stall_s. An actor is stalled if calls wait, and none has finished for
 this long."""
 
-WHY_STEPS_MAX = 64
+WHY_STEPS_MAX = knobs.counts(64)
 """The maximum number of steps in the output of `why`."""
 
 assert BATCH_BYTES_MAX >= INLINE_BYTES_MAX, "one task must fit into a batch"
