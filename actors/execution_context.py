@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, Protocol
 
 from zray.client.core_worker import CoreWorker
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.deadlines import local_time, slack_of
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
 from zray.session.routes import ActorRoute
@@ -114,7 +114,10 @@ class ExecutionContext(ABC):
     @property
     def is_congested(self) -> bool:
         """Whether so many results are unread that no new work may start (backpressure)."""
-        return self.runtime.connection.transport.backlog_bytes > DIRECT_BACKLOG_BYTES_MAX
+        if self.runtime.connection.transport.backlog_bytes <= DIRECT_BACKLOG_BYTES_MAX:
+            return False
+        knobs.reached("DIRECT_BACKLOG_BYTES_MAX")
+        return True
 
     @property
     def has_sent_all(self) -> bool:

@@ -7,13 +7,14 @@ before the node took over, the duplicate gets a stand-in for it, which only the 
 
 from __future__ import annotations
 
+import logging
 import pickle
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from zray.client.core_worker import CoreWorker
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import NodeId, ProcessId, object_id, task_number_of
 from zray.session.outbox import RPC_STREAM, QueuedMessage
@@ -22,7 +23,11 @@ from .actor_call import Delivery, deliveries_of
 
 ANSWERED = pickle.dumps("zray: the reply to this call has left", 5)
 """The stand-in for a reply."""
-_RECENT_ERRORS_MAX = 64
+_RECENT_ERRORS_MAX = knobs.counts(64, tiny=1)
+"""The number of failed calls that a worker remembers, to log their errors if the caller exits
+without reading them. A warning says that there were earlier ones."""
+
+_log = logging.getLogger("zray")
 
 
 class KeptCallers:
@@ -32,8 +37,20 @@ class KeptCallers:
         self._runtime = runtime
         self.keepers: dict[ProcessId, frozenset[NodeId]] = {}
         """The nodes that await the answers to each caller. Such a node removes itself."""
-        self.recent_errors: deque[tuple[ProcessId, int, bytes]] = deque(maxlen=_RECENT_ERRORS_MAX)
+        self._recent_errors: deque[tuple[ProcessId, int, bytes]] = deque()
         """The last replies with an exception. A caller that was exiting has not read them."""
+        self._last_evicted: dict[ProcessId, int] = {}
+        """The number of each caller's last call whose error has left that ring."""
+
+    def record_error(self, caller: ProcessId, number: int, result: bytes) -> None:
+        """Remember the reply of a failed call, unless reports() will log it (any thread)."""
+        if caller in self.keepers:
+            return
+        self._recent_errors.append((caller, number, result))
+        if len(self._recent_errors) > _RECENT_ERRORS_MAX:
+            knobs.reached("_RECENT_ERRORS_MAX")
+            client, evicted, _result = self._recent_errors.popleft()
+            self._last_evicted[client] = evicted
 
     def on_calls(
         self, message: messages.KeptCalls, enqueue: Callable[[list[Delivery]], None]
@@ -53,8 +70,15 @@ class KeptCallers:
             numbers = {call.number for call in message.calls}
             runtime.session.references.unhandled_errors.to_log.extend(
                 (object_id(caller, number), result)
-                for client, number, result in self.recent_errors.copy()
+                for client, number, result in self._recent_errors.copy()
                 if client == caller and number in numbers
+            )
+        if self._last_evicted.get(caller) in numbers:
+            self._last_evicted.pop(caller, None)
+            _log.warning(
+                "zray: more calls of the exited process %s have failed than this log shows."
+                " `zray-node list errors` counts all of them",
+                caller.hex(),
             )
         runtime.receiver.read_in_background()  # The caller's streams are not among these calls.
         enqueue(deliveries_of(caller, message.calls, message.incarnation, time.monotonic()))

@@ -13,12 +13,12 @@ from typing import Any
 
 from zray.client.core_worker import CoreWorker
 from zray.interrupts.atomic import atomically, called, run_all
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import (
     CALLS_MAX,
-    DIRECT_BACKLOG_BYTES_MAX,
+    GENERATOR_BACKLOG_MAX,
     INLINE_BYTES_MAX,
     RESULT_DELAY_MAX_US,
     RESULT_DELAY_US,
@@ -38,16 +38,20 @@ _Results = tuple[TaskRange, int, int, list[bytes] | bytes, bool, int]
 """The range, first item, count, outcomes (or a map's values), `special` and microseconds."""
 _Started = tuple[()]
 """A marker for an ACTOR_STARTED that is in the outbox."""
-_DELAY_S, _DELAY_MAX_S = RESULT_DELAY_US / 1e6, RESULT_DELAY_MAX_US / 1e6
-_PROBE_S_MIN, _PROBE_S_RUNNING, _PROBE_S_MAX = 0.05, 0.25, 1.0
+_DELAY_S = RESULT_DELAY_US / 1e6
+_DELAY_MAX_S = knobs.tunes(RESULT_DELAY_MAX_US / 1e6)
+"""The longest time for which a result waits for others."""
+_PROBE_S_MIN = 0.05
+_PROBE_S_RUNNING = 0.25
+_PROBE_S_MAX = knobs.tunes(1.0)
 """The backoff with which generators probe their consumers: the first delay of one that waits, that
 of one that runs, and the longest."""
-_STREAMS_BYTES_MAX = DIRECT_BACKLOG_BYTES_MAX // 8
+_STREAMS_BYTES_MAX = knobs.waits(8 << 20, tiny=256)
 """While a consumer has this much to read, each of its generators waits after every item. Many
 streams of one stopped process would otherwise stop the worker for all callers."""
 _first_of = itemgetter(0)
 _SEPARATE_BYTES_MIN = 4 * 1024
-_SEPARATE_MAX = 512
+_SEPARATE_MAX = knobs.tunes(512, tiny=1)
 """The most outcomes that get separate frames. A message may have twice as many frames."""
 _REMOTE_STREAM_MIN, _LOCAL_STREAM_MIN = 8, 24
 """The results in one flush, for remote and for local callers, that count as a stream.
@@ -242,6 +246,8 @@ class ResultBatcher:
                 remote += len(numbers)
             else:
                 local += len(numbers)
+            if len(numbers) > CALLS_MAX:
+                knobs.reached("CALLS_MAX")
             for at in range(0, len(numbers), CALLS_MAX):
                 part = slice(at, at + CALLS_MAX)
                 yield _replies_message(client, numbers[part], outcomes[part], is_special, node=node)
@@ -292,9 +298,12 @@ class ResultBatcher:
         credit = self._credit.get((client, number), -1)
         transport = self.runtime.connection.transport
         if transport.unsent_bytes and transport.backlog_bytes_for(client) > _STREAMS_BYTES_MAX:
+            knobs.reached("_STREAMS_BYTES_MAX")
             backlog = 1
         if credit < 0 or sent - credit < backlog:
             return True
+        if backlog == GENERATOR_BACKLOG_MAX:
+            knobs.reached("GENERATOR_BACKLOG_MAX")
         is_first = (client, number) not in self._limits
         self._limits[(client, number)] = sent - backlog
         if is_first:

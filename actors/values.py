@@ -17,7 +17,7 @@ from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.protocol import legacy_arguments, messages, outcome
+from zray.protocol import knobs, legacy_arguments, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
@@ -38,10 +38,15 @@ _loads = pickle.loads
 _dumps = pickle.dumps
 _PICKLE, _STORED = outcome.PICKLE, outcome.STORED
 _IN_MEMORY = (outcome.STORED, outcome.REMOTE)
-_AHEAD_BYTES_MAX = 4 << 20
-_SEEN_MAX = 4096
-_CREDITS_MAX = 4096
-_PINNED_REFS_MAX = 16
+_AHEAD_BYTES_MAX = knobs.waits(4 << 20, tiny=256)
+"""The size of the later calls' arguments that are requested together. The calls request the
+rest."""
+_SEEN_MAX = knobs.rebuilds(4096, tiny=1)
+"""The number of arguments that are remembered, to pin those that repeat. A forgotten one is pinned
+one call later."""
+_CREDITS_MAX = knobs.rebuilds(4096, tiny=1)
+"""The number of credits for eager results. Results without credit are stored as objects."""
+_PINNED_REFS_MAX = knobs.tunes(16, tiny=1)
 """The most nested refs that are pinned. A call with more is an aggregation, and won't repeat."""
 _READ_ONLY_HINT = (
     "Arguments may be written to, except arrays that were read-only when they were sent"
@@ -278,6 +283,7 @@ class ValueIO:
         if stored_id in self._seen:
             return True
         if len(self._seen) >= _SEEN_MAX:
+            knobs.reached("_SEEN_MAX")
             self._seen.clear()
         self._seen[stored_id] = None
         return False
@@ -337,6 +343,7 @@ class ValueIO:
                 _offset, size = outcome.stored_location(location)
                 nbytes += size
                 if nbytes > _AHEAD_BYTES_MAX:  # A referenced object cannot be spilled.
+                    knobs.reached("_AHEAD_BYTES_MAX")
                     return list(object_ids)
                 if not references.is_shared(references.key_of(other)):
                     object_ids[other] = None
@@ -457,7 +464,8 @@ class ValueIO:
     def set_credit(self, client: bytes, message: messages.ResultCredit) -> None:
         """Handle RESULT_CREDIT."""
         with self.runtime.lock:
-            if len(self._credit) >= _CREDITS_MAX:
+            if len(self._credit) >= _CREDITS_MAX and (client, message.function) not in self._credit:
+                knobs.reached("_CREDITS_MAX")
                 self._credit.clear()  # The callers that are still alive renew their credit.
             self._credit[client, message.function] = message.nbytes
 

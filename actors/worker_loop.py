@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import OrderedDict
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -24,7 +23,7 @@ from zray.client.task_context import Execution
 from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.options.table import JOURNALED
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import node_of
 from zray.protocol.limits import BLOCKED_AFTER_S
@@ -54,8 +53,8 @@ from .telemetry.slow_imports import SlowImports
 from .telemetry.stack_dump import WorkerInspector
 from .work_queue import ActorEnd, LoadedTaskClass, TaskRange
 
-_EARLY_MAX = 10_000
-_NEXT_MAX = 64
+_NEXT_MAX = knobs.tunes(64, tiny=1)
+"""The number of queued calls whose arguments are requested with those of the running one."""
 _GRACEFUL_REASONS = ("", "max_calls")
 """The reasons for an EXIT that may wait until the worker's own tasks have finished."""
 _FETCH_BLOCKED_AFTER_S = 0.25
@@ -95,8 +94,7 @@ class WorkerLoop(Worker):
         self.dispatcher = self.actors.dispatcher
         self.idempotent_calls = IdempotentCalls(context)
         context.values.next_calls = self._next_calls
-        self._early_cancels: OrderedDict[tuple[bytes, int, int], None] = OrderedDict()
-        """Tasks that were cancelled before they arrived: the control channel overtook them."""
+        self._early_cancels = self.dispatcher.callers.early_cancels
         self._expected_tasks: list[int] = []
         """Cancelled tasks that may arrive soon. The I/O thread reads until the main thread does."""
         runtime.session.needs_reader += (self._expected_tasks,)
@@ -532,23 +530,15 @@ class WorkerLoop(Worker):
         if run.transferred:
             with runtime.lock:
                 work.transferred = runtime.session.references.accept_transfer(run.transferred)
-        early = self._cancelled_early(client, first, low, high) if self._early_cancels else ()
+        early: list[int] = []
+        if self._early_cancels:
+            early = [at for at in range(low, high) if (client, first + at) in self._early_cancels]
         if early:
-            work.cancelled = {item for _, _, item in early}
+            work.cancelled = set(early)
         self._enqueue([work])
-        for _, _, item in early:
+        for item in early:
             self.tasks.cancel_waiting(work, item)
-            self._early_cancels.pop((client, first, item), None)
-
-    def _cancelled_early(
-        self, client: bytes, first: int, low: int, high: int
-    ) -> list[tuple[bytes, int, int]]:
-        known = list(self._early_cancels)  # An atomic copy: another thread may add entries.
-        return [
-            (owner, batch, item)
-            for owner, batch, item in known
-            if (owner, batch) == (client, first) and low <= item < high
-        ]
+            self._early_cancels.pop((client, first + item), None)
 
     # -- The control channel (I/O thread) --------------------------------------------------------
 
@@ -572,11 +562,8 @@ class WorkerLoop(Worker):
                 current_task.cancel_children(runtime, execution.children_to_cancel)
             return
         self.dispatcher.cancel(client, first + item, message.recursive)
-        self._early_cancels[(client, first, item)] = None
         # The task may be in the transport, which is otherwise not read while user code runs.
         self._expected_tasks.append(item)
-        if len(self._early_cancels) > _EARLY_MAX:
-            self._early_cancels.popitem(last=False)
 
     def _running_item(self, first: int) -> int:
         """Return the index of the running task, relative to the batch that starts at `first`."""

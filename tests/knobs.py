@@ -3,7 +3,7 @@
 zray/protocol/knobs.py describes the declarations. A limit's name is that of its constant, after
 its module without `zray.`; a limit of zray/protocol/limits.py has no module.
 
-    @pytest.mark.reaches("actors.methods.mailbox._STAMPS_MAX", 2)   # with the value 2
+    @pytest.mark.reaches("actors.values._SEEN_MAX", 2)               # with the value 2
     @pytest.mark.reaches("CALLS_MAX")                               # with the real value
 
 Such a test fails unless some process reaches the limit's mark. A node that was started before the

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol import knobs
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import run_start_hook
@@ -26,15 +26,24 @@ if TYPE_CHECKING:
     from .shard import Shard
     from .stored_refs import Ref
 
-_ACTIVE_MAX, _ACTIVE_BYTES_MAX = 2048, 32 << 20
+_ACTIVE_MAX = knobs.rebuilds(2048, tiny=2)
+"""The number of keys in a shard's memory. The least recently used idle key leaves, and its next
+call loads it from its row."""
+_ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=256)
+"""The same limit for the size of their stored states."""
 _EVICTION_STEPS = 4
-_CHECKED_MAX = 1000
+_CHECKED_MAX = knobs.raises(1000)
+"""The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
+code cannot load the state of another key, the calls to that key raise the error."""
 _SERIAL = {"": 1}
 
 
 def check_states(shard: Shard) -> None:
     """Raise if the new code of an upgrade cannot load a sample of the states."""
-    for key, state in islice(shard.scan(STATE), _CHECKED_MAX):
+    for count, (key, state) in enumerate(shard.scan(STATE)):
+        if count == _CHECKED_MAX:
+            knobs.reached("_CHECKED_MAX")
+            return
         with shard.refs.loading(STATE + key):
             shard.codec.decode(state)
 
@@ -67,6 +76,10 @@ class Activations:
         for _ in range(min(_EVICTION_STEPS, len(self.keys) - 1)):
             if len(self.keys) < _ACTIVE_MAX and self._nbytes <= _ACTIVE_BYTES_MAX:
                 return
+            if len(self.keys) >= _ACTIVE_MAX:
+                knobs.reached("_ACTIVE_MAX")
+            else:
+                knobs.reached("_ACTIVE_BYTES_MAX")
             key = next(iter(self.keys.values()))
             if key.is_busy or any(each in self._session.timers for each in key.hook_timers):
                 self.keys.move_to_end(key.packed)

@@ -41,6 +41,7 @@ import lmdb
 from zray import errors
 from zray.host.durable_directory import damage_advice
 from zray.host.fsync import sync_directory
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.store.journal import DamagedFileError
 from zray.store.journal_reader import DatabaseAnchor, DatabaseVersion
@@ -52,8 +53,10 @@ HOLE, OPEN_CALL, ATTEMPT = b"q", b"o", b"a"
 SUBSCRIPTIONS = b"s"
 _FORMAT = b"2"
 _CHECKSUM_BYTES, ROW_HEADER_BYTES = 4, 10
-_KEY_BYTES_MAX = 400
-_FIRST_MAP_BYTES = 64 << 20
+_KEY_BYTES_MAX = knobs.tunes(400)
+"""The row of a longer key is stored under its hash. This value is part of the stored format."""
+_FIRST_MAP_BYTES = knobs.tunes(64 << 20, tiny=64 << 10)
+"""The initial size of the memory map, which grows when it is full."""
 _COPY_ROWS = 1024
 _FAILURES = (lmdb.Error, OSError, DamagedFileError)
 

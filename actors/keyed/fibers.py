@@ -22,11 +22,13 @@ from greenlet import getcurrent, greenlet
 
 from zray.client.leader_follower import Followers
 from zray.interrupts.reentrancy import calls_user_code
+from zray.protocol import knobs
 
 from .hub import Hub
 from .turn import Turn
 
-_IDLE_MAX = 64
+_IDLE_MAX = knobs.rebuilds(64, tiny=1)
+"""The number of idle fibers that are kept for later turns."""
 _POLL_S = 0.2
 """Like a waiting thread, a parked fiber also checks its condition without a message."""
 _FINISHED = object()
@@ -123,6 +125,8 @@ class Fibers:
         if awaited is _FINISHED and len(self._idle) < _IDLE_MAX:
             fiber.gr_context = None
             self._idle.append(fiber)
+        elif awaited is _FINISHED:
+            knobs.reached("_IDLE_MAX")
         return awaited
 
     def poll_soon(self) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from zray.protocol import knobs
 from zray.session.routes import HeldCall
 from zray.store.journal import RUNNING
 
@@ -14,7 +15,8 @@ from ..replay.deduplication import Reply
 if TYPE_CHECKING:
     from .scheduler import Scheduler
 
-_METHODS_MAX = 256
+_METHODS_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of methods whose peak durations are remembered. A forgotten one is measured again."""
 _QUICK_S, _PEAK_DECAY = 0.0002, 0.5
 _DELAY_S = 0.01
 """Later turns delay a commit by this time, and by more if it has many rows or unanswered calls."""
@@ -55,6 +57,7 @@ class GroupCommit:
         self._delayed_s += took_s
         peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
         if not peak_s and len(self._peak_s) > _METHODS_MAX:  # Each call may have a name of its own.
+            knobs.reached("_METHODS_MAX")
             self._peak_s.clear()
         self._peak_s[method] = took_s if took_s > peak_s else peak_s
 

@@ -120,11 +120,6 @@ class OpenCalls:
         while self._unrecorded:
             self._shard.add(_hole_row(*self._unrecorded.pop()), self._instance.actor)
 
-    def forget_expected(self) -> None:
-        """Drop the holes that nobody has filled for a long time, because their callers are dead."""
-        while self._expected:
-            self._shard.put(_hole_row(*self._expected.pop()), None)
-
     # -- Turns -----------------------------------------------------------------------------------
 
     def open(self, turn: Turn) -> None:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from zray.actor import ActorExit, ClassInfo
 from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
+from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.method_names import KILL_KEY, WATCH_KEY
 from zray.supervision import ActorEnd
@@ -50,9 +51,10 @@ if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
     from .shard import Shard
 
-_SLICE_S, _STARTING_MAX = 0.01, 128
+_SLICE_S = 0.01
+_STARTING_MAX = knobs.waits(128, tiny=1)
+"""The number of async turns that start before the event loop gets to run them."""
 _CONGESTED_S = 0.01
-_HOLES_S = 3600.0
 
 
 class Scheduler:
@@ -89,7 +91,6 @@ class Scheduler:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
         self.hooks.install()
         self.timers.start()
-        self.hub.at(_now() + _HOLES_S, self.open_calls.forget_expected)
         for each in self.open_calls.interrupted():
             self._add_interrupted(each)
 
@@ -173,6 +174,8 @@ class Scheduler:
         self.is_running = True
         while (ready or mailbox.inbox) and not mailbox.is_closed:
             if (now := _now()) > end or self.starting >= _STARTING_MAX:
+                if self.starting >= _STARTING_MAX:
+                    knobs.reached("_STARTING_MAX")
                 context.runtime.receiver.read_in_background()
                 self.run_soon()
                 break

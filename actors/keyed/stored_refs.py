@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client import placeholders
 from zray.client.core_worker import CoreWorker
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.refs import ObjectRef
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from .shard import Shard
 
 Ref = ObjectRef[Any]
-_LIVE_MAX = 64
+_LIVE_MAX = knobs.tunes(64, tiny=1)
+"""Beyond this many references in checkpoints, small results move into rows."""
 _SELF_CONTAINED = (outcome.PICKLE, outcome.BLOB, outcome.ERROR)
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client.call_timers import Timer
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.method_names import IF_EXISTS, key_of, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.exceptions import encode_exception
@@ -39,9 +39,12 @@ FIRE, END = "__zray_fire__", "__zray_end__"
 _TIME = struct.Struct(">d")
 """Positive times sort as these bytes do."""
 _NEVER = _TIME.pack(inf)
-_WINDOW, _FIRED_PER_RUN = 1024, 64
+_WINDOW = knobs.rebuilds(1024, tiny=2)
+"""The number of due times in memory. The later ones are read from their rows."""
+_FIRED_PER_RUN = knobs.waits(64, tiny=1)
+"""The number of timers that fire before the keys get to run."""
 _FULL_RETRY_S, _FAILED_RETRY_S = 0.05, 5.0
-_SLEEP_S_MAX = 60.0
+_SLEEP_S_MAX = knobs.tunes(60.0)
 """The wall clock may be set while the shard sleeps."""
 
 
@@ -227,6 +230,7 @@ class KeyTimers:
         if index < self._horizon:
             heappush(self._window, index)
             if len(self._window) > 2 * _WINDOW:
+                knobs.reached("_WINDOW")
                 self._window.sort()
                 self._horizon = self._window[_WINDOW]
                 del self._window[_WINDOW:]
@@ -260,6 +264,7 @@ class KeyTimers:
             index = heappop(self._window)
             if (key := self._shard.read(DUE + index)) is not None:
                 self._queue(key, FIRE, index[_TIME.size :], due)
+        knobs.reached("_FIRED_PER_RUN")
         self._wake_at(0.0)
 
     def request(self, key: bytes, method: str, *args: Any) -> None:

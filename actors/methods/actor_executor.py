@@ -598,6 +598,7 @@ class ActorExecutor:
     def _drop(self, instance: Instance, cause: bytes) -> None:
         self.incarnations.record_death(instance, cause, stays=not self.context.shared)
         if self.context.shared:
+            self.dispatcher.callers.stamps.pop(instance.actor, None)
             for slot in instance.slots.values():
                 self.context.started_calls.close(slot)
 

@@ -311,9 +311,8 @@ class CallExecutor:
         elif yielded and isinstance(error, Exception) and not instance.is_crash(error):
             self._reply_yielded(call, yielded, error, label)
         elif not (may_crash and instance.crashes.on_call_failed(instance, call, label, error)):
-            result, kept = self.values.make_error(error, label), self.context.outbound.kept_callers
-            if call.client not in kept.keepers:
-                kept.recent_errors.append((call.client, call.number, result))
+            result = self.values.make_error(error, label)
+            self.context.outbound.kept_callers.record_error(call.client, call.number, result)
             self.reply_all(call, result)
 
     # -- Cancellation ----------------------------------------------------------------------------

@@ -17,9 +17,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.method_names import name_of
+from zray.protocol.sizes import truncated
 from zray.serialization.exception_fields import one_line, user_traceback
 from zray.serialization.exceptions import encode_exception
 
@@ -37,8 +38,10 @@ _NEVER_CRASHES = (
 )
 """zray's own errors, for which a restart is no remedy even if the policy lists Exception."""
 _DRAIN_S = 1.0
-_SUMMARY_LEN_MAX = 500
-_TRACEBACK_LEN_MAX = 8000
+_SUMMARY_LEN_MAX = knobs.counts(500)
+"""The length of the one-line reason of a crash."""
+_TRACEBACK_LEN_MAX = knobs.counts(8000)
+"""The length of the traceback of an exception that is too large to send to every caller."""
 
 
 class CrashHandler:
@@ -93,7 +96,7 @@ class CrashHandler:
         context = self._context
         if not instance.end():
             return
-        summary = f"its {label} raised {one_line(error)}"[:_SUMMARY_LEN_MAX]
+        summary = _summary(f"its {label} raised {one_line(error)}")
         if len(result) > INLINE_BYTES_MAX:  # The node sends it to every process with a handle.
             result = _without_exception(error, label)
         numbers = context.started_calls.numbers
@@ -119,11 +122,17 @@ class CrashHandler:
             events.record(CALL, label, call.client, call.number, now, now, failed=True)
 
 
+def _summary(text: str) -> str:
+    return truncated(text, _SUMMARY_LEN_MAX, lambda: knobs.reached("_SUMMARY_LEN_MAX"))
+
+
 def _without_exception(error: BaseException, label: str) -> bytes:
     """Return an outcome with only the text of a large exception."""
     report = errors.TaskError(
-        one_line(error)[:_SUMMARY_LEN_MAX],
+        _summary(one_line(error)),
         function_name=label,
-        traceback_text=user_traceback(error)[:_TRACEBACK_LEN_MAX],
+        traceback_text=truncated(
+            user_traceback(error), _TRACEBACK_LEN_MAX, lambda: knobs.reached("_TRACEBACK_LEN_MAX")
+        ),
     )
     return outcome.error(encode_exception(report, where=label, pid=os.getpid()))

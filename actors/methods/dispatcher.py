@@ -35,7 +35,7 @@ from .instance import Instance
 from .mailbox import BatchTimer, Callers, Group, Reason, Skip
 
 _now = time.monotonic
-_KEPT_RECHECK_S = 1.0
+_UNFINISHED_RECHECK_S = 1.0
 
 
 class Dispatcher:
@@ -320,6 +320,8 @@ class Dispatcher:
         is_local = client not in self._reply_cache.running
         if is_local and number <= instance.handed_over.get(client, 0):
             self.calls.reply_all(call, lost("an upgrade has overtaken the result"))
+        elif is_local and recovery is not None and (client, number) in recovery.log.replies.expired:
+            self.calls.reply_all(call, lost("its caller has not asked for the result in time"))
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost
         ):
@@ -340,7 +342,7 @@ class Dispatcher:
         if is_unfinished:  # Its reply is reported, unless that has left a moment ago.
             self._unfinished_kept.append((instance, call))
             with context.runtime.lock:
-                context.runtime.timers.set_alarm(self._recheck_kept, _now() + _KEPT_RECHECK_S)
+                context.runtime.timers.set_alarm(self._recheck_kept, _now() + _UNFINISHED_RECHECK_S)
         elif recovery is None:
             context.outbound.reply(call.client, call.number, ANSWERED, False)
         else:
@@ -384,7 +386,7 @@ class Dispatcher:
         """Cancel a call. One that has not started never will (I/O thread)."""
         context = self.context
         # First, because the call may be in transit, or moving from the work queue to its mailbox.
-        self.callers.cancel_early(client, number)
+        self.callers.cancel_early(client, number, _now())
         queued = context.queue.find_call(client, number)
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
@@ -414,7 +416,7 @@ class Dispatcher:
     def cancel_own(self, actor: bytes, number: int) -> bool:
         """Cancel a call of this process to its own actor. Return True if it will never start."""
         process = self.context.runtime.connection.process
-        self.callers.cancel_early(process, number)
+        self.callers.cancel_early(process, number, _now())
         if (instance := self._incarnations.current.get(actor)) is None:
             return False
         with instance.lock:

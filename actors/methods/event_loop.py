@@ -21,6 +21,7 @@ from zray.client.hooks import ReaderLoop
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
+from zray.protocol import knobs
 
 from .. import current_task
 from ..actor_call import ActorCall
@@ -32,7 +33,7 @@ from .mailbox import Group
 _BACKPRESSURE_POLL_S = 0.01
 _IDLE_S = 0.05
 """The interval between evictions of pinned arguments."""
-_READ_MAX = 256
+_READ_MAX = knobs.tunes(256, tiny=1)
 """The most messages that are read before coroutines get to run."""
 
 

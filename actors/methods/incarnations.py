@@ -13,12 +13,15 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic, Protocol, TypeVar
 
+from zray.protocol import knobs
 from zray.protocol.rows import ActorStart
 
 from ..actor_call import ActorCall, Delivery
 from ..work_queue import ActorEnd
 
-_REMEMBERED_MAX = 10_000
+_REMEMBERED_MAX = knobs.rebuilds(10_000, tiny=1)
+"""The number of dead actors that a shared worker remembers. A late call to an earlier one is held
+instead of dropped, and never runs either."""
 
 
 class LiveActor(Protocol):
@@ -39,8 +42,8 @@ class Incarnations(Generic[A]):
         self._early: dict[bytes, list[ActorCall]] = {}
         self._dead: OrderedDict[bytes, tuple[int, bytes]] = OrderedDict()
         """The last dead incarnation of each actor, and its cause of death."""
-        self._killed: OrderedDict[tuple[bytes, int], None] = OrderedDict()
-        """The killed incarnations. One whose start arrives later must not run."""
+        self._killed: set[tuple[bytes, int]] = set()
+        """The incarnations whose kill has overtaken their start, until that start arrives."""
 
     def lookup(self, calls: Delivery) -> A | None:
         """Return the incarnation that calls are for, or None if they are held or dropped."""
@@ -60,6 +63,7 @@ class Incarnations(Generic[A]):
         """Return whether an incarnation may start, which it may not if it was already killed."""
         if (start.actor, start.incarnation) not in self._killed:
             return True
+        self._killed.discard((start.actor, start.incarnation))
         self._take_early(start.actor, start.incarnation)
         return False
 
@@ -71,7 +75,8 @@ class Incarnations(Generic[A]):
         self._dead.pop(instance.actor, None)
         calls = self._take_early(*incarnation_id)
         if incarnation_id in self._killed:
-            del self.current[instance.actor]
+            self._killed.discard(incarnation_id)
+            self.current.pop(instance.actor, None)
             return None
         return calls
 
@@ -85,13 +90,13 @@ class Incarnations(Generic[A]):
     def resolve_end(self, end: ActorEnd) -> A | None:
         """Record any kill, and return the incarnation to end, or None if it is not running."""
         if end.killed:
-            self._killed[(end.actor, end.incarnation)] = None
-            if len(self._killed) > _REMEMBERED_MAX:
-                self._killed.popitem(last=False)
+            self._killed.add((end.actor, end.incarnation))
         instance = self.current.get(end.actor)
-        return (
-            instance if instance is not None and instance.incarnation == end.incarnation else None
-        )
+        if instance is None or instance.incarnation != end.incarnation:
+            return None
+        if end.killed:
+            self._killed.discard((end.actor, end.incarnation))
+        return instance
 
     def record_death(self, instance: A, cause: bytes, *, stays: bool = False) -> None:
         """Record the death of an incarnation.
@@ -103,6 +108,7 @@ class Incarnations(Generic[A]):
             del self.current[instance.actor]
         self._dead[instance.actor] = instance.incarnation, cause
         if len(self._dead) > _REMEMBERED_MAX:
+            knobs.reached("_REMEMBERED_MAX")
             self._dead.popitem(last=False)
 
     def cause(self, actor: bytes) -> bytes:

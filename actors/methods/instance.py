@@ -24,6 +24,7 @@ from zray.protocol import knobs
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import UPGRADE, client_of, without_client
 from zray.protocol.rows import ActorStart
+from zray.protocol.sizes import truncated
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import bindings
@@ -45,7 +46,7 @@ from .mailbox import Callers, Mailbox
 from .serial_loop import SerialLoop
 from .versions import ClassVersion
 
-_PRINTED_NAME_LEN_MAX = 100
+_PRINTED_NAME_LEN_MAX = knobs.counts(100)
 """The longest name that prefixes the actor's output lines."""
 
 _NO_CALLS: Mapping[bytes, int] = {}
@@ -59,7 +60,7 @@ SYSTEM_METHODS = TIMER_METHODS | {
     "__zray_upgrade_failure__",
 }
 """The methods whose replay runs no user code."""
-METHOD_CACHE_MAX = 1024
+METHOD_CACHE_MAX = knobs.rebuilds(1024, tiny=2)
 """The size of the method cache. It is bounded because each call may have its own name."""
 
 
@@ -308,7 +309,10 @@ class Instance:
             name = repr(self.value)
         except Exception as error:
             name = f"{self.class_name} (its __repr__ raised {type(error).__name__})"
-        self.place.printed_name = name[:_PRINTED_NAME_LEN_MAX] or self.class_name
+        name = truncated(
+            name, _PRINTED_NAME_LEN_MAX, lambda: knobs.reached("_PRINTED_NAME_LEN_MAX")
+        )
+        self.place.printed_name = name or self.class_name
 
     @property
     def class_name(self) -> str:
@@ -342,6 +346,7 @@ class Instance:
                 method = self._resolve(wire_name)
                 method.writable = self.writable
             if len(self.methods) >= METHOD_CACHE_MAX:
+                knobs.reached("METHOD_CACHE_MAX")
                 self.methods.clear()
             self.methods[wire_name] = method
         return method

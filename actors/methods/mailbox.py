@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
+from zray.protocol import knobs
 from zray.protocol.deadlines import local_time, slack_of
 
 from ..actor_call import ActorCall, Delivery, Stamp
@@ -35,8 +36,11 @@ from .batches import BATCHED, batch_of, members_of
 CallId = tuple[bytes, int]
 """A caller and its number for a call."""
 
-_EARLY_CANCELS_MAX = 10_000
-_STAMPS_MAX = 100_000
+_EARLY_CANCELS_MAX = knobs.rebuilds(10_000, tiny=1)
+"""Beyond this many cancellations without a call, a worker forgets those whose calls can no longer
+be in transit."""
+_IN_TRANSIT_S = 300.0
+"""A call that has not followed its cancellation within this time had finished before it."""
 _LATE_MIN = 64
 """The number of late calls that are remembered before old ones are pruned."""
 
@@ -99,26 +103,33 @@ class Callers:
     ) -> None:
         self.node, self.unanswered = node, unanswered
         self.process = process
-        self.early_cancels: OrderedDict[CallId, None] = OrderedDict()
-        """The cancellations that may have overtaken their calls. They do not name an actor."""
-        self._newest: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
-        """The time and the publisher of the newest conflated message, by the stamp's digest."""
+        self.early_cancels: OrderedDict[CallId, float] = OrderedDict()
+        """The arrival times of the cancellations that may have overtaken their calls or tasks."""
+        self.stamps: dict[bytes, dict[bytes, tuple[float, bytes]]] = {}
+        """The time and the publisher of the newest conflated message, by actor and stamp digest.
+        They end with their actor, because an older value may arrive at any time."""
 
-    def is_superseded(self, client: bytes, stamp: Stamp) -> bool:
+    def is_superseded(self, call: ActorCall, stamp: Stamp) -> bool:
         """Return whether another publisher's newer value has had its turn (last writer wins)."""
-        newest_at, publisher = self._newest.get(stamp.digest, (0.0, client))
-        if publisher != client and newest_at > stamp.published_at:
+        newest = self.stamps.setdefault(call.actor, {})
+        newest_at, publisher = newest.get(stamp.digest, (0.0, call.client))
+        if publisher != call.client and newest_at > stamp.published_at:
             return True
-        self._newest[stamp.digest] = stamp.published_at, client
-        self._newest.move_to_end(stamp.digest)
-        if len(self._newest) > _STAMPS_MAX:
-            self._newest.popitem(last=False)
+        newest[stamp.digest] = stamp.published_at, call.client
         return False
 
-    def cancel_early(self, client: bytes, number: int) -> None:
-        self.early_cancels[client, number] = None
-        if len(self.early_cancels) > _EARLY_CANCELS_MAX:
-            self.early_cancels.popitem(last=False)
+    def cancel_early(self, client: bytes, number: int, now: float) -> None:
+        cancels = self.early_cancels
+        cancels[client, number] = now
+        while len(cancels) > _EARLY_CANCELS_MAX:
+            knobs.reached("_EARLY_CANCELS_MAX")
+            try:
+                oldest, arrived_at = next(iter(cancels.items()))
+            except (RuntimeError, StopIteration, KeyError):
+                return  # A mailbox has removed an entry in another thread.
+            if now - arrived_at < _IN_TRANSIT_S:
+                return
+            cancels.pop(oldest, None)
 
 
 class Group:
@@ -489,7 +500,7 @@ class Mailbox:
         if callers.early_cancels and (call.client, call.number) in callers.early_cancels:
             callers.early_cancels.pop((call.client, call.number), None)
             call.is_cancelled = True
-        if call.stamp and callers.is_superseded(call.client, call.stamp):
+        if call.stamp and callers.is_superseded(call, call.stamp):
             return Reason.CANCELLED
         if deadline := call.deadline:
             at = local_time(deadline, callers.node, call.since or now)

@@ -23,6 +23,7 @@ from zray import errors
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
+from zray.protocol import knobs
 from zray.protocol.method_names import name_of
 from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_start_hook
@@ -39,7 +40,8 @@ from .resources import CONTAINERS, PRIMITIVES, SavedPrimitive, has_ended, held_b
 _POLL_S = 0.005
 _STOP_S = 1.0
 """The time that cancelled tasks and signalled threads get to end."""
-_NAMES_SHOWN = 5
+_NAMES_SHOWN = knobs.counts(5)
+"""The number of calls, tasks or threads that a message names. It counts the others."""
 _START_ADVICE = "Start such work in __zray_start__, and stop it in __ray_shutdown__"
 
 
@@ -109,7 +111,7 @@ class Quiescence:
         while left:
             if not self._wait(has_advanced, self._timeout_s):
                 counts = Counter(name_of(call.method) for call in instance.running_calls())
-                names = ", ".join(name for name, _count in counts.most_common(_NAMES_SHOWN))
+                names = _listed([name for name, _count in counts.most_common()])
                 raise NotUpgradableError(
                     f"its running calls ({names}) have not finished within {self._timeout_s:g} s."
                     " If they only take longer, raise drain_timeout. If one is a receive loop or an"
@@ -123,7 +125,7 @@ class Quiescence:
 
     def _await_work(self) -> None:
         if not self._wait(lambda: not self._work(), self._timeout_s):
-            names = ", ".join(map(describe, self._work()[:_NAMES_SHOWN]))
+            names = _listed([*map(describe, self._work())])
             raise NotUpgradableError(
                 f"a method has started background work ({names}) that has not ended within"
                 f" {self._timeout_s:g} s, and nothing would start it again. Stop it with a call"
@@ -188,9 +190,9 @@ class Quiescence:
         awaited: list[Work] = [*tasks, *(threads if waits_for_threads else ())]
         self._wait(lambda: not any(map(is_running, awaited)), _STOP_S)
         stopped: list[Work] = [*tasks, *threads]
-        for each in [*filter(is_running, stopped)][:_NAMES_SHOWN]:
+        if running := [*map(describe, filter(is_running, stopped))]:
             self._warn(
-                f"its {describe(each)} is still running, and what that receives from now on is"
+                f"its {_listed(running)} is still running, and what that receives from now on is"
                 " lost. Stop it in __ray_shutdown__"
             )
 
@@ -280,3 +282,10 @@ class Quiescence:
                     f"its attribute {name!r} becomes None, because neither __init__ nor"
                     " __zray_start__ has created it"
                 )
+
+
+def _listed(names: list[str]) -> str:
+    if len(names) <= _NAMES_SHOWN:
+        return ", ".join(names)
+    knobs.reached("_NAMES_SHOWN")
+    return f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN} more"

@@ -11,14 +11,16 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import repeat
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import NodeId, ProcessId, node_of, return_number
 from zray.protocol.limits import INLINE_BYTES_MAX
 
-RUNNING_MAX = 50_000
-"""The most running calls that are tracked for one caller."""
-CACHE_BYTES_MAX = 4 << 20
-"""The size of the cache, including the overhead of each entry."""
+RUNNING_MAX = knobs.raises(50_000, tiny=4)
+"""The number of unanswered calls that a worker tracks for one caller on another node. If a broken
+link makes the caller send an older one again, that call gets ActorUnavailableError."""
+CACHE_BYTES_MAX = knobs.raises(4 << 20, tiny=1024)
+"""The size of the replies to other nodes that a worker keeps. If a broken link has lost an older
+one, its call gets ActorUnavailableError, and does not run again."""
 _ENTRY_BYTES = 100
 _RESENDABLE = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 """Outcomes that can be resent. Others name objects that were released when the link broke."""
@@ -62,6 +64,7 @@ class ReplyCache:
             ]
             nbytes = sum(map(len, outcomes)) + _ENTRY_BYTES * len(outcomes)
         while len(running) > RUNNING_MAX:  # Their actors may have been killed.
+            knobs.reached("RUNNING_MAX")
             del running[next(iter(running))]
         self._sent.append((client, numbers, outcomes, nbytes))
         self._nbytes += nbytes
@@ -91,4 +94,5 @@ class ReplyCache:
             if receiver == client and number in numbers:
                 result = outcomes[numbers.index(number)]
                 return result if result[0] in _RESENDABLE else None
+        knobs.reached("CACHE_BYTES_MAX")  # Evictions are common, and matter only here.
         return None

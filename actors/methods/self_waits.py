@@ -13,7 +13,7 @@ the method awaits that task.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from threading import get_ident
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -29,9 +29,6 @@ from .instance import Instance
 
 if TYPE_CHECKING:
     from .actor_executor import ActorExecutor
-
-_GATHERED_MAX = 1000
-"""The largest gather() that is searched. Each of its tasks searches, which takes quadratic time."""
 
 
 class _Waiter(NamedTuple):
@@ -127,10 +124,20 @@ class SelfWaits:
 
 def _awaits(future: object, task: object) -> bool:
     """Return whether a future is this task, or awaits it directly or through gather()."""
-    if future is None or future is task:
-        return future is not None
-    awaited = getattr(future, "_children", None) or [getattr(future, "_fut_waiter", None)]
-    return len(awaited) <= _GATHERED_MAX and any(_awaits(each, task) for each in awaited)
+    return future is task or any(_awaits(future, each) for each in _awaiters_of(task))
+
+
+def _awaiters_of(future: object) -> Iterator[object]:
+    """Yield the tasks and gather() futures that await a future.
+
+    A search from the other end would take quadratic time for the tasks of one gather().
+    """
+    for callback, _context in getattr(future, "_callbacks", None) or ():
+        owner = getattr(callback, "__self__", None)
+        if getattr(owner, "_fut_waiter", None) is future:
+            yield owner
+        elif getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback":
+            yield callback.__closure__[callback.__code__.co_freevars.index("outer")].cell_contents
 
 
 def _holds(waiter: _Waiter, method: str | bytes | None, *, is_blocking: bool) -> bool:

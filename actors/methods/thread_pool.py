@@ -16,6 +16,7 @@ from math import inf
 
 from zray.client.task_context import Execution
 from zray.net.retry import start_thread
+from zray.protocol import knobs
 
 from .. import current_task
 from ..actor_call import ActorCall
@@ -24,7 +25,7 @@ from .instance import Instance
 from .mailbox import Group
 
 _IDLE_S = 5.0
-_ROUND_ROBIN_MAX = 64
+_ROUND_ROBIN_MAX = knobs.tunes(64, tiny=1)
 """The most threads that a group uses round-robin. More start only if all are busy."""
 _Handoff = queue.SimpleQueue[ActorCall | None]
 """The queue through which one thread gets its next call. None makes the thread exit."""

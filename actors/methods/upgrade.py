@@ -15,8 +15,9 @@ import time
 from msgspec.structs import replace
 
 from zray import errors
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.rows import ActorStart
+from zray.protocol.sizes import truncated
 from zray.protocol.specs import NEW, ROLLBACK, CodeChange, MethodSpec, UpgradeSpec
 from zray.serialization.exception_fields import one_line
 from zray.session.routes import ActorRoute
@@ -30,7 +31,8 @@ from .quiescence import NotUpgradableError, Quiescence
 _SUBMISSIONS_WAIT_S = 5.0
 """The longest wait of the old process for the tasks and calls that it has submitted."""
 _DRAIN_S, _REPORT_S = 1.0, 0.02
-_FAILURE_LEN_MAX = 2000
+_FAILURE_LEN_MAX = knobs.counts(2000)
+"""The length of the reason of a failed upgrade."""
 
 
 def with_new_executor(start: ActorStart) -> ActorStart:
@@ -80,7 +82,7 @@ class Upgrades:
         else:
             saved = (quiescence := Quiescence(self._context, instance, timeout_s)).run()
             instance.has_started = False  # Its __ray_shutdown__ has run.
-            if failure := quiescence.failure[:_FAILURE_LEN_MAX]:
+            if failure := _reason(quiescence.failure):
                 change = change._replace(stage=ROLLBACK, failure=failure)
         self._handovers[instance] = Handover(self._context, instance, saved)
         return change
@@ -120,7 +122,7 @@ class Upgrades:
             return None
         self._context.load_error = None
         self._context.report_failure(instance.class_name, error)
-        failure = one_line(error)[:_FAILURE_LEN_MAX]
+        failure = _reason(one_line(error))
         if changes.current.is_pending:
             return changes.to(ROLLBACK, failure=failure)
         text = "goes on with its stored code, because the changed code has failed to start"
@@ -201,3 +203,7 @@ class Upgrades:
                 " submits those again that its state refers to, and the others may not finish",
                 file=sys.stderr,
             )
+
+
+def _reason(text: str) -> str:
+    return truncated(text, _FAILURE_LEN_MAX, lambda: knobs.reached("_FAILURE_LEN_MAX"))

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from zray.protocol import knobs
 from zray.protocol.ids import CODE_VARIABLE, JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
@@ -30,7 +31,7 @@ from zray.protocol.runtime_env import (
 
 OPTIONAL_WAIT_S = 0.5
 """The time that a worker waits for modules that it may not need."""
-TEMPLATES_MAX = 4
+TEMPLATES_MAX = knobs.rebuilds(4, tiny=1)
 """The limit on the idle templates of one job, because each holds the memory of its modules."""
 _PER_WORKER = (CODE_VARIABLE, OWNER_VARIABLE, GPU_VARIABLE, PRELOAD_OPTIONAL_VARIABLE)
 """The variables that do not affect an import."""
@@ -216,6 +217,7 @@ class TemplateTable:
         own = (each for each in self._templates if each.job == job)
         idle = [each for each in own if not each.waiting and each.forking is None]
         for template in idle[: max(0, len(idle) + 1 - TEMPLATES_MAX)]:
+            knobs.reached("TEMPLATES_MAX")
             self._remove(template)
 
     def _remove(self, template: Template) -> None:

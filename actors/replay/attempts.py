@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from zray.protocol import knobs
 from zray.store.journal_reader import AttemptRecord
 
 from .idempotency_keys import key_bytes_of
@@ -22,10 +23,13 @@ POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
 REFUSED = POISON_CRASHES + 1
 """The count of a poison call that has got its error."""
-_RETAINED_S = 3600.0
-"""How long checkpoints keep the attempts of a call that its caller does not send again."""
-_VALUES_MAX = 100_000
-"""The most values of one sequence. Only a polling loop reads more."""
+_RETAINED_S = knobs.raises(3600.0)
+"""The time for which a journaled actor keeps the recorded values and outputs of an interrupted call
+that its caller has not sent again."""
+_VALUES_MAX = knobs.raises(100_000)
+"""The number of clock readings or random values of one kind that a journal records for a call that
+may run again. If the call reads more, sends something and runs again, it ends with
+CallRecoveryError."""
 _ID_MODULUS = 0x9E3779B97F4A7C15
 _ITEMS = b""
 
@@ -59,13 +63,26 @@ class Attempts:
     def read(self, name: str | bytes, source: Callable[[], Any]) -> Any:
         """Return the next entry of a sequence: that of an earlier attempt, or else a new one."""
         sequence, position = self._sequences.setdefault(name, []), self._positions.get(name, 0)
+        if position >= _VALUES_MAX and type(name) is str:
+            if position == _VALUES_MAX:
+                self._overflow(name, sequence)
+            return source()
         if position == len(sequence):
-            if position == _VALUES_MAX and type(name) is str:
-                return source()
             sequence.append(value := source())
             self.unlogged.append((name, value))
         self._positions[name] = position + 1
         return sequence[position]
+
+    def _overflow(self, name: str, sequence: list[Any]) -> None:
+        """End a full sequence with an extra entry, which tells later attempts that it has gaps."""
+        knobs.reached("_VALUES_MAX")
+        self._positions[name] = _VALUES_MAX + 1
+        if len(sequence) > _VALUES_MAX:
+            unrecorded = f"read more than the {_VALUES_MAX} recorded values of {name}"
+            self._difference = self._difference or unrecorded
+        else:
+            sequence.append(None)
+            self.unlogged.append((name, None))
 
     def first_of(self, name: str) -> Any:
         return next(iter(self._sequences.get(name, ())), None)
@@ -143,5 +160,6 @@ class AttemptTable(dict[int, Attempts]):
     def snapshot(self, now: float) -> list[AttemptRecord]:
         """Forget the calls that nobody has sent again, and return the records of the others."""
         for each in [each for each in self.values() if now - each.written_at > _RETAINED_S]:
+            knobs.reached("_RETAINED_S")
             del self[each.call_id]
         return [each.snapshot() for each in self.values()]

@@ -8,7 +8,7 @@ from collections import deque
 from sys import modules
 from typing import Any, NamedTuple
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.packing import packb, packer
 from zray.store import journal_reader
 from zray.store.journal import DIGESTS_MAX, Journal
@@ -20,7 +20,9 @@ from .reference_pins import ReferencePins
 from .reply_log import ReplyLog
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
-BATCH_MAX = DIGESTS_MAX
+BATCH_MAX = knobs.tunes(DIGESTS_MAX, tiny=2)
+"""The most calls that share a record or a checkpoint. Each needs a cell in the ring of
+checksums."""
 _now = time.monotonic
 _pack = packer()
 """Only the thread that runs calls may use this packer."""

@@ -14,6 +14,7 @@ from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
+from zray.protocol import knobs
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb
 from zray.refs import restore
@@ -38,14 +39,15 @@ from .pending_refs import PendingSubmissions, Row
 from .rng_state import RngChanges
 from .timer_table import TimerTable
 
-REPLAY_S_MAX, LOG_BYTES_MAX = 0.2, 64 << 20
-"""A checkpoint is due when the logged calls exceed this run time, or both this size and the
-state's."""
+REPLAY_S_MAX = knobs.tunes(0.2)
+"""A checkpoint is due when the logged calls exceed this run time."""
+LOG_BYTES_MAX = knobs.tunes(64 << 20, tiny=1024)
+"""A checkpoint is also due when they exceed both this size and the state's."""
 AFTER_CHECKPOINT = "_zray_after_checkpoint"
 """The name of a method that zray's own actors may have. It takes a function that syncs."""
 _OVERHEAD_RATIO = 50
 """Checkpoints that bound the run time take at most 1/50 of the actor's time."""
-_GRAPH_S_MAX = 60.0
+_GRAPH_S_MAX = knobs.tunes(60.0)
 """Those wait this long for a state without an autograd graph, which a replay would rebuild."""
 _SMALL_STATE_BYTES = 1 << 20
 _STALE_BYTES, _STALE_RATIO = 64 << 10, 3

@@ -10,13 +10,14 @@ Release 0.2 counted only the arrays and tensors of a record, and nothing else of
 
 from __future__ import annotations
 
+import logging
 import marshal
 import pickle
 import sys
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
-from functools import lru_cache
+from functools import cache, lru_cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
@@ -37,7 +38,9 @@ _VALUE_MODULES = frozenset(("datetime", "decimal", "fractions", "ipaddress", "pa
 """The modules whose objects are equal if their str() is."""
 _RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields")
 _SORTABLE = ({str}, {int})
-_DEPTH_MAX = 32
+_DEPTH_MAX = knobs.counts(32)
+"""The nesting depth up to which a checksum covers a value. A warning says that a difference in
+deeper parts goes unnoticed. This value is part of the stored format."""
 _dumps = pickle.dumps
 
 
@@ -139,9 +142,12 @@ class _Checksum:
             self._add_tensor(value)
         elif self._has_objects and _is_value(kind):
             self._add_data(value.name if isinstance(value, Enum) else str(value))
-        elif self._has_objects and _is_record(kind) and depth < _DEPTH_MAX:
+        elif depth >= _DEPTH_MAX:
+            knobs.reached("_DEPTH_MAX")
+            _warn_of_depth()
+        elif self._has_objects and _is_record(kind):
             self._add_record(value, depth + 1)
-        elif depth < _DEPTH_MAX and id(value) not in self._entered:
+        elif id(value) not in self._entered:
             self._entered.add(id(value))
             if issubclass(kind, (list, tuple, dict, set, frozenset)) or (
                 kind is deque and self._has_objects
@@ -219,6 +225,15 @@ class _OutputChecksum(_Checksum):
                 checksums.append(self.value)
             self.value, value = outer, sorted(checksums)
         super()._add_container(value, depth, has_data=has_data)
+
+
+@cache
+def _warn_of_depth() -> None:
+    logging.getLogger("zray").warning(
+        "zray: a result or an argument of a journaled actor is nested more than %d deep. If a"
+        " repeated call differs only in the deeper parts, zray does not notice that",
+        _DEPTH_MAX,
+    )
 
 
 @lru_cache(maxsize=knobs.memoized(256))

@@ -28,11 +28,13 @@ from zray.store import journal_reader
 
 from .idempotency_keys import LANE_LEN, IdempotencyKey, ParentId
 
-PARENTS_MAX = 10_000
-"""Workers report finished parents a few dozen at a time, so this many can only be dead ones."""
-BYTES_MAX = 256 << 20
-"""The bound on the total size of the outcomes, including those in shared memory."""
-_UNWRITTEN_MAX = 4096
+PARENTS_MAX = knobs.raises(10_000)
+"""The number of unfinished tasks and calls whose own calls one journaled actor deduplicates."""
+BYTES_MAX = knobs.raises(256 << 20)
+"""The size of the results that one journaled actor keeps for deduplication, including those in
+shared memory."""
+_UNWRITTEN_MAX = knobs.tunes(4096, tiny=1)
+"""The most entries of one parent that wait for a record of the journal."""
 _REMOTE_BYTES = 1 << 20
 """The assumed size of an outcome that is stored on its caller's node."""
 _END = 1 << 62
@@ -185,6 +187,10 @@ class DedupTable:
             parent, calls = next(iter(self.parents.items()))
             if not calls:
                 break  # This parent is about to get its first entry.
+            if len(self.parents) > PARENTS_MAX:
+                knobs.reached("PARENTS_MAX")
+            else:
+                knobs.reached("BYTES_MAX")
             position = next(iter(calls))
             self._remove_and_write([[parent, position, position + 1]])
 

@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any
 
 from zray import errors
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
@@ -32,7 +32,8 @@ Entered = tuple[bytes, int, IdempotencyKey | None]
 _NONE = b"\x80\x05N."
 PLAIN = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 """The tags of outcomes that refer to no objects."""
-_PREFIXES_MAX = 64
+_PREFIXES_MAX = knobs.rebuilds(64, tiny=1)
+"""The number of parsed wire names that are cached."""
 _NOTHING: dict[int, bytes] = {}
 
 
@@ -210,6 +211,7 @@ class Deduplicator:
             and isinstance(method, str)
         ):
             if len(self._by_prefix) > _PREFIXES_MAX:
+                knobs.reached("_PREFIXES_MAX")
                 self._by_prefix.clear()
             self._by_prefix[wire[:-POSITION_BYTES]] = (
                 method,

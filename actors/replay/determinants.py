@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.packing import packb
 from zray.store import journal_reader
 from zray.store.journal import RUNNING
@@ -15,7 +16,8 @@ from .call_log import CallLog
 from .checkpointer import Checkpointer
 from .running_cell import NUMBER_MASK
 
-_DETERMINANTS_PER_CALL_MAX = 100_000
+_DETERMINANTS_PER_CALL_MAX = knobs.tunes(100_000, tiny=4)
+"""A call that reads more values ends with a checkpoint, so that no replay needs them."""
 
 
 class DeterminantLog:

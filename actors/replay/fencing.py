@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 
+from zray.protocol import knobs
 from zray.protocol.packing import packb
 from zray.store.journal import Journal
 from zray.store.journal_reader import FENCING, Fencing, JournalContents
@@ -16,7 +17,7 @@ from zray.store.journal_reader import FENCING, Fencing, JournalContents
 from ..methods.instance import Instance
 from .durability import Durability
 
-_UNRECORDED_MAX = 1_000_000
+_UNRECORDED_MAX = knobs.tunes(1_000_000)
 """Earlier releases stored no token. Their actors continue above any plausible one."""
 
 

@@ -16,8 +16,6 @@ from ..values import ValueIO
 from .idempotency_keys import ParentId, split_key
 from .interactions import InteractionTracker
 
-_ATTEMPTS_MAX = 1000
-
 
 class OrphanCalls:
     """The orphans among one journaled actor's incoming calls."""
@@ -47,6 +45,4 @@ class OrphanCalls:
         # A live sender may pass a reference to a lost object, but it keeps its copied values.
         if own == copied_inputs(call.arguments):
             self.attempts[attempt] = refusal
-            if len(self.attempts) > _ATTEMPTS_MAX:
-                del self.attempts[next(iter(self.attempts))]
         return refusal, None

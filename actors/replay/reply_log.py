@@ -7,6 +7,7 @@ import time
 from collections.abc import Generator
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.ids import return_number, task_number_of
 from zray.serialization import blob
 from zray.store.journal import SENT, Journal
@@ -18,8 +19,10 @@ from .output_commit import OutputCommit
 
 DEFERRED = b"\xff"
 """Prefixes a replayed result that is stored as an object only if its caller retries."""
-_RECOVERED_S = 600.0
-"""A caller that has not resent its calls by then is dead."""
+_RECOVERED_S = knobs.raises(600.0)
+"""The time for which a restarted actor with recovery="state" keeps the replies that its callers may
+have missed. A caller that asks later, because it was stopped, gets ActorUnavailableError, and its
+call does not run again."""
 _TRIM_INTERVAL = 64
 """The log is trimmed after this many replies. It retains as many if callers are on other nodes,
 because replies in transit can be lost with this node."""
@@ -48,6 +51,8 @@ class ReplyLog:
         """Replies that wait for the next checkpoint."""
         self.recovered: dict[bytes, dict[int, Reply]] = {}
         """Replies of earlier incarnations by caller, until that caller makes a new call."""
+        self.expired: set[tuple[bytes, int]] = set()
+        """The callers and numbers of those that no caller has asked for in time."""
         self._recovered_until = time.monotonic() + _RECOVERED_S
         self.trim_at = _TRIM_INTERVAL
 
@@ -102,6 +107,9 @@ class ReplyLog:
     def trim_sent(self) -> None:
         """Drop the replies that have left, in an actor whose every reply is in a checkpoint."""
         if self.recovered and time.monotonic() > self._recovered_until:
+            knobs.reached("_RECOVERED_S")
+            for client, replies in self.recovered.items():
+                self.expired.update((client, number) for number in replies)
             self.recovered.clear()
         outbox, transport = (
             self._context.runtime.session.outbox,

@@ -7,6 +7,7 @@ Files (P = pure state machine, S = does I/O):
     entry_script.py      S  the script that a new interpreter runs, as a probe or as a worker
     early_files.py       S  downloads archives before a worker has connected
     file_cache.py        S  unpacks each archive once per node, and evicts unused ones
+    setup_output.py      P  truncates the output of a failed setup command
     script_copies.py     S  fetches the modules of a script that runs on another machine
     module_overlay.py    S  imports a script's modules from their copy on another machine
     preload.py           S  imports the modules of `preload`, and drops stale ones

@@ -45,6 +45,7 @@ from zray.protocol.runtime_env import (
 from . import entry_script
 from .preload import PreloadedModules, import_module
 from .script_copies import ScriptCopies
+from .setup_output import tail_of
 
 _INSTALLED = ("site-packages", "dist-packages")
 _is_standard_library = re.compile(r"/lib(64)?/python3\.?\d+(\.zip|/lib-dynload)?$").search
@@ -354,7 +355,7 @@ def _probe(python: str, variables: Mapping[str, str], changed: list[str]) -> Non
     if done.returncode:
         raise RuntimeEnvSetupError(
             f"no worker can start with the env_vars {', '.join(changed)} of a runtime_env (status"
-            f" {done.returncode}). Python says:\n{done.stderr.decode(errors='replace')[-4000:]}",
+            f" {done.returncode}). Python says:\n{tail_of(done.stderr.decode(errors='replace'))}",
             option="runtime_env",
         )
     _probed[slot] = digest

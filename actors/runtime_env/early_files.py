@@ -18,10 +18,10 @@ from zray.errors import RuntimeEnvSetupError
 from zray.protocol.ids import JOB_VARIABLE
 
 from . import file_cache
+from .setup_output import tail_of
 
 _DOWNLOAD = f"import sys; from {__name__} import download; download(*sys.argv[1:])"
 _PART_BYTES = 1 << 20
-_OUTPUT_MAX = 4000
 
 
 def acquire_early(directory: str, archive: str, deadline: float) -> int:
@@ -42,7 +42,7 @@ def read_early(directory: str, archive: str, deadline: float) -> Iterator[bytes]
                 check=True,
             )
         except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-            reason = (error.stderr or b"").decode(errors="replace")[-_OUTPUT_MAX:]
+            reason = tail_of((error.stderr or b"").decode(errors="replace"))
             if isinstance(error, subprocess.TimeoutExpired):
                 reason = "setup_timeout_seconds has expired"
             raise RuntimeEnvSetupError(

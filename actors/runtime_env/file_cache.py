@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.limits import ENVIRONMENT_KEEP_S
 from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, parse_files_name
 
@@ -23,7 +24,6 @@ SCRIPT_PREFIX = "script-"
 _LOCK = ".lock"
 _UNFINISHED = ".new"
 _REMOVED = ".gone"
-_DESCRIPTORS_MAX = 1024
 
 
 def cache_path(directory: str, name: str) -> str:
@@ -129,6 +129,7 @@ class CacheEvictor:
             return remaining_s
         self._due_s = None
         if os.path.isdir(self._cache):
+            knobs.reached("ENVIRONMENT_KEEP_S")
             self._remove()
         return None
 
@@ -141,7 +142,8 @@ class CacheEvictor:
             self._due_s = time.monotonic() + ENVIRONMENT_KEEP_S
             return
         try:
-            os.closerange(3, _DESCRIPTORS_MAX)  # Or the node would not see the zygote exit.
+            # Otherwise the node would not see the zygote or a worker exit.
+            os.closerange(3, max(map(int, os.listdir("/dev/fd"))) + 1)
             remove_unused(self._cache)
         finally:
             os._exit(0)

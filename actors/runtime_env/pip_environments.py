@@ -28,17 +28,19 @@ from typing import Any
 from zray.errors import RuntimeEnvSetupError
 from zray.host.archives import unpack
 from zray.host.requirements import ROOT_URL, LocalPath
+from zray.protocol import knobs
 from zray.protocol.runtime_env import INSTALLERS, LocalFiles, parse_files_name
 
 from .early_files import read_early
+from .setup_output import tail_of
 
 _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
 _COMPLETE = "complete"
 """A marker file that is written last."""
-_OUTPUT_MAX = 4000
 PROBE = "from zray.actors.process import bootstrap; bootstrap.import_everything()"
 """A program that fails in any interpreter in which a worker could not start."""
-_UNUSED_S = 30 * 24 * 3600.0
+_UNUSED_S = knobs.rebuilds(30 * 24 * 3600.0)
+"""An environment that no worker uses is removed this long after the last one has started in it."""
 
 
 class VirtualEnvironment:
@@ -181,7 +183,7 @@ class VirtualEnvironment:
         packages = ", ".join(self._options["packages"])
         raise RuntimeEnvSetupError(
             f"the packages of a runtime_env can't be installed ({packages}): {reason}."
-            f" {name} says:\n" + output.decode(errors="replace").strip()[-_OUTPUT_MAX:],
+            f" {name} says:\n" + tail_of(output.decode(errors="replace").strip()),
             option="runtime_env",
         )
 
@@ -257,6 +259,7 @@ def _remove_unused(cache_dir: str) -> None:
                 lock = os.open(path, os.O_RDWR)
                 try:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    knobs.reached("_UNUSED_S")
                     shutil.rmtree(path.removesuffix(".lock"))
                 finally:
                     os.close(lock)

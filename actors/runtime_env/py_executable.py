@@ -27,10 +27,10 @@ from zray.errors import RuntimeEnvSetupError
 from zray.net.poller import is_readable
 
 from . import entry_script
+from .setup_output import tail_of
 
 _POLL_S = 0.05
 _EXIT_S = 5.0
-_OUTPUT_MAX = 4000
 
 
 class Interpreter(msgspec.Struct):
@@ -81,7 +81,7 @@ def resolve(py_executable: str, directory: str, deadline: float) -> tuple[list[s
             log.seek(0)
             raise RuntimeEnvSetupError(
                 f"no worker can start with py_executable={py_executable!r}: {error}\n"
-                f"{log.read()[-_OUTPUT_MAX:]}".rstrip(),
+                f"{tail_of(log.read())}".rstrip(),
                 option="runtime_env",
             ) from None
     os.close(reader)

@@ -21,6 +21,7 @@ from zray import errors
 from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
+from zray.protocol import knobs
 from zray.serialization import closure_tasks
 from zray.serialization.blob import PLAIN
 
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
 
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
 _RETRY_S = 0.001
-_RETRY_S_MAX = 0.1
+_RETRY_S_MAX = knobs.tunes(0.1)
+"""The longest pause before the signal is repeated."""
 
 END: Any = object()
 """The value that advance() returns at the end of a generator."""

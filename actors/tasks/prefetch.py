@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zray.client.core_worker import CoreWorker
+from zray.protocol import knobs
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.purposes import Purpose
 from zray.session.reference_counter import Key
@@ -16,7 +17,7 @@ from zray.session.reference_counter import Key
 Task = tuple[bytes, int]
 """A task's caller and number."""
 
-TASKS_MAX = 2
+TASKS_MAX = knobs.tunes(2, tiny=1)
 """The prefetch depth. It hides one transfer behind another task's run. More would take memory that
 other workers' tasks need now."""
 

@@ -10,14 +10,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.limits import LEASED_TASK_US
 
 from ..process.worker_process import WorkerProcess
 from .cancellation import TaskInterrupter
 
 _LONG_S = 2 * LEASED_TASK_US / 1e6
-_PAUSE_MAX_S = 0.25
+_PAUSE_MAX_S = knobs.tunes(0.25)
+"""The longest pause between two checks for tasks behind a long one."""
 
 
 class LongTaskMonitor:

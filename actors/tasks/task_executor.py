@@ -20,7 +20,7 @@ import msgpack
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.errors import SerializationError
 from zray.host.paths import printable
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import node_of
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US, RESULT_DELAY_MAX_US
 from zray.protocol.packing import packer
@@ -47,7 +47,8 @@ _now = time.monotonic
 _STEP_S = 0.0002
 _LONG_STEP_S = RESULT_DELAY_MAX_US / 1e6
 """The result of a longer task is sent before the next task starts, which is probably long too."""
-_STEP_MAX = 256
+_STEP_MAX = knobs.tunes(256, tiny=2)
+"""The most quick tasks that run between two checks for due results."""
 _TIMED_EVERY = 8
 """One in this many single tasks reports its duration, because that message costs more."""
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB

@@ -15,30 +15,26 @@ from collections.abc import Callable, Iterator
 import msgpack
 
 from zray.client.core_worker import CoreWorker
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.events import OTHER
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
     EVENTS_BATCH_MAX,
     EVENTS_DELAY_S,
     EVENTS_UNSENT_MAX,
-    FUNCTION_NAME_CHARACTERS_MAX,
     FUNCTIONS_COUNTED_MAX,
     USAGE_ROWS_MAX,
 )
 from zray.protocol.rows import ErrorRow, TaskStats, Usage
 
 from .resource_usage import UsageMonitor
-from .task_stats import ErrorStats, Run, Totals, totals_by_function
+from .task_stats import ErrorStats, Run, Totals, short_name, totals_by_function
 
 TASK = "task_executed"
 CALL = "call_executed"
 
 _LONG_S = 0.001
 """Runs at least this long are still recorded after the space for short ones is used up."""
-
-_ERRORS_PER_MESSAGE = 32
-"""The number of error kinds in one message."""
 
 Row = tuple[str, str, bytes, int, float, float, int, int]
 """(kind, name, client, first number, start, end, count, number of failures)."""
@@ -104,6 +100,7 @@ class EventBuffer:
         totals = self._missed.get((kind, name))
         if totals is None:
             if len(self._missed) >= FUNCTIONS_COUNTED_MAX:
+                knobs.reached("FUNCTIONS_COUNTED_MAX")
                 name = OTHER
             totals = self._missed.setdefault((kind, name), Totals())
         totals.ran += count
@@ -200,8 +197,9 @@ class EventReporter:
 
     def record_usage(self, name: str, is_class: bool, used: Usage) -> None:
         """Queue the resource usage of a function or class for the next report."""
-        if len(self._used) < USAGE_ROWS_MAX:
-            self._used.append((name[:FUNCTION_NAME_CHARACTERS_MAX], is_class, used))
+        self._used.append((short_name(name), is_class, used))
+        if len(self._used) == USAGE_ROWS_MAX:
+            self._schedule_report()
 
     def send(self, request_id: int | None = None) -> None:
         """Send the buffered events (any thread).
@@ -220,6 +218,10 @@ class EventReporter:
         # Use one offset for all rows, because the wall clock may be adjusted meanwhile.
         offset = time.time() - time.monotonic()
         notify = self._runtime.sender.notify
+        if dropped:
+            knobs.reached("EVENTS_UNSENT_MAX")
+        if len(rows) > EVENTS_BATCH_MAX:
+            knobs.reached("EVENTS_BATCH_MAX")
         for at in range(0, len(rows), EVENTS_BATCH_MAX):
             # Pack in parts, so that user code does not wait for the GIL for long.
             part = rows[at : at + EVENTS_BATCH_MAX]
@@ -237,9 +239,11 @@ class EventReporter:
                 for kind, name, _client, _number, began, ended, _count, _failed in rows
                 if kind == CALL
             )
-        if self._used:
-            used, self._used = self._used, []
-            notify(messages.Events(b"", TaskStats(usage=used)))
+        used, self._used = self._used, []
+        for at in range(0, len(used), USAGE_ROWS_MAX):
+            if at:
+                knobs.reached("USAGE_ROWS_MAX")
+            notify(messages.Events(b"", TaskStats(usage=used[at : at + USAGE_ROWS_MAX])))
         for message in _error_messages(*self.errors.take()):
             notify(message)
         if dropped or request_id is not None:
@@ -254,7 +258,7 @@ class EventReporter:
                     kind,
                     ended + offset,
                     object_id(client, number),
-                    name[:FUNCTION_NAME_CHARACTERS_MAX],
+                    short_name(name),
                     worker,
                     began + offset,
                     ended - began,
@@ -274,7 +278,7 @@ def _run_of(row: Row) -> Run:
 
 
 def _error_messages(rows: list[ErrorRow], left_out: int) -> Iterator[messages.Events]:
-    for at in range(0, len(rows), _ERRORS_PER_MESSAGE):
-        yield messages.Events(b"", TaskStats(errors=rows[at : at + _ERRORS_PER_MESSAGE]))
+    if rows:
+        yield messages.Events(b"", TaskStats(errors=rows))
     if left_out:
         yield messages.Events(b"", TaskStats(0, [], [], left_out))

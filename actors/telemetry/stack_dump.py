@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.client.debug_state import ROWS_MAX, awaited_ids, fold_rows, is_user_code, stack_of
 from zray.client.task_context import Execution
+from zray.protocol import knobs
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import name_of
 from zray.protocol.rows import ActorStart, ShardCounts
@@ -38,7 +39,8 @@ if TYPE_CHECKING:
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
-_WAITS_MAX = 200
+_WAITS_MAX = knobs.counts(200)
+"""The number of actors whose waits a worker reports, longest first. `queued` counts all calls."""
 
 
 class _Run(NamedTuple):
@@ -69,6 +71,8 @@ class WorkerInspector:
         runs = [*self._running()]
         running = [run.row | self._stack(run, threads) if stacks else run.row for run in runs]
         queued, waits = self._queued(), [*queue_waits(self._actors, time.monotonic())]
+        if len(waits) > _WAITS_MAX:
+            knobs.reached("_WAITS_MAX")
         return {
             "running": fold_rows(running, ROWS_MAX, ("name", "actor")),
             "queued": queued,

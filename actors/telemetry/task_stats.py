@@ -14,6 +14,7 @@ from types import TracebackType
 from msgspec import Struct
 
 from zray.errors import TaskCancelledError, TaskError
+from zray.protocol import knobs
 from zray.protocol.events import OTHER
 from zray.protocol.limits import (
     ERROR_KINDS_MAX,
@@ -23,9 +24,11 @@ from zray.protocol.limits import (
     FUNCTIONS_COUNTED_MAX,
 )
 from zray.protocol.rows import ErrorRow, FunctionRow
+from zray.protocol.sizes import truncated
 
 Run = tuple[str, bool, int, int, float]
 """(name, whether it is an actor call, number of runs, number of failures, seconds)."""
+_ELLIPSIS = "…".encode()
 
 
 class _ErrorGroup(Struct):
@@ -72,7 +75,10 @@ class ErrorStats:
         # Format outside of the lock, because that runs the exception's own code, and before the row
         # exists, so that it cannot be sent without its traceback.
         report = TaskError.from_exception(error, function_name=where, pid=0, node_id="")
-        text = report.traceback_text.encode(errors="replace")[-ERROR_TRACEBACK_BYTES_MAX:]
+        text = report.traceback_text.encode(errors="replace")
+        if len(text) > ERROR_TRACEBACK_BYTES_MAX:
+            knobs.reached("ERROR_TRACEBACK_BYTES_MAX")
+            text = _ELLIPSIS + text[len(_ELLIPSIS) - ERROR_TRACEBACK_BYTES_MAX :]
         details = (_message(report.summary, kind), text.decode(errors="ignore"))
         with self._lock:
             return self._add(group_key, details)
@@ -83,6 +89,7 @@ class ErrorStats:
         if row is not None:
             row.count += 1
         elif len(self._errors) >= ERROR_KINDS_MAX:
+            knobs.reached("ERROR_KINDS_MAX")
             self._left_out += 1
         else:
             self._errors[group_key] = _ErrorGroup(*details, 1, time.time())
@@ -111,15 +118,28 @@ def totals_by_function(runs: Iterable[Run]) -> list[FunctionRow]:
         row = totals.get((name, is_call))
         if row is None:
             if len(totals) >= FUNCTIONS_COUNTED_MAX:
+                knobs.reached("FUNCTIONS_COUNTED_MAX")
                 name = OTHER
             row = totals.setdefault((name, is_call), Totals())
         row.ran += ran
         row.failed += failed
         row.busy_s += busy_s
     return [
-        (name[:FUNCTION_NAME_CHARACTERS_MAX], is_call, row.ran, row.failed, row.busy_s)
+        (short_name(name), is_call, row.ran, row.failed, row.busy_s)
         for (name, is_call), row in totals.items()
     ]
+
+
+def short_name(name: str, *, keeps_end: bool = False) -> str:
+    """Return a name as events and statistics have it."""
+    if len(name) <= FUNCTION_NAME_CHARACTERS_MAX:  # Every event passes here.
+        return name
+    return truncated(
+        name,
+        FUNCTION_NAME_CHARACTERS_MAX,
+        lambda: knobs.reached("FUNCTION_NAME_CHARACTERS_MAX"),
+        keeps_end=keeps_end,
+    )
 
 
 def _kind(error: BaseException) -> str:
@@ -127,13 +147,15 @@ def _kind(error: BaseException) -> str:
     if isinstance(error, TaskError):
         report = vars(error).get("task_error", error)
         error = report.cause or error
-    return type(error).__name__[:FUNCTION_NAME_CHARACTERS_MAX]
+    return short_name(type(error).__name__)
 
 
 def _message(summary: str, kind: str) -> str:
     """Return the summary line of an error without its class name."""
-    text = summary.removeprefix(kind).removeprefix(": ")[:ERROR_MESSAGE_CHARACTERS_MAX]
-    return _packable(text)
+    text = _packable(summary.removeprefix(kind).removeprefix(": "))
+    return truncated(
+        text, ERROR_MESSAGE_CHARACTERS_MAX, lambda: knobs.reached("ERROR_MESSAGE_CHARACTERS_MAX")
+    )
 
 
 def _packable(text: str) -> str:
@@ -148,4 +170,4 @@ def _source_line(traceback: TracebackType | None) -> str:
     while traceback.tb_next is not None:
         traceback = traceback.tb_next
     name = traceback.tb_frame.f_code.co_filename
-    return f"{_packable(name[-FUNCTION_NAME_CHARACTERS_MAX:])}:{traceback.tb_lineno}"
+    return f"{_packable(short_name(name, keeps_end=True))}:{traceback.tb_lineno}"

@@ -12,7 +12,7 @@ from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, task_range
 from zray.actors.result_batcher import ResultBatcher
 from zray.protocol import messages
 from zray.protocol.ids import node_of
-from zray.protocol.limits import CALLS_MAX, RESULT_DELAY_US
+from zray.protocol.limits import CALLS_MAX, GENERATOR_BACKLOG_MAX, RESULT_DELAY_US
 from zray.session.outbox import RPC_STREAM
 
 ONE, TWO, BOOM = b"\x80one", b"\x80two", b"\x02boom"
@@ -81,6 +81,7 @@ def test_several_results_are_several_messages_and_one_report(runtime, outbound):
     ]
 
 
+@pytest.mark.reaches("CALLS_MAX")
 def test_many_replies_to_one_caller_are_messages_of_a_bounded_size(runtime, outbound):
     for number in range(CALLS_MAX + 3):
         outbound.reply(CALLER, number, ONE, False)
@@ -313,3 +314,24 @@ def test_a_retried_generator_starts_without_credit(outbound):
     outbound.consumed(CALLER, 5, 9)
     outbound.begin_stream(CALLER, 5)
     assert not outbound.has_credit(CALLER, 5, sent=1, backlog=1)
+
+
+@pytest.mark.reaches("GENERATOR_BACKLOG_MAX")
+def test_a_generator_waits_at_the_default_backlog(outbound):
+    backlog = GENERATOR_BACKLOG_MAX
+    outbound.begin_stream(CALLER, 1)
+    assert outbound.has_credit(CALLER, 1, backlog - 1, backlog)
+    assert not outbound.has_credit(CALLER, 1, backlog, backlog)
+    outbound.consumed(CALLER, 1, 1)
+    assert outbound.has_credit(CALLER, 1, backlog, backlog)
+
+
+@pytest.mark.reaches("actors.result_batcher._STREAMS_BYTES_MAX", 100)
+def test_a_generator_waits_after_each_item_while_its_consumer_has_much_to_read(runtime, outbound):
+    runtime.transport.unsent_bytes = unsent = {CALLER: 101, OTHER: 100}
+    runtime.transport.backlog_bytes_for = unsent.get
+    for client in unsent:
+        outbound.begin_stream(client, 1)
+    assert [outbound.has_credit(client, 1, 1, 10) for client in unsent] == [False, True]
+    outbound.consumed(CALLER, 1, 1)
+    assert outbound.has_credit(CALLER, 1, 1, 10)

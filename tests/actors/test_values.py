@@ -12,7 +12,6 @@ import pytest
 from tests.actors.fakes import FakeRuntime
 from tests.argument_records import record, stored_call
 from tests.wire import decode
-from zray.actors import values as values_module
 from zray.actors.values import ValueIO
 from zray.actors.work_queue import LoadedTaskClass, TaskRange
 from zray.client.core_worker import CoreWorker
@@ -152,11 +151,11 @@ def test_arguments_of_upcoming_calls_are_requested_together(
     assert not runtime.held()
 
 
+@pytest.mark.reaches("actors.values._AHEAD_BYTES_MAX", 2500)
 def test_prefetched_arguments_are_limited_in_bytes(
-    runtime: NodeThatGrants, values: ValueIO, monkeypatch: pytest.MonkeyPatch
+    runtime: NodeThatGrants, values: ValueIO
 ) -> None:
     """A pinned object cannot be spilled, and memory may be short."""
-    monkeypatch.setattr(values_module, "_AHEAD_BYTES_MAX", 2500)
     identities = ids(10)
     values.next_calls = lambda: [stored_call(each, PLACE) for each in identities]
     values.fetch(object_id(OWNER, 99), PLACE)
@@ -297,3 +296,28 @@ def test_a_pinned_argument_is_fetched_again_after_it_is_unpinned(
     runtime.await_keys = lambda keys, *_how: awaited.extend(keys)
     values.load_arguments(with_weights(weights, 4))
     assert awaited == [weights]
+
+
+@pytest.mark.reaches("actors.values._SEEN_MAX", 2)
+def test_a_forgotten_argument_is_pinned_one_call_later(
+    runtime: NodeThatGrants, values: ValueIO
+) -> None:
+    first, second, third = ids(3)
+    for each in (first, second, third, first):
+        assert values.fetch(each, PLACE) == (each,)
+    assert not runtime.held()
+    values.fetch(first, PLACE)
+    assert runtime.held() == {first}
+
+
+@pytest.mark.reaches("actors.values._CREDITS_MAX", 2)
+def test_a_forgotten_credit_sends_no_eager_result_until_it_is_renewed(values: ValueIO) -> None:
+    def may_send(method: str) -> bool:
+        return values._take_credit(OWNER, method, 10, may_read=False)
+
+    for method in "abbc":
+        values.set_credit(OWNER, messages.ResultCredit(method, 100))
+        assert may_send("a") == (method != "c")
+    values.set_credit(OWNER, messages.ResultCredit("a", 100))
+    assert may_send("a")
+    assert may_send("c")

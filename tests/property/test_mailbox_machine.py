@@ -57,7 +57,7 @@ class MailboxMachine(RuleBasedStateMachine):
             self.sent.append(call)
             self.waiting.append(call)
             if fate == "cancel":
-                self.callers.cancel_early(client, call.number)
+                self.callers.cancel_early(client, call.number, 0.0)
                 self.cancelled.add(call)
 
     @precondition(lambda self: self.sent)

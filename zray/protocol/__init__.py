@@ -38,7 +38,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     roles.py              The roles of cluster members.
     rows.py               The records inside messages.
     runtime_env.py        The encoding of a runtime_env as environment variables.
-    sizes.py              The size check for values that users supply.
+    sizes.py              The size check for values that users supply, and the truncation of texts.
     specs.py              The specs of remote functions, actors and methods.
     state_schema.py       The tables and columns of the state API.
     transfer_messages.py  The messages of the chunked object transfer.

@@ -1,4 +1,4 @@
-"""Checks the size of a user's value before any of it is sent.
+"""Checks the size of a user's value before any of it is sent, and truncates diagnostic texts.
 
 The receiver of an oversized message treats the sender as broken and disconnects it. This check
 raises an error that names the value instead.
@@ -42,3 +42,13 @@ def check_size(
     nbytes = value if type(value) is int else size_of(value)
     if nbytes > bytes_max:
         raise error_type(f"{name} has {nbytes} bytes, but the limit is {bytes_max}: {instead}")
+
+
+def truncated(
+    text: str, length_max: int, on_truncated: Callable[[], None], *, keeps_end: bool = False
+) -> str:
+    """Return at most ``length_max`` characters, with an ellipsis for the omitted ones."""
+    if len(text) <= length_max:
+        return text
+    on_truncated()
+    return "…" + text[len(text) - length_max + 1 :] if keeps_end else text[: length_max - 1] + "…"

@@ -3,17 +3,22 @@
 import pickle
 import queue
 import threading
+from unittest.mock import Mock
 
 import pytest
 
 from tests.actors.fakes import CALLER, NODE, OTHER, FakeRuntime, workplace_of
 from tests.waiting import wait_until
-from zray.actors.actor_call import ActorCall
+from zray.actors.actor_call import ActorCall, Stamp
 from zray.actors.methods import dispatcher, thread_pool
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
+from zray.actors.replay.reply_log import ReplyLog
+from zray.actors.work_queue import ActorEnd
+from zray.errors import ActorUnavailableError
 from zray.protocol import outcome
 from zray.protocol.rows import ActorStart
+from zray.serialization.exceptions import report_or_error_of
 
 ACTOR = b"a" * 16
 DETAILS = {
@@ -165,3 +170,50 @@ def test_a_call_handed_to_a_thread_that_is_about_to_exit_still_runs(threaded, mo
     threaded.send("note")
     wait_until(lambda: len(threaded.threads) == 2)
     assert threaded.threads[0] is threaded.threads[1]
+
+
+@pytest.mark.reaches("actors.methods.instance.METHOD_CACHE_MAX", 1)
+def test_a_method_is_resolved_again_after_it_has_left_the_cache(serial):
+    serial.send("note", "note@", "note", "note@")
+    assert serial.started == [1, 2, 3, 4]
+    assert len(serial.instance.methods) == 1
+
+
+@pytest.mark.reaches("actors.methods.instance._PRINTED_NAME_LEN_MAX", 5)
+def test_a_long_repr_is_truncated_in_the_prefix_of_output(serial):
+    serial.instance.value = ["a long value"]
+    serial.instance.set_printed_name()
+    assert serial.instance.place.printed_name == "['a …"
+
+
+@pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
+def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial):
+    """Regression: the call was dropped as a duplicate, and its caller waited for ever."""
+    serial.send("note")
+    replies, unsent = ReplyLog(serial.context, Mock(), None), serial.context.outbound.unsent
+    replies.restore([unsent.pop()])
+    replies.trim_sent()
+    call = ActorCall(CALLER, 0, ACTOR, 1, "note", 1, pickle.dumps((), 5))
+    assert not replies.resend(call, 1)
+    serial.instance.recovery = Mock(log=Mock(replies=replies))
+    serial.context.outbound.reply_cache.running.clear()  # The caller is on this node.
+    serial.actors.dispatcher._answer_duplicate(serial.instance, call)
+    ((_client, number, result, _special),) = unsent
+    assert (number, type(report_or_error_of(result[1:]))) == (1, ActorUnavailableError)
+
+
+def test_the_stamps_of_a_shared_actor_end_with_it(serial):
+    callers, serial.context.shared = serial.actors.dispatcher.callers, True
+    callers.is_superseded(ActorCall(CALLER, 0, ACTOR, 1, "note", 1, b""), Stamp(b"key", 1.0))
+    assert callers.stamps
+    serial.actors.kill(ActorEnd(ACTOR, 0, killed=True))
+    assert not callers.stamps
+
+
+@pytest.mark.reaches("DIRECT_BACKLOG_BYTES_MAX", 100)
+def test_a_worker_starts_no_work_until_its_callers_have_read_their_results(serial):
+    runtime, backlogs = serial.context.runtime, [100, 101]
+    runtime.transport.backlog_bytes = 200
+    runtime.drain_outbound = lambda *_: setattr(runtime.transport, "backlog_bytes", backlogs.pop())
+    serial.context.wait_for_readers()
+    assert runtime.transport.backlog_bytes == 100

@@ -154,3 +154,18 @@ def test_each_incarnation_runs_its_own_calls_in_order_for_any_interleaving(data:
     assert last.ran == sent[-1], "the calls for the current incarnation ran in order"
     for life, actor in began.items():
         assert actor.ran == sent[life][: len(actor.ran)]
+
+
+@pytest.mark.reaches("actors.methods.incarnations._REMEMBERED_MAX", 2)
+def test_no_number_of_other_deaths_revives_a_killed_incarnation(lives: Incarnations[Actor]) -> None:
+    lives.resolve_end(end(0))
+    others = [Actor(0, bytes([each]) * 16) for each in range(5)]
+    for other in others:
+        lives.register(other)
+        assert lives.resolve_end(ActorEnd(other.actor, 0, killed=True)) is other
+        lives.record_death(other, b"")
+    assert not lives.may_start(start(0))
+    assert not lives._killed, "a kill is forgotten once it has taken effect"
+    forgotten = others[0].actor
+    assert lives.lookup([ActorCall(CALLER, 0, forgotten, 1, "m", 1, b"")]) is None
+    assert lives.register(Actor(1, forgotten)) == []

@@ -1,5 +1,7 @@
 """Tests the decisions about templates, without processes."""
 
+import pytest
+
 from zray.actors.process.template_table import (
     OPTIONAL_WAIT_S,
     TEMPLATES_MAX,
@@ -60,6 +62,7 @@ def test_an_ended_job_leaves_no_request_waiting():
     assert [type(each) for each in taken(table)] == [Fork, Stop]
 
 
+@pytest.mark.reaches("actors.process.template_table.TEMPLATES_MAX")
 def test_a_job_keeps_a_limited_number_of_idle_templates():
     table = TemplateTable()
     table.request(request(b"a", SEED="busy"), 0.0)

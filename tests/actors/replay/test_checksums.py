@@ -13,6 +13,7 @@ import uuid
 
 import pytest
 
+from zray.actors.replay import checksums
 from zray.actors.replay.checksums import checksum_of, checksum_of_output
 
 
@@ -62,3 +63,13 @@ def test_the_objects_of_libraries_do_not_count():
     assert checksum_of(logging.Formatter(datefmt="a")) == checksum_of(
         logging.Formatter(datefmt="b")
     )
+
+
+@pytest.mark.reaches("actors.replay.checksums._DEPTH_MAX", 3)
+def test_one_warning_says_that_deeply_nested_parts_are_not_compared(caplog):
+    checksums._warn_of_depth.cache_clear()
+    assert checksum_of([[[1]]]) != checksum_of([[[2]]])
+    assert not caplog.records
+    assert checksum_of([1, [[[1]]]]) != checksum_of([2, [[[1]]]])
+    (warning,) = caplog.messages
+    assert "nested more than 3 deep" in warning

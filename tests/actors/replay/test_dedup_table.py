@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zray.actors.replay import dedup_table
 from zray.actors.replay.dedup_table import DedupTable, FinishedCall
 from zray.actors.replay.idempotency_keys import IdempotencyKey
 from zray.protocol import outcome
@@ -85,8 +85,8 @@ def test_an_unfinished_call_is_unknown_to_all_later_incarnations() -> None:
     assert found(book.read_again(), TASK, 2) is None
 
 
-def test_the_oldest_parent_tasks_are_evicted_at_the_limit(monkeypatch: Any) -> None:
-    monkeypatch.setattr(dedup_table, "PARENTS_MAX", 3)
+@pytest.mark.reaches("actors.replay.dedup_table.PARENTS_MAX", 3)
+def test_the_oldest_parent_tasks_are_evicted_at_the_limit() -> None:
     book = Book()
     for each in range(5):
         book.ran(bytes([each]) * 16, 1)
@@ -97,9 +97,9 @@ def test_the_oldest_parent_tasks_are_evicted_at_the_limit(monkeypatch: Any) -> N
     assert [maker[0] for maker in book.known.parents] == [6, 7, 8]
 
 
-def test_the_oldest_results_are_evicted_at_the_byte_limit(monkeypatch: Any) -> None:
+@pytest.mark.reaches("actors.replay.dedup_table.BYTES_MAX", 4_194_304)
+def test_the_oldest_results_are_evicted_at_the_byte_limit() -> None:
     book = Book()
-    monkeypatch.setattr(dedup_table, "BYTES_MAX", 4 * LARGE_BYTES)
     for position in range(1, 8):
         outcomes = [outcome.stored(0, LARGE_BYTES)]
         book.known.add(FinishedCall(TASK, position, "add", CALLER, 1, outcomes), call=1)

@@ -3,6 +3,7 @@
 import fcntl
 import io
 import os
+import resource
 import zipfile
 from pathlib import Path
 
@@ -80,8 +81,8 @@ def test_a_waiter_on_a_removed_lock_file_locks_the_new_one(tmp_path, monkeypatch
     os.close(held)
 
 
-def test_the_zygote_removes_unused_directories_after_a_worker_exits(tmp_path, monkeypatch):
-    monkeypatch.setattr(file_cache, "ENVIRONMENT_KEEP_S", 0.0)
+@pytest.mark.reaches("ENVIRONMENT_KEEP_S", 0.0)
+def test_the_zygote_removes_unused_directories_after_a_worker_exits(tmp_path):
     unused = file_cache.CacheEvictor(str(tmp_path))
     os.close(file_cache.acquire(_folder(tmp_path), Archive()))
     unused.worker_started(7, {"A": "1"})
@@ -99,3 +100,18 @@ def test_the_zygote_removes_the_directories_left_by_a_killed_node(tmp_path):
     assert file_cache.CacheEvictor(str(tmp_path)).tick() is None
     os.wait()
     assert os.listdir(tmp_path / "files") == []
+
+
+def test_the_evicting_process_inherits_no_descriptor(tmp_path, monkeypatch):
+    """Regression: it kept those from 1024 on, such as the pipes of a large node's workers."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
+    high = fcntl.fcntl(2, fcntl.F_DUPFD, 1500)
+    (tmp_path / "files").mkdir()
+    monkeypatch.setattr(
+        file_cache, "remove_unused", lambda _cache: os._exit(os.path.exists(f"/dev/fd/{high}"))
+    )
+    file_cache.CacheEvictor(str(tmp_path)).tick()
+    os.close(high)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert os.wait()[1] == 0

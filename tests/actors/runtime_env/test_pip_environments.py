@@ -1,11 +1,13 @@
 """Tests when a pip environment is needed and how a failed install is handled."""
 
+import fcntl
 import os
 
 import numpy
 import pytest
 
 from zray.actors.runtime_env import pip_environments
+from zray.actors.runtime_env.setup_output import tail_of
 from zray.errors import RuntimeEnvSetupError
 
 
@@ -66,3 +68,21 @@ def test_environments_are_stored_in_the_user_cache_or_the_node_directory(tmp_pat
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
     assert pip_environments.cache_directory("node") == os.path.join("node", "environments")
+
+
+@pytest.mark.reaches("actors.runtime_env.pip_environments._UNUSED_S")
+def test_only_an_old_environment_without_a_worker_is_removed(tmp_path):
+    for name in ("old", "new", "used"):
+        (tmp_path / name).mkdir()
+        (tmp_path / f"{name}.lock").touch()
+        if name != "new":
+            os.utime(tmp_path / f"{name}.lock", (0, 0))
+    with open(tmp_path / "used.lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        pip_environments._remove_unused(str(tmp_path))
+    assert {each.name for each in tmp_path.iterdir() if each.is_dir()} == {"new", "used"}
+
+
+@pytest.mark.reaches("actors.runtime_env.setup_output._OUTPUT_MAX", 8)
+def test_an_error_quotes_the_end_of_a_long_output():
+    assert [tail_of("no wheel"), tail_of("Collecting: no disk")] == ["no wheel", "…no disk"]

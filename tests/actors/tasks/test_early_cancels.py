@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from types import SimpleNamespace
 from typing import Any
 
 import msgpack
 
 from tests.actors.fakes import CALLER, ME, NODE
+from zray.actors.methods.mailbox import Callers
 from zray.actors.work_queue import WorkQueue
 from zray.actors.worker_loop import WorkerLoop
 from zray.protocol import messages
@@ -21,9 +21,12 @@ def busy_host(told: list[tuple[int, int]]) -> Any:
     """Return a worker without processes or sockets, whose main thread is busy."""
     host: Any = WorkerLoop.__new__(WorkerLoop)
     host.queue, host.classes = WorkQueue(), {}
-    host._early_cancels, host._expected_tasks = OrderedDict(), []
+    callers = Callers(NODE, {})
+    host._early_cancels, host._expected_tasks = callers.early_cancels, []
     host.interrupts = SimpleNamespace(running=None, request=lambda _client, _number: None)
-    host.dispatcher = SimpleNamespace(cancel=lambda *_what: None)
+    host.dispatcher = SimpleNamespace(
+        cancel=lambda client, number, _recursive: callers.cancel_early(client, number, 0.0)
+    )
     host.tasks = SimpleNamespace(cancel_waiting=lambda work, item: told.append((work.first, item)))
     host.runtime = SimpleNamespace(
         node=NODE,

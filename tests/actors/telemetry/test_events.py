@@ -192,6 +192,9 @@ def test_a_query_is_answered_after_pending_events_even_if_there_are_none(runtime
     ]
 
 
+@pytest.mark.reaches("EVENTS_UNSENT_MAX")
+@pytest.mark.reaches("EVENTS_BATCH_MAX")
+@pytest.mark.reaches("FUNCTION_NAME_CHARACTERS_MAX")
 def test_no_message_exceeds_the_limit_of_the_node(runtime):
     events = EventReporter(runtime)
     name = "\N{GREEK SMALL LETTER ALPHA}" * 5000

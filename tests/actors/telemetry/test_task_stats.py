@@ -2,6 +2,7 @@
 
 import contextlib
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,8 +12,9 @@ from zray.actors.telemetry.events import CALL, TASK, EventReporter
 from zray.actors.telemetry.task_stats import ErrorStats, totals_by_function
 from zray.protocol import messages
 from zray.protocol.codec import encode
+from zray.protocol.events import OTHER
 from zray.protocol.limits import ERROR_KINDS_MAX, ERROR_TRACEBACK_BYTES_MAX, EVENTS_UNSENT_MAX
-from zray.protocol.rows import TaskStats
+from zray.protocol.rows import TaskStats, Usage
 
 
 class BrokenError(Exception):
@@ -52,6 +54,9 @@ def test_unprintable_and_propagated_errors_get_a_row():
     assert [row[:2] for row in rows] == [("work", "BrokenError"), ("outer", "KeyError")]
 
 
+@pytest.mark.reaches("ERROR_KINDS_MAX")
+@pytest.mark.reaches("ERROR_MESSAGE_CHARACTERS_MAX")
+@pytest.mark.reaches("ERROR_TRACEBACK_BYTES_MAX")
 def test_excess_error_kinds_are_counted_and_long_tracebacks_are_truncated():
     tally = ErrorStats()
     for number in range(ERROR_KINDS_MAX + 5):
@@ -60,6 +65,7 @@ def test_excess_error_kinds_are_counted_and_long_tracebacks_are_truncated():
     assert (len(rows), left_out) == (ERROR_KINDS_MAX, 5)
     assert received(messages.Events(b"", TaskStats(errors=rows))).stats.errors == rows
     assert all(len(row[4].encode()) <= ERROR_TRACEBACK_BYTES_MAX for row in rows)
+    assert all(row[3].endswith("x…") and row[4].startswith("…x") for row in rows)
 
 
 def test_an_error_message_with_invalid_utf8_can_be_sent():
@@ -135,3 +141,20 @@ def test_the_sums_are_exact_although_events_are_dropped(events):
         assert [row[1] for tally in tallies for row in tally[2]] == ["ValueError"]
         assert sum(tally[0] for tally in tallies) > 0, "some tasks have no event"
         runtime.sent.clear()
+
+
+@pytest.mark.reaches("FUNCTIONS_COUNTED_MAX", 2)
+def test_the_runs_of_further_functions_are_counted_together():
+    rows = totals_by_function((name, False, 1, 0, 1.0) for name in "abcda")
+    assert [(name, ran) for name, _is_call, ran, *_ in rows] == [("a", 2), ("b", 1), (OTHER, 2)]
+
+
+@pytest.mark.reaches("USAGE_ROWS_MAX", 2)
+def test_further_usage_rows_go_into_the_next_message(events):
+    noted, runtime = events
+    sent = []
+    runtime.sender.notify = sent.append
+    for name in "abcde":
+        noted.record_usage(name, False, Mock(Usage))
+    noted.send()
+    assert ["".join(row[0] for row in each.stats.usage) for each in sent] == ["ab", "cd", "e"]

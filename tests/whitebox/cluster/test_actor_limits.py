@@ -1,0 +1,188 @@
+"""Tests actors and keys at the limits of their workers' tables and texts."""
+
+import asyncio
+import os
+import signal
+import threading
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray import errors
+from zray.util import state
+
+pytestmark = pytest.mark.usefixtures("own_node")
+
+
+@zray.remote(num_cpus=0, recovery="state")
+class Bank:
+    def __init__(self):
+        self.payments = []
+
+    def pay(self, payer):
+        self.payments.append(payer)
+        return bytes(1000)
+
+    def paid(self):
+        return self.payments
+
+
+@zray.remote(num_cpus=0, max_retries=1)
+def checkout(bank, payer, path):
+    """Pay, and in the first attempt wait for the test to kill this worker."""
+    is_retry = os.path.exists(path)
+    zray.get(bank.pay.remote(payer))
+    if not is_retry:
+        os.symlink(str(os.getpid()), path + ".pid")
+        open(path, "w").close()
+        threading.Event().wait()
+
+
+def payments_after_retries(tmp_path):
+    bank, paths = Bank.remote(), [str(tmp_path / payer) for payer in "abc"]
+    refs = []
+    for payer, path in zip("abc", paths, strict=True):
+        refs.append(checkout.remote(bank, payer, path))
+        wait_until(lambda path=path: os.path.exists(path))
+    for path, ref in zip(paths, refs, strict=True):
+        os.kill(int(os.readlink(path + ".pid")), signal.SIGKILL)
+        zray.wait([ref])  # A typed error would be correct too.
+    return zray.get(bank.paid.remote())
+
+
+@pytest.mark.reaches("actors.replay.deduplication._PREFIXES_MAX", 1)
+def test_a_retried_task_pays_once(tmp_path):
+    assert payments_after_retries(tmp_path) == ["a", "b", "c"]
+
+
+@pytest.mark.xfail(reason="the deduplication table evicts a live caller", raises=AssertionError)
+@pytest.mark.reaches("actors.replay.dedup_table.PARENTS_MAX", 2)
+def test_a_retried_task_pays_once_beside_more_callers_than_the_table_holds(tmp_path):
+    assert payments_after_retries(tmp_path) == ["a", "b", "c"]
+
+
+@pytest.mark.xfail(reason="the deduplication table evicts a live caller", raises=AssertionError)
+@pytest.mark.reaches("actors.replay.dedup_table.BYTES_MAX", 2500)
+def test_a_retried_task_pays_once_beside_more_results_than_the_table_holds(tmp_path):
+    assert payments_after_retries(tmp_path) == ["a", "b", "c"]
+
+
+class Counter:
+    def __init__(self, _key):
+        self.count, self.ballast = 0, b""
+
+    def add(self, ballast=b""):
+        self.count, self.ballast = self.count + 1, ballast
+        return self.count
+
+    def add_later(self, times):
+        me = zray.get_runtime_context().current_actor
+        for index in range(times):
+            me.add.options(after=0.001 * index).remote()
+
+    def add_after(self, refs):
+        zray.get(refs)
+        return self.add()
+
+    def read(self):
+        return self.count
+
+
+class AsyncCounter(Counter):
+    async def add_soon(self):
+        await asyncio.sleep(0)
+        return self.add()
+
+
+@zray.remote(num_cpus=0)
+def opened(path):
+    wait_until(lambda: os.path.exists(path))
+
+
+@pytest.mark.reaches("actors.keyed.activations._ACTIVE_MAX", 4)
+@pytest.mark.reaches("actors.keyed.activations._ACTIVE_BYTES_MAX", 10_000)
+@pytest.mark.reaches("actors.keyed.fibers._IDLE_MAX", 1)
+@pytest.mark.reaches("actors.keyed.group_commit._METHODS_MAX", 1)
+@pytest.mark.reaches("actors.keyed.scheduler._STARTING_MAX", 1)
+@pytest.mark.reaches("actors.keyed.timers._WINDOW", 2)
+@pytest.mark.reaches("actors.keyed.timers._FIRED_PER_RUN", 1)
+def test_a_shard_with_tiny_tables_runs_each_call_and_timer_once(tmp_path):
+    counters = zray.KeyedActors(AsyncCounter, name="counters", shards=1)
+    keys, gate = [counters[key] for key in range(12)], tmp_path / "gate"
+    assert [zray.get(key.add.remote(bytes(6000))) for key in keys] == [1] * 12
+    assert zray.get([key.add_soon.remote() for key in keys]) == [2] * 12
+    ref = opened.remote(str(gate))
+    waiting = [key.add_after.remote([ref]) for key in keys]
+    zray.get(counters["last"].read.remote())  # The other turns have started.
+    gate.touch()
+    assert zray.get(waiting) == [3] * 12
+    zray.get([key.add_later.remote(5) for key in keys])
+    wait_until(lambda: zray.get([key.read.remote() for key in keys]) == [8] * 12)
+
+
+class Picky(Counter):
+    def __setstate__(self, state):
+        if state["count"] == 2:
+            raise ValueError("no even counts " + "at all " * 20)
+        vars(self).update(state)
+
+
+@pytest.mark.reaches("actors.keyed.activations._CHECKED_MAX", 2)
+@pytest.mark.reaches("actors.methods.upgrade._FAILURE_LEN_MAX", 100)
+def test_a_state_beyond_the_sample_of_an_upgrade_fails_the_calls_to_its_key():
+    counters = zray.KeyedActors(Counter, name="counters", shards=1)
+    zray.get([counters[key].add.remote() for key in "aabcc"])
+    with pytest.raises(errors.UpgradeError, match="…"):
+        zray.upgrade(counters, Picky)
+    zray.get(counters["a"].add.remote())
+    zray.upgrade(counters, Picky)
+    assert zray.get(counters["a"].read.remote()) == 3
+    with pytest.raises(errors.ZrayError, match="no even counts"):
+        zray.get(counters["c"].read.remote())
+
+
+@pytest.mark.reaches("actors.methods.crashes._SUMMARY_LEN_MAX")
+@pytest.mark.reaches("actors.methods.crashes._TRACEBACK_LEN_MAX")
+def test_the_texts_of_a_huge_crash_are_truncated():
+    @zray.remote(restart_policy=zray.RestartPolicy(max_restarts=1, on=[ValueError]))
+    class Loud:
+        def fail(self):
+            raise ValueError("x" * 100_000)
+
+    with pytest.raises(errors.ZrayError, match="x…") as raised:
+        zray.get(Loud.remote().fail.remote())
+    assert len(str(raised.value)) < 20_000
+
+
+@pytest.mark.reaches("actors.methods.quiescence._NAMES_SHOWN", 1)
+def test_a_refused_upgrade_counts_the_calls_that_it_does_not_name():
+    @zray.remote
+    class Blocked:
+        async def first(self):
+            await asyncio.Event().wait()
+
+        async def second(self):
+            await asyncio.Event().wait()
+
+    actor = Blocked.remote()
+    _refs = actor.first.remote(), actor.second.remote()
+    with pytest.raises(errors.UpgradeError, match=r"\(first and 1 more\)"):
+        zray.upgrade(actor, Blocked, drain_timeout=0.01)
+    zray.kill(actor)
+
+
+@pytest.mark.reaches("actors.telemetry.stack_dump._WAITS_MAX", 0)
+def test_the_calls_of_an_actor_whose_wait_is_not_reported_are_listed(tmp_path):
+    @zray.remote
+    class Busy:
+        def work(self):
+            (tmp_path / "started").touch()
+            wait_until((tmp_path / "gate").exists)
+
+    actor = Busy.remote()
+    refs = [actor.work.remote() for _ in range(3)]
+    wait_until((tmp_path / "started").exists)
+    wait_until(lambda: sum(row["name"] == "Busy.work" for row in state.list_tasks()) == 3)
+    (tmp_path / "gate").touch()
+    zray.get(refs)
