@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.client.global_state import init, is_initialized, runtime, runtime_if_ready, shutdown
 from zray.options.timeout import seconds
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.limits import UPGRADE_DRAIN_S
 from zray.protocol.outcome import REMOTE
 from zray.protocol.specs import GROUP_CLASS_PREFIX
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from zray.actor import ActorHandle
     from zray.client.core_worker import CoreWorker
 
-_FAST_WAIT_REFS_MAX = 64
+_FAST_WAIT_REFS_MAX = knobs.tunes(64, tiny=1)
 """The maximum number of refs for the fast path of wait()."""
 
 

@@ -23,6 +23,7 @@ from zray.client.method_signature import positional_bounds
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions, holds_devices
+from zray.protocol import knobs
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_OPTIONAL_VARIABLE, preload_of
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -36,11 +37,13 @@ if TYPE_CHECKING:
     from zray.dag import FunctionNode
     from zray.serialization.closure_tasks import ClosureFamily
 
-_VARIANTS_MAX = 256
-_NAMES_MAX = 32
+_VARIANTS_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of option sets, and of checked keyword patterns, that one function caches."""
+_NAMES_MAX = knobs.tunes(32, tiny=1)
 """The number of `name` options that get a task class each. Beyond it, names are assumed to be
 unique per task and are sent with the arguments."""
-_NAME_LENGTH_MAX = 255
+_NAME_LENGTH_MAX = knobs.tunes(255)
+"""A longer name gets a task class too."""
 _MARSHAL_VERSION = 2
 _OPTION_MODULES = ("zray.util.scheduling_strategies", "zray.util.placement_group")
 """The modules of option values that programs often create per call. They are compared by field."""
@@ -266,6 +269,7 @@ class RemoteFunction(CalledWithOptions):
         variant._has_names = has_names
         if key is not None:
             if len(self._variants) >= _VARIANTS_MAX:
+                knobs.reached("_VARIANTS_MAX")
                 self._variants.clear()
             self._variants[key] = variant
         return variant

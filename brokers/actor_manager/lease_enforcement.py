@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.store.lease_table import SLOTS, LeaseTable
 
@@ -140,6 +140,7 @@ class LeaseEnforcement:
         if slot is None:
             free = set(range(_UNGUARDED + 1, SLOTS)) - set(self._slots.values())
             if not free:
+                knobs.reached("SLOTS")
                 _log.warning(f"worker {worker.hex()} ends: {SLOTS} nodes already have actors here")
                 self._workers.kill(worker)
                 return

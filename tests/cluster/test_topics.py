@@ -102,6 +102,7 @@ def test_a_subscription_ends_with_its_actor_and_does_not_keep_it_alive(node):
     assert set(kv.keys(namespace="zray-topics")) <= before
 
 
+@pytest.mark.reaches("TOPIC_BACKLOG_MAX")
 def test_a_slow_subscriber_loses_the_newest_messages_and_stalls_no_other(ticks, tmp_path, caplog):
     slow, fast = Subscriber.remote(), Subscriber.remote()
     slow.wait_for.remote(tmp_path / "go")
@@ -121,6 +122,7 @@ def test_a_slow_subscriber_loses_the_newest_messages_and_stalls_no_other(ticks, 
     assert get(slow.values.remote()) == [*range(10), 100]
 
 
+@pytest.mark.reaches("TOPIC_BACKLOG_BYTES_MAX")
 def test_the_backlog_is_bounded_in_bytes_too(ticks, tmp_path):
     slow = Subscriber.remote()
     slow.wait_for.remote(tmp_path / "go")

@@ -37,6 +37,7 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
 from zray.options.table import JOURNALED, ActorOptions, MethodOptions, holds_devices
+from zray.protocol import knobs
 from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.specs import ActorSpec, MethodSpec, RestartSpec
 from zray.remote_function import (
@@ -55,10 +56,13 @@ if TYPE_CHECKING:
 METHOD_OPTIONS = "__zray_method_options__"
 _ACTOR_CLASS = "__zray_actor_class__"
 
-_NAME_ATTEMPTS_MAX = 200
+_NAME_ATTEMPTS_MAX = knobs.raises(200)
+"""The number of times that get_if_exists tries to find or create an actor whose name is taken. It
+then raises ActorUnavailableError."""
 _NAME_TIMEOUT_S = 30.0
 """get_if_exists gives up at either limit if it can neither find nor register the name."""
-_VARIANTS_MAX = 256
+_VARIANTS_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of option sets that one class caches. Further ones are validated each time."""
 _DEFAULT = -3
 """In ClassInfo, the retries of a method that follows its actor's max_task_retries."""
 
@@ -203,6 +207,8 @@ class ActorClass(CalledWithOptions):
             variant = ActorClass(self._cls, self._options.merged(options), self._facts)
             if len(self._variants) < _VARIANTS_MAX:
                 self._variants[key] = variant
+            else:
+                knobs.reached("_VARIANTS_MAX")
         return variant
 
     def remote(self, /, *args: Any, **kwargs: Any) -> ActorHandle:
@@ -272,6 +278,8 @@ class ActorClass(CalledWithOptions):
                 deadline = min(deadline, time.monotonic() + _NAME_TIMEOUT_S)
                 if time.monotonic() >= deadline:
                     break
+        else:
+            knobs.reached("_NAME_ATTEMPTS_MAX")
         raise errors.ActorUnavailableError(
             f"get_if_exists: the name {name!r} is taken, but no living actor is found under"
             " it. If the actor's node was lost, the name is freed when that node's lease"

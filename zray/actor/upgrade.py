@@ -12,11 +12,14 @@ from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.client import global_state
 from zray.options.table import ActorOptions
 from zray.options.timeout import FOREVER_S, seconds
+from zray.protocol import knobs
 from zray.protocol.method_names import SHARD_CODE, UPGRADE
 from zray.protocol.specs import WORKER_DIED, MethodSpec, UpgradeSpec
 from zray.serialization import script_catalog
 
-_ATTEMPTS_MAX = 3
+_ATTEMPTS_MAX = knobs.raises(3)
+"""The number of times that an upgrade is tried if the actor's worker dies during it. zray.upgrade()
+then raises UpgradeError."""
 _SILENT_WAIT_S = 30.0
 _log = logging.getLogger("zray")
 
@@ -80,6 +83,8 @@ def apply_upgrade(actor: ActorHandle, spec: UpgradeSpec) -> None:
         failure = call(UPGRADE, own) or call("__zray_upgrade_failure__", own.request)
         if failure not in (None, WORKER_DIED):
             break
+    else:
+        knobs.reached("_ATTEMPTS_MAX")
     if failure is None:
         failure = f"{WORKER_DIED}, or other upgrades came in between"
     if failure:

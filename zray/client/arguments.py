@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client.slab import Slab, share_extent
 from zray.errors import SerializationError
+from zray.protocol import knobs
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, StoredValues
 from zray.protocol.limits import (
     EAGER_ARGUMENTS_BYTES_MAX,
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 _dumps = pickle.dumps
 _new = tuple.__new__
 _FIRST: list[Position] = [0]
-_ARRAY_ENTRIES_MAX = 4
+_ARRAY_ENTRIES_MAX = knobs.tunes(4, tiny=1)
 """More arrays than this are pickled together, so that they need only one object."""
 
 

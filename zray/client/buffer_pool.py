@@ -22,7 +22,7 @@ from zray import errors
 from zray.client.requests import Request
 from zray.interrupts.atomic import atomically
 from zray.interrupts.reentrancy import is_within_another_call
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.outcome import ON_DISK
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from zray.client.rpc import RpcClient
     from zray.client.sender import Sender
 
-_PREFETCH_BYTES_MAX = 8 << 20
+_PREFETCH_BYTES_MAX = knobs.tunes(8 << 20)
 """Larger extents are not prefetched, because the node keeps no spares of that size."""
-_CACHE_SHARE = 4
+_CACHE_SHARE = knobs.tunes(4)
 """One process's idle extents take at most a quarter of the store."""
 
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client import placeholders
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import TASK_NUMBER_MAX
 from zray.refs import ObjectRef
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
     from zray.client.task_context import ExecutionInfo
 
-_FIRED_PER_RUN = 256
+_FIRED_PER_RUN = knobs.tunes(256, tiny=1)
 """Bounds the time that an embedding program's loop spends here in one iteration."""
 _FULL_RETRY_S = 0.05
 """The pause before a timer tries again if its target has max_pending_calls calls."""

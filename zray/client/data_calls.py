@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_CALL_BYTES_MAX
 from zray.protocol.packing import unpackb
 from zray.refs import ObjectRef
@@ -42,6 +43,7 @@ def data_arguments(method: str | bytes, args: tuple[Any, ...], kwargs: dict[str,
 def check_size(data: bytes) -> None:
     """Raise OptionError if the encoded arguments are too large."""
     if len(data) > GATEWAY_CALL_BYTES_MAX:
+        knobs.reached("GATEWAY_CALL_BYTES_MAX")
         raise errors.OptionError(
             f"the arguments are {len(data)} bytes, and a data-only call is limited to"
             f" {GATEWAY_CALL_BYTES_MAX}: send them in parts",

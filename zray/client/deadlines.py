@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from zray.protocol.deadlines import Deadline
 
 _PRUNE_MIN = 1024
-_EXPIRED_PER_RUN = 256
+_EXPIRED_PER_RUN = knobs.tunes(256)
 """Bounds the time that an embedding program's loop spends here in one iteration."""
 
 

@@ -17,18 +17,20 @@ from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.codec import encode
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import debug_state
 from zray.session.debug_state import Row
 
-ROWS_MAX = 1000
+ROWS_MAX = knobs.counts(1000)
 """The maximum number of rows of each kind. The rest are only counted."""
 
 _ROWS_MIN = 20
-_FRAMES_MAX = 30
-_TIMERS_LISTED = 10
+_FRAMES_MAX = knobs.counts(30)
+"""The number of innermost frames that a stack shows. Its first line counts the others."""
+_TIMERS_LISTED = knobs.counts(10)
+"""The number of an actor's timers that have their own rows. The others are counted by method."""
 _PACKAGE = os.path.dirname(os.path.abspath(errors.__file__)) + os.sep
 _INTERNAL_PATHS = (_PACKAGE, "<frozen", os.path.abspath(threading.__file__))
 
@@ -67,6 +69,8 @@ def state_of(runtime: CoreWorker, about: bytes | None, details: Details | None) 
         state["unsent"] = debug_state.unsent_call_rows(runtime.session, ROWS_MAX)
         if about:
             state["about"] = debug_state.describe_object(runtime.session, about)
+    if max(len(state["held"]), len(state["unsent"])) > ROWS_MAX:
+        knobs.reached("ROWS_MAX")
     if about and runtime.session.timers:
         state["timers"] = _timers_of(runtime, about)
     if about is not None:
@@ -82,12 +86,14 @@ def _timers_of(runtime: CoreWorker, actor: bytes) -> list[list[Any]]:
     The earliest timers have their own rows. The others share a row for each method.
     """
     timers = [each for each in runtime.call_timers.rows() if each.actor == actor]
+    if len(timers) > _TIMERS_LISTED:
+        knobs.reached("_TIMERS_LISTED")
     timers.sort(key=lambda each: math.inf if each.due_in_s is None else each.due_in_s)
     rows = debug_state.counted_rows(
         timers, _TIMERS_LISTED, lambda each: each._asdict(), lambda each: each.method
     )
     columns = ("method", "due_in_s", "period_s", "count")
-    return [[row[name] for name in columns] for row in rows[:ROWS_MAX]]
+    return [[row[name] for name in columns] for row in rows]
 
 
 def _threads(runtime: CoreWorker, threads: dict[int, FrameType]) -> list[dict[str, Any]]:
@@ -98,7 +104,7 @@ def _threads(runtime: CoreWorker, threads: dict[int, FrameType]) -> list[dict[st
         if not name.startswith("zray-") or is_user_code(frame):
             waits = awaited_ids(runtime, ident)
             rows.append({"name": name, "stack": stack_of(frame), "waits_for": waits})
-    return rows[:ROWS_MAX]
+    return rows
 
 
 def is_user_code(frame: FrameType | None) -> bool:
@@ -144,7 +150,11 @@ def stack_of(frame: FrameType | None) -> list[str]:
         first = is_internal.index(False)
         last = len(is_internal) - 1 - is_internal[::-1].index(False)
         stack = stack[first : last + 2]
-    return [_format_frame(entry) for entry in stack[-_FRAMES_MAX:]]
+    lines = [_format_frame(entry) for entry in stack[-_FRAMES_MAX:]]
+    if len(stack) > _FRAMES_MAX:
+        knobs.reached("_FRAMES_MAX")
+        lines.insert(0, f"… {len(stack) - _FRAMES_MAX} outer frames")
+    return lines
 
 
 def _format_frame(frame: FrameType) -> str:
@@ -158,13 +168,17 @@ def fit_to_message(state: dict[str, Any]) -> dict[str, Any]:
     """Shrink the state to fit one message. Drop the stacks, then details, but keep the counts."""
     if _fits(state):
         return state
-    state = {**state, "threads": []}
+    knobs.reached("PROCESS_STATE_BYTES_MAX")
+    state = {**state}
+    if threads := state.get("threads"):
+        stack = [f"… the stacks of {len(threads)} threads are too large to report"]
+        state["threads"] = [{"name": "all", "stack": stack, "waits_for": []}]
     for columns in (("name", "actor"), ("name",), ()):
         for part in ("queued", "unsent", "held", "running"):
             if _fits(state):
                 return state
             state[part] = fold_rows(state.get(part, []), _ROWS_MIN, columns)
-    return state if _fits(state) else {"pid": state["pid"]}
+    return state if _fits(state) else {"pid": state["pid"], "error": "its state is too large"}
 
 
 def _fits(state: dict[str, Any]) -> bool:

@@ -20,15 +20,16 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.client import placeholders
 from zray.interrupts.reentrancy import is_within_another_call
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
 
-_CALLS_MAX = 4096
-"""The most calls that can be deferred at a time."""
+_CALLS_MAX = knobs.raises(4096)
+"""The number of calls that finalizers and signal handlers may make while they interrupt one zray
+operation. Further calls raise ReentrantWaitError."""
 _FINISH_TIMEOUT_S = 2.0
 
 
@@ -71,6 +72,7 @@ class DeferredCalls:
             )
         numbers = list(islice(self._numbers, returns))
         if len(numbers) < returns:
+            knobs.reached("_CALLS_MAX")
             raise errors.ReentrantWaitError(
                 f"finalizers and signal handlers have made more than {_CALLS_MAX} calls while"
                 " interrupting one zray operation"

@@ -15,6 +15,8 @@ from collections.abc import Callable, KeysView, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
+from zray.protocol import knobs
+from zray.protocol.sizes import truncated
 from zray.protocol.version import VERSION
 
 if TYPE_CHECKING:
@@ -34,6 +36,8 @@ _provisional: CoreWorker | None = None
 _node: OwnNode | None = None
 session_options: _SessionOptions | None = None
 """The options of the last init(), with which an embedding program reconnects."""
+_ENTRYPOINT_LEN_MAX = knobs.counts(500)
+"""The length of a program's command line in the list of jobs."""
 _HELLO_OVERHEAD_BYTES = 64 * 1024
 """The space that the handshake needs in addition to the arguments of init()."""
 in_worker = False
@@ -146,6 +150,11 @@ def is_initialized() -> bool:
     )
 
 
+def _entrypoint() -> str:
+    command = " ".join(getattr(sys, "argv", ()))
+    return truncated(command, _ENTRYPOINT_LEN_MAX, lambda: knobs.reached("_ENTRYPOINT_LEN_MAX"))
+
+
 def connect(
     directory: str,
     *,
@@ -173,7 +182,7 @@ def connect(
     process = new_process_id(directory)
     if read_report(directory).get("role") == "gateway":
         from zray.client.gateway import GatewayCoreWorker as Runtime_
-    entrypoint = printable(" ".join(getattr(sys, "argv", ()))[:500])
+    entrypoint = printable(_entrypoint())
     # An embedding program serves other jobs, which could not guess a per-job namespace.
     namespace = namespace or (f"job-{process.hex()}" if has_thread else "default")
     hello_fields = [namespace, env_vars or {}, sys.path]

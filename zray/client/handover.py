@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX, HANDOVER_WAIT_S
 from zray.protocol.method_names import has_idempotency_key, name_of
@@ -35,7 +35,7 @@ BRIEF_S = 0.5
 """The wait of a worker that must not linger. It suffices for a name lookup."""
 _STEP_S = 0.01
 _EXPLAIN_AFTER_S = 1.0
-_REFS_MAX = 16
+_REFS_MAX = knobs.waits(16, tiny=1)
 """A request ends after this many objects, which another node may have to copy before it replies."""
 _REPLY_MARGIN_S = 5.0
 """The node's own timeout comes first, so that its error can name the cause."""
@@ -236,7 +236,10 @@ class Handover:
             with self._client.lock:
                 unsent = {row.number for row in route.outgoing}
                 while at < len(calls) and len(batch) < CALLS_MAX:
-                    if nbytes > CALLS_BYTES_MAX or len(objects) > _REFS_MAX:
+                    if len(objects) > _REFS_MAX:
+                        knobs.reached("_REFS_MAX")
+                        break
+                    if nbytes > CALLS_BYTES_MAX:
                         break
                     call = calls[at]
                     at += 1

@@ -12,6 +12,7 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
+from zray.protocol import knobs
 from zray.protocol.limits import DRAIN_INTERVAL_S
 
 if TYPE_CHECKING:
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
 
 _HANDOVER_S = 0.001
 """The time that a woken user thread gets to become the reader."""
-_MESSAGES_PER_READ = 64
+_MESSAGES_PER_READ = knobs.tunes(64, tiny=1)
+"""The number of messages that are read before the timers get their turn."""
 _DRAIN_PAUSE_MIN_S = 0.005
 """The pause after results have arrived that no thread waits for. A worker with large results may
 be blocked by backpressure and send more at once. The pause doubles while nothing arrives."""

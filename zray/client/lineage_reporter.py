@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client.sender import Sender
 from zray.client.timers import Timers
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.arguments import references_in_batch
 from zray.protocol.ids import object_id
 from zray.protocol.limits import (
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from zray.session.batches import TaskBatch
     from zray.session.reference_counter import Key
 
-_REFS_MAX = LINEAGE_RECORD_BYTES_MAX // 32
-"""The maximum number of refs or child tasks in one record."""
+_REF_BYTES = 32
+"""The most bytes that a ref or a child task takes in a record."""
 
 
 class _Parent:
@@ -51,7 +51,8 @@ class _Parent:
         client, number = self.task
         count = len(self.children)
         while self.reported < count:
-            part = self.children[self.reported : min(count, self.reported + _REFS_MAX)]
+            end = min(count, self.reported + LINEAGE_RECORD_BYTES_MAX // _REF_BYTES)
+            part = self.children[self.reported : end]
             self.reported += len(part)
             yield object_id(client, number), part
 
@@ -82,7 +83,11 @@ class LineageReporter:
 
     def record_call(self, number: int, callee: Any, refs: Sequence[Key]) -> None:
         """Record that a call or an actor creation depends on these keys."""
-        self._add((number, callee, refs if len(refs) <= _REFS_MAX else refs[:_REFS_MAX]))
+        if len(refs) * _REF_BYTES > LINEAGE_RECORD_BYTES_MAX:
+            knobs.reached("LINEAGE_RECORD_BYTES_MAX")
+            refs = refs[: LINEAGE_RECORD_BYTES_MAX // _REF_BYTES]
+            self._dropped += 1
+        self._add((number, callee, refs))
 
     def record_leased_batch(self, batch: TaskBatch) -> None:
         """Record the dependencies of a batch that goes directly to a leased worker."""
@@ -134,6 +139,13 @@ class LineageReporter:
                 if is_finished:
                     self._parents.remove(parent)
             dropped, self._dropped = self._dropped, 0
+            # The paths that drop records are hot, so they leave the marks to this one.
+            if dropped and count >= LINEAGE_CALLS_MAX:
+                knobs.reached("LINEAGE_CALLS_MAX")
+            if dropped and count >= LINEAGE_UNSENT_MAX:
+                knobs.reached("LINEAGE_UNSENT_MAX")
+            if len(records) > LINEAGE_BATCH_MAX:
+                knobs.reached("LINEAGE_BATCH_MAX")
             for start in range(0, len(records), LINEAGE_BATCH_MAX):
                 batch = records[start : start + LINEAGE_BATCH_MAX]
                 self._sender.notify(messages.LineageRecords(packb(batch), dropped))

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.client.arguments import Arguments, encode_arguments
+from zray.protocol import knobs
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, INLINE_BYTES_MAX, MAP_CHUNK_TASKS
 from zray.refs import ObjectRef
@@ -27,7 +28,8 @@ if TYPE_CHECKING:
 
 _BULK_MIN = 4
 """Fewer immutable items between mutable ones are not worth a batch of their own."""
-_BUFFERS_MAX = 16
+_BUFFERS_MAX = knobs.rebuilds(16, tiny=1)
+"""The number of large buffers that are remembered, so that items share one stored copy."""
 
 
 class Chunk(NamedTuple):
@@ -119,6 +121,7 @@ class MapEncoder:
         ):
             ref = self._runtime.objects.put(array, partial(ObjectRef, self._runtime))
         if len(self._buffers) >= _BUFFERS_MAX:
+            knobs.reached("_BUFFERS_MAX")
             del self._buffers[next(iter(self._buffers))]
         self._buffers[key] = array, ref
         return ref

@@ -13,9 +13,10 @@ from collections.abc import Mapping, Sequence
 
 from zray.client.sender import Sender
 from zray.client.timers import Timers
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.limits import EVENTS_DELAY_S, METRIC_ROWS_MAX, METRIC_TEXT_MAX
 from zray.protocol.metrics import COUNTER, GAUGE, HISTOGRAM, Metric
+from zray.protocol.sizes import truncated
 
 Key = tuple[int, str, str, tuple[tuple[str, str], ...], tuple[float, ...]]
 """(kind, name, description, tags, boundaries)."""
@@ -76,10 +77,13 @@ class Metrics:
             )
             for (kind, name, text, tags, boundaries), values in changed.items()
         ]
+        if len(rows) > METRIC_ROWS_MAX:
+            knobs.reached("METRIC_ROWS_MAX")
         for start in range(0, len(rows), METRIC_ROWS_MAX):
             self._sender.notify(messages.Metrics(rows[start : start + METRIC_ROWS_MAX]))
 
 
 def _sanitize(text: str) -> str:
     """Truncate text and make it valid UTF-8. A tag may be very long, or a raw file name."""
-    return text[:METRIC_TEXT_MAX].encode(errors="replace").decode()
+    text = truncated(text, METRIC_TEXT_MAX, lambda: knobs.reached("METRIC_TEXT_MAX"))
+    return text.encode(errors="replace").decode()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.net.retry import start_thread
 from zray.options.table import JOURNALED
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.replicas import replica_namespace
 from zray.protocol.specs import ActorSpec
 from zray.refs import ObjectRef
@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
     from zray.client.rpc import RpcClient
 
-_POLL_MIN_S, _POLL_MAX_S = 0.02, 0.5
+_POLL_MIN_S = 0.02
+_POLL_MAX_S = knobs.tunes(0.5)
+"""The first and the longest pause between two lookups of a name."""
 
 
 def find_actor(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> list[Any] | None:

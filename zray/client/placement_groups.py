@@ -8,10 +8,11 @@ from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.options.feasibility import is_feasible
 from zray.options.table import ActorOptions, TaskOptions
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.units import RESOURCE_UNITS
 
-_CACHE_MAX = 1000
+_CACHE_MAX = knobs.rebuilds(1000, tiny=1)
+"""The number of placement groups whose bundles are cached."""
 _bundle_cache: dict[bytes, list[dict[str, int]]] = {}
 """A cache of the bundles of placement groups, which never change."""
 
@@ -35,6 +36,7 @@ def bundles_of(runtime: CoreWorker, group: bytes) -> list[dict[str, int]]:
             return []
         bundles = _bundle_cache[group] = [bundle["resources"] for bundle in rows[0]["bundles"]]
         if len(_bundle_cache) > _CACHE_MAX:
+            knobs.reached("_CACHE_MAX")
             del _bundle_cache[next(iter(_bundle_cache))]
     return bundles
 

@@ -33,7 +33,6 @@ _log = logging.getLogger("zray")
 _WAIT_SLICE_MS = 500
 _POLL_S = 0.001
 """A wait with a shorter timeout is a poll."""
-_MALFORMED_LOGGED_MAX = 3
 _DECODER = Decoder[messages.ToClient | messages.ToWorker](
     [*kinds_of(messages.ToClient), *kinds_of(messages.ToWorker)]
 )
@@ -305,12 +304,14 @@ class Receiver:
 
     def _log_malformed(self, received: Message, error: Exception) -> None:
         self._session.unhandled += 1
-        if self._session.unhandled <= _MALFORMED_LOGGED_MAX:
+        count = self._session.unhandled
+        if count.bit_count() == 1:  # Only at powers of two, so that a flood cannot fill the log.
             sender, header, _payloads = received
             kind = _DECODER.type_of(header)
             name = "message" if kind is None else name_of(kind)
             _log.warning(
-                "zray: refused a malformed %s of process %s: %r", name, sender.hex(), error
+                "zray: refused a malformed %s of process %s (%d so far): %r",
+                *(name, sender.hex(), count, error),
             )
 
     # -- reading without a wait ------------------------------------------------------------------

@@ -7,7 +7,7 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from zray.client.store_client import StoreClient
     from zray.client.timers import Timers
 
-_UNPIN_READS_MAX = 64
+_UNPIN_READS_MAX = knobs.tunes(64)
+"""The number of messages that are read before the reply to UNPIN."""
 _BUSY_S = 0.0005
 """A process that has flushed within this time will want its lease again in a moment."""
 _GC_PAUSE_S = 0.5

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from zray.protocol import knobs
 from zray.protocol.limits import (
     FLUSH_DELAY_MAX_US,
     FLUSH_DELAY_US,
@@ -30,9 +31,10 @@ if TYPE_CHECKING:
 
 ARMED_PERIODS = 2
 _FLUSH_DELAY_MIN_S = FLUSH_DELAY_US / 1e6
-FLUSH_DELAY_MAX_S = FLUSH_DELAY_MAX_US / 1e6
+FLUSH_DELAY_MAX_S = knobs.tunes(FLUSH_DELAY_MAX_US / 1e6)
+"""The longest flush delay."""
 _QUIET_S = QUIET_US / 1e6
-_SLEEP_MAX_MS = 86_400_000.0
+_SLEEP_MAX_MS = knobs.tunes(86_400_000.0)
 """poll() rejects timeouts of more than 24 days."""
 _RECONNECT_MS = 10.0
 """The pause before another attempt at a connection that the kernel had no resources for."""

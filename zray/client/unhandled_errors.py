@@ -18,14 +18,17 @@ from collections.abc import Callable, Iterable
 from zray import errors
 from zray.alias import variables as ray_variables
 from zray.client.driver_logs import write_lines
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.limits import ERROR_MESSAGE_CHARACTERS_MAX
 from zray.protocol.rows import ErrorRow
+from zray.protocol.sizes import truncated
 from zray.serialization.exceptions import report_or_error_of
 
 REPEAT_INTERVAL_S = 10.0
 """The minimum interval between two reports of a kind's repeat count."""
-_KINDS_MAX = 1000
+_KINDS_MAX = knobs.rebuilds(1000)
+"""The number of kinds of errors whose repeats are counted. One more prints all counts, and the next
+error of each kind is printed in full again."""
 _DELIBERATE_ERRORS = (errors.TaskCancelledError, errors.TaskPlacementGroupRemovedError)
 # These must match the death reasons in brokers/ and actors/.
 _EXITS = (
@@ -99,6 +102,7 @@ class UnhandledErrorLog:
                     self._kinds[kind].repeats += 1
                     continue
                 if len(self._kinds) >= _KINDS_MAX:
+                    knobs.reached("_KINDS_MAX")
                     lines += self._take_fresh(fresh, now) + self._all_repeat_lines()
                     self._kinds.clear()
                 # The message of any other error may not name the object.
@@ -170,7 +174,10 @@ def _is_deliberate(report: errors.ZrayError, object_id: str) -> bool:
 def _describe(report: errors.ZrayError) -> tuple[str, str, str]:
     """Return the type, the actor and the message for the node's list of errors."""
     actor = report.actor_id if isinstance(report, errors.ActorError) else ""
-    message = str(report).partition("\n")[0][:ERROR_MESSAGE_CHARACTERS_MAX]
+    line = str(report).partition("\n")[0]
+    message = truncated(
+        line, ERROR_MESSAGE_CHARACTERS_MAX, lambda: knobs.reached("ERROR_MESSAGE_CHARACTERS_MAX")
+    )
     return type(report).__name__, actor, _packable(message)
 
 

@@ -24,6 +24,7 @@ from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import Table
 from zray.groups.views import call
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import CodeChange, UpgradeSpec
 from zray.refs import ObjectRef, restore
@@ -32,10 +33,12 @@ from zray.supervision import watch
 REVIVER_SUFFIX = "/reviver"
 _SIZES_TABLE = "zray-groups"
 _log = logging.getLogger("zray")
-_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.1, 30.0
+_BACKOFF_MIN_S = 0.1
+_BACKOFF_MAX_S = knobs.tunes(30.0)
+"""The shortest and the longest delay before a member is replaced."""
 _STABLE_S = 10.0
 """A member that has run for this long resets the backoff of its position."""
-_READY_FAILURES_MAX = 4
+_READY_FAILURES_MAX = knobs.tunes(4)
 """Limits the backoff after a member whose __init__ has succeeded, so that callers can wait."""
 _SLOW_START_S = 1.0
 """A new member that is not ready after this time gets no calls from `any` until it is."""
@@ -46,7 +49,8 @@ _NOTICE_WAIT_S = 5.0
 _INVALIDATION_S = 0.02
 """The time that an invalidation gets to reach other processes before resize() returns."""
 _RETIRE_DELAY_S = 2.0
-_SWEPT_ROWS_MAX = 8
+_SWEPT_ROWS_MAX = knobs.tunes(8, tiny=1)
+"""The number of other groups' rows that each resize checks for a dead coordinator."""
 
 
 class GroupUpgrade(NamedTuple):

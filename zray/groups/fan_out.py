@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zray.client import global_state
 from zray.client.arguments import Arguments, encode_arguments
 from zray.client.hooks import is_unmetered
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.serialization.blob import PLAIN
 
 if TYPE_CHECKING:
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from zray.protocol.arguments import ArgumentRecord
 
 T = TypeVar("T")
-_SMALL_BYTES_MAX = 1024
+_SMALL_BYTES_MAX = knobs.tunes(1024, tiny=16)
+"""Larger values are encoded once for all receivers."""
 _ATOM_BYTES = 16
 _READ_INTERVAL_S = 0.001
 _WAITED_S = 0.005

@@ -15,6 +15,7 @@ from zray import errors
 from zray.actor.handle import ActorHandle, named_handle, restore_packed
 from zray.client.hooks import Library
 from zray.groups.fan_out import Poller, observe, unmetered
+from zray.protocol import knobs
 from zray.protocol.limits import RELEASE_DELAY_S
 from zray.protocol.purposes import Purpose
 from zray.protocol.specs import GROUP_CLASS_PREFIX
@@ -31,7 +32,10 @@ Choice = Callable[["View"], Sequence[ActorHandle]]
 _WAIT_S = 60.0
 """An embedding loop refuses a wait without a timeout, so a request waits in steps of this time."""
 _NOTICE_S = 1.0
-_LOOKUPS_MAX, _LOOKUP_PAUSE_S = 100, 0.1
+_LOOKUPS_MAX = knobs.raises(100)
+"""The number of times, 0.1 s apart, that a stored handle of a group looks for a new group with its
+name. Its call then raises ActorDiedError."""
+_LOOKUP_PAUSE_S = 0.1
 _turns = itertools.count(os.getpid())
 """Breaks ties in turn. Processes start at different members."""
 
@@ -141,6 +145,7 @@ class Membership:
                 self._attach(found)
                 return True
             receiver.wait_until(bool, _LOOKUP_PAUSE_S)
+        knobs.reached("_LOOKUPS_MAX")
         return False
 
     def has_method(self, name: str) -> bool:

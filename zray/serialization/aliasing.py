@@ -19,12 +19,13 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from zray.errors import ReplayError
+from zray.protocol import knobs
 
 NOT_A_PLAIN_PICKLE = "this pickle is part of an actor's checkpoint, which only zray can load"
 
 _ALIGNMENT_BYTES = 64
 """A region keeps its address modulo this, because vectorized sums depend on the alignment."""
-_COPIED_BYTES_MAX = 64 << 10
+_COPIED_BYTES_MAX = knobs.tunes(64 << 10, tiny=64)
 """Smaller regions are concatenated, so that a million small arrays are not a million writes."""
 
 

@@ -25,7 +25,8 @@ array_type: Any = None
 reducers: dict[type[Any], Callable[[Any], Reduced | None]] = {}
 """The reducers by exact type. A reducer returns None to fall back to numpy's."""
 
-_DTYPE_NAMES_MAX = 1000
+_DTYPE_NAMES_MAX = knobs.rebuilds(1000, tiny=1)
+"""The number of dtypes whose names are cached."""
 _DTYPE_NAMES: dict[Any, str] = {}
 
 
@@ -86,6 +87,7 @@ def export_buffer(value: Any) -> tuple[str, pickle.PickleBuffer] | None:
     name = _DTYPE_NAMES.get(dtype)
     if name is None:
         if len(_DTYPE_NAMES) >= _DTYPE_NAMES_MAX:  # Each string width is a separate dtype.
+            knobs.reached("_DTYPE_NAMES_MAX")
             _DTYPE_NAMES.clear()
         name = _DTYPE_NAMES[dtype] = _name_of(dtype)
     # Equal dtypes may differ in metadata, which only numpy's own pickle keeps.

@@ -28,13 +28,15 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from zray.errors import SerializationError
+from zray.protocol import knobs
 
 from . import bindings, class_state, functions, sources, stored_code
 from .reducers import by_value_pickler
 from .snapshots import NotCacheableError, Snapshot, modules_by_value
 
-_ENTRIES_MAX = 4096
-_VERSIONS_MAX = 16
+_ENTRIES_MAX = knobs.rebuilds(4096, tiny=1)
+"""The size of each cache of classes and functions. An evicted one is pickled or loaded again."""
+_VERSIONS_MAX = knobs.tunes(16, tiny=1)
 """The GCS never deletes code, so a class with more versions is pickled with each value."""
 _METACLASS_MODULES = frozenset(("builtins", "abc", "enum", "typing"))
 _CREATION_HOOKS = frozenset(("__init_subclass__", "__class_getitem__"))
@@ -94,6 +96,7 @@ sources.clear_on_new_session(_last_installed)
 def cache_put(cache: dict[Any, Any], key: Any, value: Any) -> None:
     """Add an entry to a bounded cache, and evict the oldest entry if the cache is full."""
     if len(cache) >= _ENTRIES_MAX and key not in cache:
+        knobs.reached("_ENTRIES_MAX")
         cache.pop(next(iter(cache), None), None)
     cache[key] = value
 
@@ -113,7 +116,9 @@ class Definitions(list[Definition]):
         for earlier in self:
             for index, included in enumerate(earlier.snapshot.classes):
                 if included is cls:
-                    return included_class, (earlier.digest, index)
+                    # The reader may have evicted it by then. The pickle's memo has the data.
+                    data = (earlier.data,) if inline else ()
+                    return included_class, (earlier.digest, index, *data)
         runtime: Any = None if inline else sources.current_runtime()
         if runtime is None and not inline:
             raise NotCacheableError
@@ -323,13 +328,13 @@ def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
     return loaded.pairs[0][0]
 
 
-def included_class(digest: bytes, index: int) -> type[Any]:
+def included_class(digest: bytes, index: int, data: bytes | None = None) -> type[Any]:
     """Return another class of a definition that this pickle has loaded. Stored pickles name it."""
     key = _cache_key(digest)
     sent = _sent_by_digest.get(key)
     if sent is not None:
         return sent.snapshot.classes[index]
-    return (_loaded.get(key) or _Loaded(digest, stored_code.fetch(digest))).pairs[index][0]
+    return (_loaded.get(key) or _Loaded(digest, data or stored_code.fetch(digest))).pairs[index][0]
 
 
 # An extension code spares the reader an import per pickle. Stored pickles contain these codes.

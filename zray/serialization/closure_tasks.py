@@ -22,7 +22,7 @@ from . import class_cache, functions, legacy_pickles
 from .pickler import dump_fast
 from .snapshots import is_by_reference
 
-_PICKLE_BYTES_MAX = 2048
+_PICKLE_BYTES_MAX = knobs.tunes(2048)
 """Every task carries the pickle, so a larger closure is exported."""
 _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 

@@ -15,6 +15,7 @@ from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 from zray.errors import SerializationError
+from zray.protocol import knobs
 
 from . import bindings, class_cache, functions, main_module, sources, stored_code
 from .annotations import annotations_of
@@ -22,7 +23,7 @@ from .snapshots import NotCacheableError, global_names, is_by_reference
 
 _MODULE_GLOBALS = ("__name__", "__package__", "__path__", "__file__")
 """cloudpickle sends these globals with every function."""
-_VARIANTS_MAX = 16
+_VARIANTS_MAX = knobs.tunes(16, tiny=1)
 """The GCS never deletes code, so one code object gets at most this many templates."""
 
 _sent: dict[int, tuple[CodeType, dict[Any, tuple[int, bytes, bytes]]]] = {}

@@ -301,7 +301,8 @@ def _format_chain_with_stdlib(error: BaseException) -> str:
 
 _CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
 _CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
-_CHAIN_MAX = 16
+_CHAIN_MAX = knobs.tunes(16, tiny=1)
+"""The traceback module formats a longer chain of exceptions."""
 
 
 def _exception_chain(error: BaseException) -> list[tuple[str, BaseException]] | None:
@@ -343,6 +344,7 @@ def _format_stack(error: BaseException) -> str:
         entry = "".join(lines), codes
         if len(codes) <= _CACHED_DEPTH_MAX:
             if len(_stack_cache) >= _STACK_CACHE_MAX:
+                knobs.reached("_STACK_CACHE_MAX")
                 _stack_cache.clear()
             _stack_cache[key] = entry
     return entry[0]
@@ -380,8 +382,10 @@ def _format_message_with_stdlib(error: BaseException) -> str:
     return "".join(last.format_exception_only())
 
 
-_STACK_CACHE_MAX = 64
-_CACHED_DEPTH_MAX = 32
+_STACK_CACHE_MAX = knobs.rebuilds(64, tiny=1)
+"""The number of formatted stacks that are cached."""
+_CACHED_DEPTH_MAX = knobs.tunes(32, tiny=2)
+"""A deeper stack is not cached."""
 _stack_cache: dict[tuple[int, ...], tuple[str, list[CodeType]]] = {}
 """Formatted stacks, by the instructions that they pass through. Finding and underlining those in
 the source takes ten times as long as everything else. An entry keeps its code objects alive, so

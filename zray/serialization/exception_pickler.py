@@ -17,6 +17,7 @@ from types import FunctionType
 from typing import Any
 
 from zray.errors import SerializationError
+from zray.protocol import knobs
 from zray.serialization.exception_fields import Fields, blank, fields_of, fill, link, new_arguments
 
 from . import class_cache, contained_refs
@@ -25,8 +26,9 @@ from .snapshots import NotCacheableError, is_by_reference
 
 _ATOMS = frozenset((int, str, float, bool, bytes, type(None)))
 _PLAIN = frozenset((ValueError, TypeError, KeyError, IndexError, RuntimeError, ZeroDivisionError))
-_LINKS_MAX = 16
-"""The most nested exceptions that keep their cause and context. Retry loops make long chains."""
+_LINKS_MAX = knobs.counts(16)
+"""The most nested exceptions that keep their cause and context, because retry loops make long
+chains. The others get a note."""
 _PICKLE_HOOKS = frozenset(("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"))
 _code_by_token: dict[int, Any] = {}
 """Classes and functions by token. A round-trip test passes them by token and does not copy them."""
@@ -184,13 +186,18 @@ class _Planner:
             self._sendable_fields(attributes, omitted),
         )
         cls = self._sendable_class(error, omitted)
-        if omitted:
-            notes = [*fields.attributes.get("__notes__", ()), _note(error, omitted)]
-            fields.attributes["__notes__"] = notes
         origin = None
         if error is not self._top and self._links < _LINKS_MAX:
             self._links += 1
             origin = (error.__cause__, error.__context__, error.__suppress_context__)
+        elif error is not self._top and (
+            error.__cause__ is not None or error.__context__ is not None
+        ):
+            knobs.reached("_LINKS_MAX")
+            omitted.append("its cause, because the chain is too long")
+        if omitted:
+            notes = [*fields.attributes.get("__notes__", ()), _note(error, omitted)]
+            fields.attributes["__notes__"] = notes
         return blank, (cls, new_arguments(error)), (fields, origin), None, None, _fill
 
     def _sendable_fields(self, fields: dict[str, Any], omitted: list[str]) -> dict[str, Any]:

@@ -21,14 +21,17 @@ from zray.errors import (
     ZrayError,
 )
 from zray.interrupts.atomic import succeeds_on_retry
+from zray.protocol import knobs
+from zray.protocol.sizes import truncated
 from zray.serialization.exception_fields import link as set_origin
 from zray.serialization.exception_fields import one_line
 
 from . import blob, contained_refs
 
 _VERSION = 1
-_MESSAGE_LEN_MAX = 10_000
-_CHAIN_LEN_MAX = 16
+_MESSAGE_LEN_MAX = knobs.counts(10_000)
+"""The length of the message for a caller that lacks the exception's class."""
+_CHAIN_LEN_MAX = knobs.counts(16)
 """The most chained exceptions that are sent as objects. The traceback text has all of them."""
 
 
@@ -136,7 +139,7 @@ def report_or_error_of(data: bytes | memoryview) -> ZrayError:
 def _rest_of_message(error: BaseException) -> str:
     """Return what one_line() omits of a message, for a caller that lacks the exception's class."""
     try:
-        text = str(error)[:_MESSAGE_LEN_MAX]
+        text = truncated(str(error), _MESSAGE_LEN_MAX, lambda: knobs.reached("_MESSAGE_LEN_MAX"))
     except Exception:
         return ""  # one_line() has reported it.
     return text.removeprefix(text.splitlines()[0]) if text else ""
@@ -159,6 +162,8 @@ def _encode_chain(error: BaseException) -> tuple[list[tuple[bool, bytes]], str]:
         is_cause = link.__cause__ is not None
         shown = is_cause or not link.__suppress_context__
         link = (link.__cause__ or link.__context__) if shown else None
+    if link is not None:
+        knobs.reached("_CHAIN_LEN_MAX")
     return chain, ""
 
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from zray.errors import NotInitializedError, SerializationError, ZrayError
 from zray.interrupts.atomic import succeeds_on_retry
+from zray.protocol import knobs
 from zray.protocol.limits import FUNCTION_BYTES_MAX, FUNCTION_BYTES_WARN
 
 from . import contained_refs, reducers, sys_path
@@ -100,6 +101,7 @@ def _check_size(code: Any, nbytes: int) -> None:
     text = f"{_name(code)} is {nbytes / 2**20:.0f} MiB when pickled, because it captures large data"
     advice = "store the data with zray.put and pass the reference as an argument"
     if nbytes > FUNCTION_BYTES_MAX:
+        knobs.reached("FUNCTION_BYTES_MAX")
         raise SerializationError(f"{text}; the limit is {FUNCTION_BYTES_MAX >> 20} MiB: {advice}")
     warnings.warn(f"{text}: {advice}", stacklevel=_user_stacklevel())
 

@@ -16,14 +16,18 @@ from types import CodeType
 from typing import Any, TextIO
 
 from zray.errors import OutOfMemoryError, SerializationError, ZrayError
+from zray.protocol import knobs
 
 from . import contained_refs
 from .reducers import dump_by_value
 
-_MEMBERS_MAX = 1_000_000
+_MEMBERS_MAX = knobs.counts(1_000_000)
+"""The number of a container's members that are searched. For a later one, the error names the
+container."""
 _BATCH_SIZE = 256
 """The number of a container's members that are tested in one pickle, to speed up long lists."""
-_CULPRITS_MAX = 3
+_CULPRITS_MAX = knobs.counts(3)
+"""The search stops after it has found more members than this, and an ellipsis follows them."""
 _OPAQUE = ("zray.refs", "zray.client.", "zray.session.", "zray.embedding.")
 """Modules whose objects are reported as a whole, because their internals would not help a user."""
 
@@ -67,13 +71,16 @@ def inspect_serializability(
     for failure in failures:
         reason = _failure_reason(failure.obj)
         print(f"  {failure.name}: {type(failure.obj).__qualname__} ({reason})", file=file)
+    if len(failures) > _CULPRITS_MAX:
+        print("  … and maybe more", file=file)
     print("Leave it out, create it inside the task, or zray.util.register_serializer.", file=file)
     return False, set(failures)
 
 
 def culprits(obj: Any, name: str, depth: int = 20) -> list[str]:
     """Return the paths of the first few members of `obj` that cannot be pickled."""
-    return [failure.name for failure in _failures(obj, name, depth)[:_CULPRITS_MAX]]
+    names = [failure.name for failure in _failures(obj, name, depth)]
+    return names if len(names) <= _CULPRITS_MAX else [*names[:_CULPRITS_MAX], "…"]
 
 
 def _failures(obj: Any, name: str, depth: int) -> list[Failure]:
@@ -94,20 +101,24 @@ def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
         seen.add(id(member))
         path = name + suffix
         failures += _descend(member, path, depth - 1, seen) or [Failure(member, path, obj)]
-        if len(failures) >= _CULPRITS_MAX:
+        if len(failures) > _CULPRITS_MAX:
+            knobs.reached("_CULPRITS_MAX")
             break
     return failures
 
 
 def _suspects(obj: Any) -> Iterator[tuple[str, Any]]:
     """Yield the members of `obj`, but skip each full batch that pickles without an error."""
-    all_members = islice(members(obj), _MEMBERS_MAX)
-    while batch := list(islice(all_members, _BATCH_SIZE)):
+    all_members = iter(members(obj))
+    searched = islice(all_members, _MEMBERS_MAX)
+    while batch := list(islice(searched, _BATCH_SIZE)):
         if (
             len(batch) < _BATCH_SIZE
             or _failure_reason([member for _suffix, member in batch]) is not None
         ):
             yield from batch
+    if next(all_members, None) is not None:
+        knobs.reached("_MEMBERS_MAX")
 
 
 def _failure_reason(obj: Any) -> str | None:

@@ -15,6 +15,8 @@ from enum import Enum
 from types import FunctionType, MethodType
 from typing import Any
 
+from zray.protocol import knobs
+
 from . import arrays, class_cache, closures, enum_members
 from .contained_refs import implicit_collectors, implicit_refs
 from .reducers import (
@@ -28,7 +30,7 @@ from .reducers import (
 )
 from .snapshots import NotCacheableError, is_by_reference
 
-INBAND_BUFFER_BYTES_MAX = 4096
+INBAND_BUFFER_BYTES_MAX = knobs.tunes(4096)
 """Smaller buffers are copied into the pickle. An out-of-band buffer costs 1 us on each side."""
 
 Pickled = tuple[bytes, tuple[memoryview, ...], tuple[Any, ...]]
@@ -116,7 +118,7 @@ class _FastPickler(pickle.Pickler):
 
 _idle: list[_FastPickler] = []
 """Creating a pickler costs more than pickling a small value, so finished picklers are reused."""
-_REUSED_BYTES_MAX = 4096
+_REUSED_BYTES_MAX = knobs.tunes(4096, tiny=16)
 """A pickler that has written more than this, not counting arrays, may keep a large memo."""
 
 

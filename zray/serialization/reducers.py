@@ -15,12 +15,11 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable
 from enum import Enum
-from functools import lru_cache, update_wrapper
+from functools import cache, lru_cache, update_wrapper
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
 from zray.errors import SerializationError
-from zray.protocol import knobs
 
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
 from .annotations import annotations_of
@@ -94,7 +93,7 @@ def dump_by_value(
     return file.getvalue()
 
 
-@lru_cache(maxsize=knobs.memoized(2))
+@cache
 def by_value_pickler(*, persistent: bool = False) -> Any:
     """Return a subclass of cloudpickle's Pickler that uses the custom reducers.
 

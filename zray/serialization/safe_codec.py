@@ -19,6 +19,7 @@ from typing import Any, cast
 import msgpack
 
 from zray.errors import SerializationError
+from zray.protocol import knobs
 from zray.protocol.outcome import DATA_PREFIX
 
 ALIGNMENT_BYTES = 64
@@ -26,12 +27,14 @@ _HEADER = struct.Struct("<3sxIQ")
 _TUPLE, _INTEGER, _COMPLEX, _SET, _FROZENSET, _ARRAY, _SCALAR = range(7)
 _DTYPE = re.compile(r"[<>|=]?[biufcmMSU][0-9]*(\[[0-9a-z]+\])?")
 _READ_ONLY = "read-only"
-_BUFFERS_MAX = 1 << 16
-_DIMENSIONS_MAX = 64
-"""numpy's own limit, which also bounds the time to multiply a shape."""
-_DEPTH_MAX = 32
-"""The deepest nesting of tuples and sets. Each level takes 40 KB of the reader's C stack, and a
-stack overflow would kill the reader silently."""
+_BUFFERS_MAX = knobs.raises(1 << 16)
+"""The number of arrays in one value of plain data, as gateways carry it. More raise
+SerializationError."""
+_DIMENSIONS_MAX = knobs.raises(64)
+"""The number of dimensions of such an array, which is numpy's own limit."""
+_DEPTH_MAX = knobs.raises(32)
+"""The deepest nesting of tuples and sets in plain data. A deeper value raises SerializationError,
+because each level takes 40 KB of the reader's C stack."""
 _PLAIN = (
     "None, bool, int, float, complex, str, bytes, list, tuple, dict, set, frozenset and"
     " numpy arrays of numbers, strings and times"
@@ -75,6 +78,7 @@ def data_blob(inband: bytes, buffers: Sequence[bytes | memoryview] = ()) -> byte
 
 def _pack(value: Any, buffers: list[bytes], depth: int) -> bytes:
     if depth > _DEPTH_MAX:
+        knobs.reached("_DEPTH_MAX")
         raise SerializationError(
             f"only data can be sent here, with tuples and sets nested at most {_DEPTH_MAX}"
             " deep: make it flatter, or use lists"
@@ -130,6 +134,7 @@ def _array(part: Any, is_array: bool, buffers: list[bytes]) -> Any:
             " numbers, strings and times"
         )
     if len(buffers) >= _BUFFERS_MAX:
+        knobs.reached("_BUFFERS_MAX")
         raise SerializationError(f"a value with more than {_BUFFERS_MAX} arrays: stack them")
     buffers.append(array.tobytes())
     fields = [name, list(array.shape), len(buffers) - 1]
@@ -175,6 +180,7 @@ def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: 
     def nested(packed: bytes) -> Any:
         nonlocal depth
         if depth >= _DEPTH_MAX:
+            knobs.reached("_DEPTH_MAX")
             raise ValueError(f"tuples and sets are nested more than {_DEPTH_MAX} deep")
         depth += 1
         try:
@@ -198,6 +204,7 @@ def _rebuild_array(fields: Any, buffers: Sequence[memoryview]) -> tuple[Any, boo
     if type(shape) is not list or not all(type(each) is int and each >= 0 for each in shape):
         raise ValueError("an array without a shape")
     if len(shape) > _DIMENSIONS_MAX:
+        knobs.reached("_DIMENSIONS_MAX")
         raise ValueError(f"an array has more than {_DIMENSIONS_MAX} dimensions")
     dtype = np.dtype(name)
     if dtype.hasobject:

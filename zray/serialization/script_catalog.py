@@ -15,11 +15,15 @@ from functools import cache
 from types import FunctionType
 from typing import Any
 
+from zray.protocol import knobs
+
 from . import bindings, main_module
 from .bindings import Catalog
 from .reducers import by_value_pickler
 
-_DEFINITION_BYTES_MAX = 256 << 10
+_DEFINITION_BYTES_MAX = knobs.counts(256 << 10)
+"""The catalog lists a larger class or function without its pickle. An actor whose state needs it
+keeps the stored version, and warns."""
 _STATELESS = ("zray.options.", "zray.remote_function", "zray.topics.")
 """The modules of zray whose objects hold no reference."""
 
@@ -82,6 +86,7 @@ def _pickle(definition: Any) -> bytes | None:
 class _BoundedFile(io.BytesIO):
     def write(self, data: Any, /) -> int:
         if self.tell() + memoryview(data).nbytes > _DEFINITION_BYTES_MAX:
+            knobs.reached("_DEFINITION_BYTES_MAX")
             raise pickle.PicklingError("the definition captures large data")
         return super().write(data)
 

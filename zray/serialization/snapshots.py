@@ -92,9 +92,10 @@ _METHOD_FACTORIES = frozenset(("collections", "dataclasses", "reprlib"))
 _STORES = frozenset(("STORE_GLOBAL", "DELETE_GLOBAL"))
 _DYNAMIC_ACCESS = frozenset(("globals", "exec", "eval"))
 _CONTAINERS = (dict, list, set)
-_ITEMS_MAX = 2048
-_ARRAY_BYTES_MAX = 64 * 1024
-"""Both sides compare all items and array bytes for each value, so these are bounded."""
+_ITEMS_MAX = knobs.tunes(2048, tiny=8)
+"""Both sides compare all items for each value, so a class with more is pickled with each value."""
+_ARRAY_BYTES_MAX = knobs.tunes(64 * 1024, tiny=64)
+"""The same limit for the bytes of its arrays."""
 _TYPE_IS_HEAP = 1 << 9
 _LRU_CACHE = type(lru_cache(len))
 _MISSING = object()

@@ -12,12 +12,15 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zray.errors import SerializationError, ZrayError
+from zray.protocol import knobs
 
 from .inspect import members
 
 _PICKLE_TAG = 0x80
-_VISITED_MAX = 100_000
-_NAMED_MAX = 3
+_VISITED_MAX = knobs.counts(100_000)
+"""The number of members that are searched. An ellipsis shows that the search has stopped."""
+_NAMED_MAX = knobs.counts(3)
+"""The same limit for the members that the error names."""
 
 
 def unpickling_error(data: bytes | memoryview, error: Exception, root: str = "value") -> ZrayError:
@@ -115,9 +118,15 @@ def _paths(data: bytes | memoryview, root: str) -> str:
         roots = [("args", value[0]), ("kwargs", value[1])]
     broken: list[str] = []
     seen: set[int] = set()
-    while roots and len(broken) < _NAMED_MAX and len(seen) < _VISITED_MAX:
+    while roots:
+        if len(seen) == _VISITED_MAX:
+            knobs.reached("_VISITED_MAX")
+            return "; ".join([*broken, "…"]) if broken else ""
         path, member = roots.pop(0)
         if isinstance(member, _Broken):
+            if len(broken) == _NAMED_MAX:
+                knobs.reached("_NAMED_MAX")
+                return "; ".join([*broken, "…"])
             broken.append(f"{path} ({member.reason})")
         elif id(member) not in seen:
             seen.add(id(member))

@@ -30,7 +30,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from zray.interrupts.atomic import atomically, called, run_all
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import slack_of, without_inherited
@@ -383,6 +383,10 @@ class ActorSubmitter:
             message.append(call)
             nbytes += len(call.arguments)
             if nbytes > CALLS_BYTES_MAX or len(message) == CALLS_MAX:
+                if nbytes > CALLS_BYTES_MAX:
+                    knobs.reached("CALLS_BYTES_MAX")
+                else:
+                    knobs.reached("CALLS_MAX")
                 self._queue_calls(worker, incarnation, message)
                 message, nbytes = [], 0
         if message:

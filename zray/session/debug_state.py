@@ -11,7 +11,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, TypeVar
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import object_id, task_number_of
 from zray.protocol.method_names import name_of
 
@@ -24,8 +24,8 @@ from .session import Session
 T = TypeVar("T")
 Row = dict[str, Any]
 
-AWAITED_MAX = 16
-"""The most dependencies that are listed for one call."""
+AWAITED_MAX = knobs.counts(16)
+"""The most dependencies that are listed for one call. Later ones appear as these finish."""
 
 _READY = {
     outcome.STORED: "in shared memory",
@@ -37,7 +37,10 @@ _READY = {
 
 def ids_of(session: Session, keys: Iterable[Key]) -> list[bytes]:
     """Return the ids of the first AWAITED_MAX keys."""
-    return [session.references.id_of(key) for key in islice(keys, AWAITED_MAX)]
+    first = [*islice(keys, AWAITED_MAX + 1)]
+    if len(first) > AWAITED_MAX:
+        knobs.reached("AWAITED_MAX")
+    return [session.references.id_of(key) for key in first[:AWAITED_MAX]]
 
 
 def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from zray.interrupts.atomic import atomically
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, sole_argument
 from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
@@ -36,12 +36,15 @@ from .task_submitter import TaskSubmitter
 RefArgs = dict[Key, list[Position]]
 """The positions that take the value of each reference. A soft dependency has no positions."""
 
-_TRACKED_MAX = 256
-_SOFT_REFS_MAX = 16
+_TRACKED_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of values whose copies are counted. A forgotten one moves to the store later."""
+_SOFT_REFS_MAX = knobs.tunes(16, tiny=1)
 """A task with more nested references may want the first value before the last one exists."""
 _SOFT_TICKS = 4
 """After the oldest task has waited this many ticks, all stop waiting for soft dependencies."""
-_SOFT_PAUSE_MAX = 4096
+_SOFT_PAUSE_MAX = knobs.tunes(4096, tiny=1)
+"""The most tasks that are sent without a wait for their nested references, after one has timed
+out."""
 
 
 class Origin(NamedTuple):
@@ -367,6 +370,7 @@ class DependencyResolver:
     def _is_copied_often(self, key: Key, nbytes: int, actor: bytes) -> bool:
         """Count a copy. The first for each actor is free: reading from the store costs more."""
         if key not in self._copies and len(self._copies) >= _TRACKED_MAX:
+            knobs.reached("_TRACKED_MAX")
             self._copies.clear()
         readers, repeated_bytes = self._copies.get(key) or (set[bytes](), 0)
         if actor in readers:

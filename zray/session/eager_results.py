@@ -19,15 +19,19 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import ProcessId
 from zray.protocol.limits import EAGER_BYTES_MAX, EAGER_WINDOW_BYTES_MAX
 
 from .outbox import Outbox
 
-_UNREAD_MAX = 4096
-_FLOWS_MAX = 1024
-_BACKOFF_FACTOR, _READS_NEEDED_MAX = 4, 64
+_UNREAD_MAX = knobs.rebuilds(4096, tiny=1)
+"""The number of unread results that are tracked. Reading an older one earns no credit."""
+_FLOWS_MAX = knobs.rebuilds(1024, tiny=1)
+"""The number of workers and functions with credit. The least recent one loses it."""
+_BACKOFF_FACTOR = 4
+_READS_NEEDED_MAX = knobs.tunes(64, tiny=1)
+"""The most reads that a flow needs to get credit again, after a result was passed on unread."""
 _IDLE_ROUNDS = 4
 """A flow is idle after the average flow has delivered this many results since its last one."""
 
@@ -75,8 +79,10 @@ class EagerResults:
         flow.last_arrival = self._arrivals = self._arrivals + 1
         self.unread[number] = flow
         if len(self.unread) > _UNREAD_MAX:
+            knobs.reached("_UNREAD_MAX")
             self.unread.popitem(last=False)
         if len(flows) > _FLOWS_MAX:
+            knobs.reached("_FLOWS_MAX")
             _name, oldest = flows.popitem(last=False)
             self._set_credit(oldest, 0)
 

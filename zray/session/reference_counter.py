@@ -39,7 +39,7 @@ from operator import itemgetter
 from typing import Any
 
 from zray.interrupts.atomic import atomically, called, run_all
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.codec import encode
 from zray.protocol.ids import (
     ObjectId,
@@ -64,7 +64,8 @@ _REGISTERED = (outcome.STORED, outcome.WITH_REFS, outcome.REMOTE)
 """The tags of results that the node holds on their owner's behalf."""
 _ABSENT = outcome.REMOTE_OUTCOME
 _tag_of = itemgetter(0)
-_BULK_MIN, _BULK_MAX = 16, 256
+_BULK_MIN = 16
+_BULK_MAX = knobs.tunes(256, tiny=2)
 """The least and the most dropped references that are collected in bulk."""
 
 

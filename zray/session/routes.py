@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from zray.errors import PendingCallsLimitError
+from zray.protocol import knobs
 from zray.protocol.deadlines import Deadline
 from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
@@ -17,7 +18,9 @@ from zray.protocol.specs import DurableSpec
 
 CALL_BATCH_SIZE, REMOTE_CALL_BATCH_SIZE = 64, 256
 """The batch size in a stream of calls. A message to another node wakes six threads."""
-_BATCH_SIZE_MAX, _BATCH_DIVISOR = 512, 4
+_BATCH_SIZE_MAX = knobs.tunes(512, tiny=2)
+"""The size up to which a batch grows with the number of pending calls."""
+_BATCH_DIVISOR = 4
 """A batch may grow to a quarter of the pending calls, because the actor has enough work."""
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 UNBOUND = "UNBOUND"
@@ -256,6 +259,7 @@ class ActorRoute:
                 limit=limit,
             )
         if self.pending_bytes > ACTOR_BACKLOG_BYTES_MAX:
+            knobs.reached("ACTOR_BACKLOG_BYTES_MAX")
             raise PendingCallsLimitError(
                 f"{self.pending_bytes} bytes of arguments wait for this actor and"
                 f" the limit is {ACTOR_BACKLOG_BYTES_MAX}: get() some results first, or put()"

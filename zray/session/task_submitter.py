@@ -14,7 +14,7 @@ import msgpack
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.ids import ObjectId, ProcessId, return_number, task_number_of
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORKER_WAKEUP_US
 from zray.protocol.packing import pack_bytes, packb
@@ -95,6 +95,8 @@ class TaskSubmitter:
             task_class.open_keepalive.append(keepalive)
         calls.append(arguments)  # This step commits the submission, so it comes last.
         if len(calls) >= task_class.batch_size or task_class.open_bytes >= BATCH_BYTES_MAX:
+            if task_class.open_bytes >= BATCH_BYTES_MAX:
+                knobs.reached("BATCH_BYTES_MAX")
             self._close(task_class)
         return number
 

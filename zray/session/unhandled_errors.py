@@ -9,13 +9,15 @@ this module, so they pay nothing for it.
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable
 
+from zray.protocol import knobs
 from zray.protocol.ids import task_number_of
 
 Key = int | bytes
 
-_GROUPS_MAX = 64
-"""The number of failed maps whose later errors are suppressed."""
-_CAUSES_MAX = 1024
+_GROUPS_MAX = knobs.rebuilds(64)
+"""The number of failed maps whose later errors are suppressed. Those of older maps are logged."""
+_CAUSES_MAX = knobs.rebuilds(1024)
+"""The number of raised errors whose repeats are suppressed. Those of older errors are logged."""
 
 
 class FirstErrorWaiter:
@@ -94,6 +96,7 @@ class UnhandledErrorTracker:
             failure.was_retrieved = True
         self._causes[hash(error)] = None
         if len(self._causes) > _CAUSES_MAX:
+            knobs.reached("_CAUSES_MAX")
             del self._causes[next(iter(self._causes))]
 
     def mark_unretrieved(self, key: Key, error: bytes) -> None:
@@ -119,6 +122,8 @@ class UnhandledErrorTracker:
         """Do as mark_all_retrieved() does for a map, whose keys are too many to list."""
         for key in [key for key in self.keys if key in group]:
             self.dismiss(key)
+        if len(self._groups) == _GROUPS_MAX:
+            knobs.reached("_GROUPS_MAX")
         self._groups.append(group)
 
     def passed_on(self, key: Key) -> None:

@@ -36,7 +36,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.interrupts.atomic import atomically
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import ProcessId
 from zray.protocol.limits import (
@@ -52,8 +52,9 @@ if TYPE_CHECKING:
     from .outbox import Outbox
     from .reference_counter import Key, ReferenceCounter
 
-_BACKOFF_MIN, _BACKOFF_MAX = 2, 256
-"""The number of submissions between a refusal and the next request."""
+_BACKOFF_MIN = 2
+_BACKOFF_MAX = knobs.tunes(256)
+"""The least and the most submissions between a refusal and the next request."""
 _FORK_AFTER_BACKOFF = 32
 """The node forks workers only for its own queue, so at this backoff it gets the tasks once."""
 

@@ -11,10 +11,12 @@ from __future__ import annotations
 import mmap
 import struct
 
+from zray.protocol import knobs
 from zray.protocol.at_most_once import AtMostOnceRecord
 
-AREA_BYTES = 1 << 18
-"""The size of the record. A page takes memory only once it is written."""
+AREA_BYTES = knobs.waits(1 << 18)
+"""The size of the record. If it is full, the worker sends its results before the next task. A page
+takes memory only once it is written."""
 
 _USED, _LATEST = 0, 1
 """The indexes of two header words: the bytes used by outcomes, and which entry is current."""
@@ -71,6 +73,7 @@ class AtMostOnceWriter:
         begin = HEADER_BYTES + self._used
         end = begin + _OUTCOME_HEADER.size + len(outcomes)
         if end > AREA_BYTES:
+            knobs.reached("AREA_BYTES")
             return False
         self._mapping[self._start + begin : self._start + end] = (
             _OUTCOME_HEADER.pack(client, first, item, len(outcomes)) + outcomes

@@ -14,8 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from zray.protocol import knobs
+
 _RESERVE_SHARE = 8
-_RESERVE_BYTES_MAX = 128 << 20
+_RESERVE_BYTES_MAX = knobs.tunes(128 << 20)
 """The reserve for the heaps of all processes: an eighth of the limit, but at most 128 MiB."""
 _RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
 """The fields of memory.stat that the kernel frees before it kills a process."""

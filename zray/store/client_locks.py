@@ -20,11 +20,13 @@ import struct
 import sys
 from collections.abc import Collection
 
+from zray.protocol import knobs
+
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock: type, whence, start, length, pid."""
 _MAPPED, _ALL_EXTENTS = 1 << 61, 1 << 62
 """The base offset of each kind of flag, beyond all extents. A client's byte is at base + id."""
-_EXTENT_LOCKS_MAX = 1000
+_EXTENT_LOCKS_MAX = knobs.tunes(1000)
 """The kernel keeps a file's locks in a linked list, so many locks take quadratic time."""
 _UNSUPPORTED = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOSYS, errno.ENOLCK)
 

@@ -15,13 +15,14 @@ from typing import Any
 
 from zray.errors import NotInitializedError, OutOfDiskError
 from zray.host.syscalls import libc
+from zray.protocol import knobs
 from zray.protocol.outcome import ON_DISK
 
 from .memfd import PAGE_BYTES, commit
 
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2
 """Flags of fallocate(2)."""
-_PARTS_MAX = 1024
+_PARTS_MAX = knobs.tunes(1024, tiny=1)
 """The maximum number of buffers in one pwritev(2)."""
 
 

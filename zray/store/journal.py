@@ -43,6 +43,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from zray.errors import ZrayError
 from zray.host.syscalls import copy_file_range
+from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 
 _MAGIC = b"zrjrnl\x00\x01"
@@ -77,8 +78,10 @@ With recovery="state", FATAL has the id of the running call (actors/replay/attem
 """
 CREATED = 16
 """The cell that is 1 once __init__ has returned. It matters only before the first checkpoint."""
-DIGESTS, DIGESTS_MAX = 64, 64
-"""The first cell and the size of the ring of outcome checksums that are in no record yet."""
+DIGESTS = 64
+DIGESTS_MAX = knobs.tunes(64)
+"""The first cell and the size of the ring of outcome checksums that are in no record yet. Both are
+part of the stored format. A record has at most so many calls, so the ring never overflows."""
 
 
 class DamagedFileError(ZrayError):

@@ -10,10 +10,13 @@ from __future__ import annotations
 import mmap
 import os
 
+from zray.protocol import knobs
+
 from .memfd import memory_file, reopen_read_only
 
-SLOTS = 4096
-"""The number of slots. Each owner node with actors on this node takes one."""
+SLOTS = knobs.raises(4096)
+"""The number of nodes that may have actors on one node, including itself. The worker of a further
+node's actor is killed, so that actor restarts or fails with ActorDiedError."""
 
 _SLOT_BYTES = 8
 

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import ForkedProcessError, ObjectStoreFullError
+from zray.protocol import knobs
 from zray.protocol.outcome import ON_DISK
 
 from .available_memory import AvailableMemory
@@ -32,17 +33,20 @@ from .memfd import PAGE_BYTES, commit, memory_file, reopen_read_only, seal
 from .views import Readers
 
 _MADV_POPULATE_WRITE = 23
-_TOUCHED_MAX = 10_000
+_TOUCHED_MAX = knobs.rebuilds(10_000, tiny=1)
+"""The number of extents that are known to be mapped. A forgotten one is populated again."""
 _PREFAULT_STEP_BYTES = 4 << 20
 """One system call of the prefault thread: about 1 ms, so that other commits are not delayed."""
 
 _NO_SPACE = (errno.ENOSPC, errno.ENOMEM, errno.EDQUOT, errno.EFBIG)
 
 
-_CAPACITY_SHARE = 0.3
+_CAPACITY_SHARE = knobs.tunes(0.3)
 """The default share of memory, as in Ray. The rest is for worker heaps and for the page cache."""
-_CAPACITY_BYTES_MIN = 64 << 20
-_CAPACITY_BYTES_MAX = 200 << 30
+_CAPACITY_BYTES_MIN = knobs.tunes(64 << 20)
+"""The least default size of a store."""
+_CAPACITY_BYTES_MAX = knobs.tunes(200 << 30)
+"""The largest default size of a store."""
 
 
 def default_capacity_bytes(memory_bytes: int) -> int:
@@ -133,6 +137,7 @@ class Segment:
     def _touch(self, offset: int, nbytes: int) -> None:
         """Populate the page tables for an extent in one call, at half the cost of page faults."""
         if len(self._touched) >= _TOUCHED_MAX:
+            knobs.reached("_TOUCHED_MAX")
             self._touched.clear()
         self._touched[offset] = nbytes
         start = offset - offset % PAGE_BYTES

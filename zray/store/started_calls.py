@@ -15,19 +15,23 @@ import mmap
 import os
 import struct
 
+from zray.protocol import knobs
 from zray.protocol.at_most_once import AtMostOnceRecord
 
 from .at_most_once import AREA_BYTES, HEADER_BYTES, AtMostOnceWriter, read_record
 from .memfd import memory_file
 
-REGIONS = 1024
-"""The number of workers that can have a region. For further ones, the started calls are unknown."""
+REGIONS = knobs.raises(1024)
+"""The number of a node's workers that record which calls have started. If a further worker dies,
+all calls that were sent to it count as started: they use a retry, or fail with the actor's
+error."""
 _CALLS_BYTES = 1 << 18
 """The part of a region for calls. A page takes memory only once it is written."""
 REGION_BYTES = _CALLS_BYTES + AREA_BYTES
 
 _ENTRY = struct.Struct("=16s8sQ")
-_ENTRIES_MAX = _CALLS_BYTES // _ENTRY.size
+_ENTRIES_MAX = knobs.raises(_CALLS_BYTES // _ENTRY.size)
+"""The same limit for the pairs of an actor and a caller in one worker."""
 _WORDS = _ENTRY.size // 8
 _COUNT, _IS_FULL, _DUMMY_SLOT = 0, 1, 2
 """The words of the header entry: the number of entries, the overflow flag, and a dummy slot for the
@@ -48,7 +52,10 @@ class StartedCallsFile:
 
     def allocate(self) -> int:
         """Allocate an empty region. Return -1 if none is free."""
-        return self._free.pop() if self._free else -1
+        if not self._free:
+            knobs.reached("REGIONS")
+            return -1
+        return self._free.pop()
 
     def read(self, region: int) -> StartedCalls | None:
         """Return a dead worker's started calls, or None if it had no region or overflowed it."""
@@ -117,6 +124,7 @@ class StartedCallsWriter:
         """Return the index in ``numbers`` for the calls from one caller to one actor."""
         entry = self._unused.pop() if self._unused else self._count + 1
         if entry == _ENTRIES_MAX:
+            knobs.reached("_ENTRIES_MAX")
             self.numbers[_IS_FULL] = 1
             return _DUMMY_SLOT
         # A kill here leaves no entry, or one with the number 0. Both mean that no call started.

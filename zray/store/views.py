@@ -19,6 +19,7 @@ from sys import getrefcount
 from typing import Any, Protocol, cast
 
 from zray.errors import ForkedProcessError, NotInitializedError, OutOfMemoryError
+from zray.protocol import knobs
 from zray.protocol.outcome import ON_DISK
 
 from .client_locks import narrow_to, reopen_locked, wait_unlocked
@@ -86,7 +87,7 @@ class ForkedViews:
             self._file = -1
 
 
-OVERLAYS_MAX = 1000
+OVERLAYS_MAX = knobs.tunes(1000, tiny=1)
 """The maximum number of simultaneous zero-copy views of one object. Each overlay uses one of the
 65530 mappings of a process, address space of the segment's size, and page tables of 0.2 % of the
 memory that is read through it."""
@@ -230,6 +231,7 @@ class Readers:
             if self._closed:
                 raise _closed_error()
             if len(self._overlays) >= OVERLAYS_MAX:
+                knobs.reached("OVERLAYS_MAX")
                 return None
             try:
                 if not (self._is_ready or self._prepare()):

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any, NamedTuple
 
+from zray.protocol import knobs
 from zray.protocol.limits import TOPIC_BACKLOG_BYTES_MAX, TOPIC_CONFLATED_BYTES_MAX
 
-_UNANSWERED_MAX = 32
+_UNANSWERED_MAX = knobs.waits(32, tiny=1)
 """A value that has been sent cannot be replaced, so the window is small."""
 
 
@@ -40,7 +41,10 @@ class Conflation:
         if earlier is None and len(self.held) >= self._keys_max:
             return False
         others = self.held_bytes - (0 if earlier is None else earlier.nbytes)
-        return not others or others + nbytes <= TOPIC_CONFLATED_BYTES_MAX
+        if others and others + nbytes > TOPIC_CONFLATED_BYTES_MAX:
+            knobs.reached("TOPIC_CONFLATED_BYTES_MAX")
+            return False
+        return True
 
     def hold(self, message: Held) -> None:
         earlier = self.held.get(message.key)
@@ -54,6 +58,8 @@ class Conflation:
             len(unanswered) >= _UNANSWERED_MAX or sum(unanswered.values()) > TOPIC_BACKLOG_BYTES_MAX
         )
         if is_full and not ignores_window:
+            if self.held and len(unanswered) >= _UNANSWERED_MAX:
+                knobs.reached("_UNANSWERED_MAX")
             return None
         key = next((each for each in self.held if ignores_window or each not in unanswered), None)
         if key is None:

@@ -32,7 +32,7 @@ from zray.groups.fan_out import (
     small_size,
     unmetered,
 )
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.end_reasons import UNREFERENCED
 from zray.protocol.limits import TOPIC_BACKLOG_BYTES_MAX, TOPIC_BACKLOG_MAX
 from zray.refs import ObjectRef
@@ -59,7 +59,7 @@ _RETRY_S = 0.1
 _STEP_S = 0.01
 _SETTLE_S = 0.25
 _STATE_WAIT_S = 0.25
-_OFFERED_MAX = 256
+_OFFERED_MAX = knobs.waits(256, tiny=2)
 """The backlog at which offer() refuses a message."""
 _METRIC = "topic_dropped", "Messages of topics that a publisher has dropped."
 
@@ -189,8 +189,11 @@ class Publisher(Library):
             return False  # The actor may have ended.
         if subscription.conflation is not None:
             return subscription.held_count < subscription.row.backlog
+        if len(subscription.backlog) >= _OFFERED_MAX:
+            knobs.reached("_OFFERED_MAX")
+            return False
         return (
-            len(subscription.backlog) < min(subscription.row.backlog, _OFFERED_MAX)
+            len(subscription.backlog) < subscription.row.backlog
             and subscription.backlog_bytes < TOPIC_BACKLOG_BYTES_MAX
         )
 
@@ -257,6 +260,10 @@ class Publisher(Library):
                 if each.conflation is not None:
                     conflated.append(each)
                 elif (is_heavy or backlog >= each.row.backlog) and is_bounded:
+                    if is_heavy:
+                        knobs.reached("TOPIC_BACKLOG_BYTES_MAX")
+                    else:
+                        knobs.reached("TOPIC_BACKLOG_MAX")
                     self._drop(topic, f"{each} is {backlog} messages behind")
                 else:
                     admitted.append(each)

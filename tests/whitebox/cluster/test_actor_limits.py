@@ -10,6 +10,8 @@ import pytest
 import zray
 from tests.waiting import wait_until
 from zray import errors
+from zray.client import global_state
+from zray.topics.publisher import Publisher
 from zray.util import state
 
 pytestmark = pytest.mark.usefixtures("own_node")
@@ -186,3 +188,51 @@ def test_the_calls_of_an_actor_whose_wait_is_not_reported_are_listed(tmp_path):
     wait_until(lambda: sum(row["name"] == "Busy.work" for row in state.list_tasks()) == 3)
     (tmp_path / "gate").touch()
     zray.get(refs)
+
+
+@zray.remote(num_cpus=0)
+class Inbox:
+    def __init__(self, gate):
+        self.gate, self.values = gate, []
+
+    def take(self, _key, value):
+        wait_until(self.gate.exists)
+        self.values.append(zray.get(value[0]) if isinstance(value, list) else value)
+
+    def read(self):
+        return self.values
+
+
+@pytest.mark.reaches("client.handover._REFS_MAX", 1)
+def test_an_exiting_actor_hands_over_calls_with_many_references_in_order(tmp_path):
+    @zray.remote(num_cpus=0)
+    class Sender:
+        def send_and_exit(self, inbox):
+            for number in range(6):
+                inbox.take.remote("", [zray.put(number)])
+            zray.actor.exit_actor()
+
+    inbox, sender = Inbox.remote(tmp_path / "gate"), Sender.remote()
+    zray.get(inbox.read.remote())
+    sender.send_and_exit.remote(inbox)
+    zray.get(zray.watch(sender))
+    (tmp_path / "gate").touch()
+    wait_until(lambda: zray.get(inbox.read.remote()) == [*range(6)])
+
+
+@pytest.mark.reaches("topics.publisher._OFFERED_MAX", 2)
+def test_a_source_of_a_topic_waits_while_a_subscriber_is_behind(tmp_path):
+    inbox, topic = Inbox.remote(tmp_path / "gate"), zray.topic("ticks")
+    zray.get(inbox.read.remote())
+    topic.subscribe(inbox.take)
+    topic.publish("", 0)
+    publisher = Publisher.of(global_state.runtime())
+    (subscriptions,) = publisher._topics.values()
+
+    def offer(value):
+        return publisher.offer(subscriptions, "", value, received_at=0.0)
+
+    assert [offer(1), offer(2)] == [True, False]
+    (tmp_path / "gate").touch()
+    wait_until(lambda: offer(2))
+    assert (zray.get(inbox.read.remote()), topic.dropped) == ([0, 1, 2], 0)

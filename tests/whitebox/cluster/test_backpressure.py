@@ -117,8 +117,8 @@ def test_two_actors_that_flood_each_other_do_not_deadlock(tmp_path):
     assert zray.get(calls, timeout=50) == [COUNT * SIZE] * 2
 
 
-def test_calls_beyond_an_actors_backlog_limit_are_rejected(tmp_path, monkeypatch):
-    monkeypatch.setattr("zray.session.routes.ACTOR_BACKLOG_BYTES_MAX", MB)
+@pytest.mark.reaches("ACTOR_BACKLOG_BYTES_MAX", 1_048_576)
+def test_calls_beyond_an_actors_backlog_limit_are_rejected(tmp_path):
     path = str(tmp_path / "go")
     maker = MAKERS["sync"].remote()
     refs = []

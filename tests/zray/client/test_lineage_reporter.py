@@ -79,6 +79,9 @@ def test_a_running_task_reports_its_children_incrementally(
     assert client.sent == [[parent, [11, 12]], [parent, [13]]]
 
 
+@pytest.mark.reaches("LINEAGE_CALLS_MAX")
+@pytest.mark.reaches("LINEAGE_UNSENT_MAX")
+@pytest.mark.reaches("LINEAGE_BATCH_MAX")
 def test_excess_records_are_dropped_and_counted(client: Client, origins: LineageReporter) -> None:
     for number in range(LINEAGE_CALLS_MAX):
         assert not origins.drop_if_full()
@@ -99,3 +102,13 @@ def test_each_task_of_a_leased_batch_reports_its_own_refs(
     origins.record_leased_batch(batch_of(8, *calls))
     origins.send()
     assert client.sent == [[8, 2, [one]], [10, 2, [other]]]
+
+
+@pytest.mark.reaches("LINEAGE_RECORD_BYTES_MAX", 64)
+def test_a_record_that_lacks_references_is_counted(
+    client: Client, origins: LineageReporter
+) -> None:
+    origins.record_call(8, "C", (1, 2))
+    origins.record_call(9, "C", (1, 2, 3))
+    origins.send()
+    assert (client.sent, client.dropped) == ([[8, "C", [1, 2]], [9, "C", [1, 2]]], 1)

@@ -110,3 +110,11 @@ def test_results_are_split_whichever_list_was_read_last():
     )
     found = [blob.decode(results.item(each, index)) for index in (0, 1) for each in lists]
     assert found == [1, None, "a", 2.5]
+
+
+@pytest.mark.reaches("client.maps._BUFFERS_MAX", 2)
+def test_items_may_share_more_buffers_than_are_remembered(runtime):
+    arrays = [np.full(20_000, index) for index in range(3)]
+    order = [0, 0, 1, 1, 2, 2, 0, 1, 2]
+    chunks = encode(runtime, [[arrays[index]] for index in order])
+    assert [array[-1] for (array,) in received(runtime, chunks)] == order

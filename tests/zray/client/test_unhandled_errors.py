@@ -115,3 +115,15 @@ def test_the_exception_is_not_unpickled_for_printing(capsys):
 def test_a_garbled_error_is_reported_as_garbled(capsys):
     UnhandledErrorLog().log(left(b"\2garbage"), 0.0)
     assert "arrived garbled" in capsys.readouterr().err
+
+
+@pytest.mark.reaches("client.unhandled_errors._KINDS_MAX", 1)
+def test_the_repeats_of_a_kind_are_printed_before_it_is_forgotten() -> None:
+    log, lines = UnhandledErrorLog(), []
+    log.write = lines.extend
+    first, second = raised(ValueError("first")), raised(KeyError("second"))
+    for error in (first, first, first, second):
+        log.log(left(error), 0.0)
+    assert len(lines) == 3
+    assert "and 2 more like it" in lines[1]
+    assert "second" in lines[2]

@@ -88,3 +88,11 @@ def test_an_array_view_round_trips_as_with_numpys_pickle(rows: int, part: Any) -
     np.testing.assert_array_equal(back, array, strict=True)
     assert (back.strides, back.flags.writeable) == (theirs.strides, True)
     assert len(encoded.inband) < 400, "large buffers stay out of band"
+
+
+@pytest.mark.reaches("serialization.arrays._DTYPE_NAMES_MAX", 2)
+def test_more_dtypes_than_are_cached_round_trip() -> None:
+    for width in [971, 972, 973] * 2:
+        array = np.array(["x" * width] * 3)
+        copy = blob.decode(blob.to_bytes(blob.encode(array)))
+        assert (copy.dtype, copy.tolist()) == (array.dtype, array.tolist())

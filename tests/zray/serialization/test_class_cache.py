@@ -18,7 +18,7 @@ import pytest
 
 import zray
 from zray.errors import SerializationError
-from zray.serialization import blob, class_cache, sources
+from zray.serialization import blob, class_cache, script_catalog, sources
 from zray.serialization.exception_pickler import dump_exception
 
 PROGRAM = """
@@ -558,13 +558,13 @@ def test_without_a_session_a_class_is_pickled_by_value(program: dict[str, Any]) 
     assert read_elsewhere([data], Keeper(), "value.x") == "[3]\n"
 
 
+@pytest.mark.reaches("serialization.class_cache._ENTRIES_MAX", 3)
 def test_redefined_classes_do_not_accumulate(
     keeper: Keeper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import gc
     import weakref
 
-    monkeypatch.setattr(class_cache, "_ENTRIES_MAX", 3)
     for cache in ("_sent", "_sent_by_digest"):
         monkeypatch.setattr(class_cache, cache, {})
     made = []
@@ -576,3 +576,27 @@ def test_redefined_classes_do_not_accumulate(
     variables.clear()
     gc.collect()
     assert sum(each() is not None for each in made) <= 3
+
+
+@pytest.mark.reaches("serialization.class_cache._ENTRIES_MAX", 1)
+def test_an_exception_may_have_more_classes_than_its_reader_caches(keeper: Keeper) -> None:
+    """Regression: the reader asked the GCS for an evicted definition that only the pickle had."""
+    variables: dict[str, Any] = {"__name__": "__main__"}
+    source = "class Inner: size = 1\nclass Outer: inner = Inner\nclass Other: pass"
+    exec(source, variables)
+    error = ValueError([variables[name]() for name in ("Outer", "Other", "Inner")])
+    data = sent(dump_exception(error))
+    expression = (
+        "[type(a[2]) is a[0].inner and a[2].size for a in __import__('pickle').loads(value).args]"
+    )
+    assert read_elsewhere([data], keeper, expression) == "[[1]]\n"
+
+
+@pytest.mark.reaches("serialization.script_catalog._DEFINITION_BYTES_MAX", 5000)
+def test_a_catalog_has_no_pickle_of_a_definition_that_captures_large_data() -> None:
+    def capturing(nbytes: int) -> Any:
+        variables: dict[str, Any] = {"__name__": "__main__", "TABLE": bytes(nbytes)}
+        return eval("lambda: TABLE", variables)
+
+    assert script_catalog._pickle(capturing(10)) is not None
+    assert script_catalog._pickle(capturing(5000)) is None

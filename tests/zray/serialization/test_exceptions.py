@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from email.message import Message
 from typing import Any
+from unittest.mock import Mock
 from urllib.error import HTTPError
 
 import pytest
@@ -359,3 +361,45 @@ def test_a_registered_serializer_applies_to_exceptions() -> None:
         deregister_serializer(WithFields)
     assert arrived.cause.args == ("from the serializer", 7)
     assert "from the serializer" not in str(arrived)
+
+
+def chained(length: int) -> BaseException:
+    errors = [ValueError(f"attempt {number}") for number in range(length)]
+    for error, cause in itertools.pairwise(errors):
+        error.__cause__ = cause
+    return errors[0]
+
+
+@pytest.mark.reaches("serialization.exceptions._CHAIN_LEN_MAX", 2)
+def test_the_traceback_text_has_the_causes_that_are_not_sent() -> None:
+    error = through(chained(4))
+    assert error.cause.__cause__.__cause__ is None
+    assert "attempt 3" in error.traceback_text
+
+
+@pytest.mark.reaches("serialization.exception_pickler._LINKS_MAX", 2)
+def test_a_nested_exception_that_loses_its_cause_has_a_note() -> None:
+    last = through(RuntimeError(chained(5))).cause.args[0].__cause__.__cause__
+    assert last.__cause__ is None
+    assert "the chain is too long" in last.__notes__[0]
+
+
+@pytest.mark.reaches("serialization.exceptions._MESSAGE_LEN_MAX", 12)
+def test_a_long_message_is_truncated_for_a_caller_that_lacks_the_class(monkeypatch: Any) -> None:
+    data = encode_exception(ValueError("first\nsecond line"), where="f")
+    monkeypatch.setattr(
+        "zray.serialization.exceptions._decode_chain", Mock(side_effect=SerializationError("no"))
+    )
+    assert "first\nsecon…" in decode_exception(data).summary
+
+
+@pytest.mark.reaches("serialization.exception_fields._STACK_CACHE_MAX", 1)
+def test_more_stacks_than_are_cached_keep_their_lines() -> None:
+    def first() -> None:
+        raise ValueError
+
+    def second() -> None:
+        raise ValueError
+
+    for function in [first, second] * 2:
+        assert f"in {function.__name__}\n" in through(raised_by(function)).traceback_text

@@ -53,6 +53,7 @@ def test_a_capture_that_cannot_be_pickled_is_named() -> None:
         functions.export(lambda: lock)
 
 
+@pytest.mark.reaches("FUNCTION_BYTES_MAX", 4_194_304)
 def test_a_large_capture_warns_and_a_huge_one_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -61,8 +62,8 @@ def test_a_large_capture_warns_and_a_huge_one_is_rejected(
     with pytest.warns(UserWarning, match=r"3 MiB .* zray\.put") as warned:
         functions.export(lambda: table)
     assert warned[0].filename == __file__, "the warning points to the user's line"
-    monkeypatch.setattr(functions, "FUNCTION_BYTES_MAX", 2 << 20)
-    with pytest.raises(SerializationError, match=r"limit is 2 MiB: .* zray\.put"):
+    table *= 2
+    with pytest.raises(SerializationError, match=r"limit is 4 MiB: .* zray\.put"):
         functions.export(lambda: table)
 
 

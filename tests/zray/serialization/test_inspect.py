@@ -99,3 +99,17 @@ def test_depth_bounds_the_search() -> None:
 def test_listing_members_does_not_run_the_getattr_of_an_object():
     """ctypes.cdll loads a library on each attribute access."""
     assert isinstance(list(members(ctypes.cdll)), list)
+
+
+@pytest.mark.reaches("serialization.inspect._CULPRITS_MAX", 2)
+def test_an_ellipsis_stands_for_further_culprits(capsys: pytest.CaptureFixture[str]) -> None:
+    locks = [threading.Lock() for _ in range(9)]
+    assert culprits(locks[:2], "v") == ["v[0]", "v[1]"]
+    assert culprits(locks, "v") == ["v[0]", "v[1]", "…"]
+    inspect_serializability(locks)
+    assert "and maybe more" in capsys.readouterr().out
+
+
+@pytest.mark.reaches("serialization.inspect._MEMBERS_MAX", 2)
+def test_the_container_is_named_for_a_culprit_beyond_the_search() -> None:
+    assert culprits({"rows": [1, 2, LOCK]}, "v") == ["v['rows']"]

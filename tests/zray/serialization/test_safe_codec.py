@@ -158,6 +158,7 @@ def test_malicious_input_never_makes_a_reader_unpickle_or_crash(malicious: bytes
     assert not Canary.sang
 
 
+@pytest.mark.reaches("serialization.safe_codec._DEPTH_MAX")
 def test_deeply_nested_tuples_are_rejected() -> None:
     nested = msgpack.packb(None)
     for _ in range(3000):
@@ -179,3 +180,16 @@ def test_random_bytes_are_a_value_or_an_error(inband: bytes) -> None:
 )
 def test_no_blob_of_the_other_codecs_looks_like_data(value: Any) -> None:
     assert not is_data(blob.to_bytes(blob.encode(value)))
+
+
+@pytest.mark.reaches("serialization.safe_codec._BUFFERS_MAX", 2)
+def test_a_value_with_too_many_arrays_is_rejected() -> None:
+    assert len(blob.decode(encode_data([np.ones(1)] * 2))) == 2
+    with pytest.raises(SerializationError, match="stack them"):
+        encode_data([np.ones(1)] * 3)
+
+
+@pytest.mark.reaches("serialization.safe_codec._DIMENSIONS_MAX")
+def test_an_array_with_too_many_dimensions_is_rejected() -> None:
+    with pytest.raises(SerializationError, match="more than 64 dimensions"):
+        blob.decode(_blob(_array("|u1", [1] * 65, 0), b"x"))

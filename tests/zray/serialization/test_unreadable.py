@@ -80,3 +80,11 @@ def test_blob_decode_names_the_member_and_passes_zray_errors_through() -> None:
         blob.decode(pickle.dumps([Unmakeable()], 5))
     ended = NotInitializedError("ended")
     assert unpickling_error(b"\x80", ended) is ended
+
+
+@pytest.mark.reaches("serialization.unreadable._NAMED_MAX", 2)
+@pytest.mark.reaches("serialization.unreadable._VISITED_MAX", 5)
+def test_an_ellipsis_shows_that_the_search_has_stopped() -> None:
+    assert "…" not in refusal(pickle.dumps([Unmakeable(), Unmakeable(), 1]))
+    assert "); …" in refusal(pickle.dumps([Unmakeable() for _ in range(3)]))
+    assert "); …" in refusal(pickle.dumps([Unmakeable(), *range(10)]))

@@ -92,6 +92,7 @@ def client() -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("routes", [1, 2])
+@pytest.mark.reaches("CALLS_BYTES_MAX")
 def test_queued_calls_are_sent_in_messages_of_bounded_size(client: Client, routes: int) -> None:
     large = b"x" * (CALLS_BYTES_MAX // 8)
     if routes == 2:
@@ -110,6 +111,7 @@ def test_queued_calls_are_sent_in_messages_of_bounded_size(client: Client, route
 
 
 @pytest.mark.parametrize("routes", [1, 2])
+@pytest.mark.reaches("CALLS_MAX")
 def test_the_number_of_calls_per_message_is_bounded(client: Client, routes: int) -> None:
     for number in range(1, routes):
         other = client.calls.route(ME + bytes(7) + b"\x0a")

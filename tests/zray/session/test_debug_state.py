@@ -1,5 +1,7 @@
 """Tests the debug state that a session reports for its objects, tasks and calls."""
 
+import pytest
+
 from tests.argument_records import record
 from zray.protocol import outcome
 from zray.protocol.ids import object_id
@@ -92,3 +94,17 @@ def test_an_unknown_id_is_reported_as_unknown():
     session, _task_class = new_session()
     assert about(session, 77) == {"state": "UNKNOWN"}
     assert debug_state.describe_object(session, b"somebody-elses--") == {"state": "UNKNOWN"}
+
+
+@pytest.mark.reaches("session.debug_state.AWAITED_MAX", 2)
+def test_further_missing_arguments_are_listed_when_the_first_have_arrived():
+    session, task_class = new_session()
+    awaited = [session.tasks.submit(task_class, b"", None) for _ in range(3)]
+    session.flush()
+    ref_args = {key: [at] for at, key in enumerate(awaited)}
+    number = session.resolver.submit_task(task_class, record(), ref_args, None)
+    ids = [object_id(PROCESS, each) for each in awaited]
+    assert about(session, number)["waits_for"] == ids[:2]
+    session.tasks.results_arrived(awaited[0], 0, 1, [b"\x80value"], False)
+    session.after_arrival()
+    assert about(session, number)["waits_for"] == ids[1:]

@@ -267,3 +267,18 @@ def test_an_interrupted_arrival_submits_or_fails_each_dependent_once(found, by_p
             assert found == ONE or [client.session.results[each] for each in hard] == [BOOM] * 2
             assert not client.session.resolver.waiting
             client.session.check()
+
+
+@pytest.mark.reaches("session.dependency_resolver._TRACKED_MAX", 1)
+def test_a_value_whose_copies_were_forgotten_moves_to_the_store_later(client):
+    first, second = private_value(client, MID_SIZED), private_value(client, MID_SIZED)
+    assert all(is_copied(client, key) for key in [first, second] * 10)
+    assert not all(is_copied(client, first) for _ in range(10))
+
+
+@pytest.mark.reaches("BATCH_BYTES_MAX", 100)
+def test_a_batch_is_closed_when_its_arguments_are_large(client):
+    tasks = client.session.tasks
+    numbers = [tasks.submit(client.function, bytes(60), None) for _ in range(5)]
+    client.session.flush()
+    assert [tasks.batch_of(number).count for number in numbers] == [2, 2, 2, 2, 1]

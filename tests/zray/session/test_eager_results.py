@@ -1,5 +1,7 @@
 """Tests the credit that a caller grants for medium results."""
 
+import pytest
+
 from zray.protocol import messages, outcome
 from zray.protocol.codec import Decoder
 from zray.protocol.limits import EAGER_BYTES_MAX
@@ -108,3 +110,19 @@ def test_the_owner_of_a_result_that_was_shared_while_pending_reads_the_value_of_
     references.on_located(references.id_of(1), first_attempt, 1)
     assert references.results[1] == first_attempt
     references.check()
+
+
+@pytest.mark.reaches("session.eager_results._UNREAD_MAX", 2)
+def test_reading_a_forgotten_result_earns_no_credit():
+    caller = Caller()
+    for _ in range(3):
+        caller.call("keep")
+    caller.eager.read(1, SIZE)
+    assert [caller.call("read") for _ in range(2)] == [False, True]
+
+
+@pytest.mark.reaches("session.eager_results._FLOWS_MAX", 1)
+def test_a_forgotten_flow_loses_its_credit_and_can_earn_it_again():
+    caller = Caller()
+    workers = [b"one", b"one", b"two", b"one", b"one"]
+    assert [caller.call("read", each) for each in workers] == [False, True, False, False, True]

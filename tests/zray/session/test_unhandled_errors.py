@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import pytest
+
 from zray.protocol.ids import return_number
 from zray.session.unhandled_errors import FirstErrorWaiter, Key, UnhandledErrorTracker
 
@@ -129,3 +131,24 @@ def test_the_error_of_a_ref_shared_before_it_failed_is_left_to_its_borrower():
     drop(unheard, [2])  # This result was a value.
     assert left(unheard) == []
     assert not unheard.keys
+
+
+@pytest.mark.reaches("session.unhandled_errors._GROUPS_MAX", 1)
+def test_the_later_errors_of_a_forgotten_map_are_logged():
+    unheard = UnhandledErrorTracker()
+    unheard.mark_group_retrieved(range(10, 20))
+    unheard.mark_group_retrieved(range(20, 30))
+    unheard.record(10, ERROR)
+    unheard.record(20, OTHER)
+    drop(unheard, (10, 20))
+    assert left(unheard) == [ERROR]
+
+
+@pytest.mark.reaches("session.unhandled_errors._CAUSES_MAX", 1)
+def test_the_repeat_of_a_forgotten_error_counts_as_not_raised():
+    unheard = UnhandledErrorTracker()
+    for number, error in enumerate((ERROR, OTHER)):
+        unheard.mark_retrieved(number, error)
+        unheard.record(10 + number, error)
+    drop(unheard, (10, 11))
+    assert [each[1:] for each in unheard.take()] == [(ERROR, False), (OTHER, True)]

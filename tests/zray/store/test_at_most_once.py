@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter
 from zray.store.started_calls import StartedCallsFile, StartedCallsWriter
@@ -49,6 +51,7 @@ def test_the_latest_range_replaces_the_one_before(table: StartedCallsFile) -> No
         notes.record_start(low)
 
 
+@pytest.mark.reaches("store.at_most_once.AREA_BYTES")
 def test_a_result_that_does_not_fit_is_rejected_and_the_others_are_kept(
     table: StartedCallsFile,
 ) -> None:

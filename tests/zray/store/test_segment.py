@@ -202,3 +202,11 @@ def test_the_default_capacity_is_a_share_of_memory_and_never_tiny_or_huge() -> N
     assert default_capacity_bytes(10_000_000 * 4096) == 3_000_000 * 4096
     assert default_capacity_bytes(4096 << 30) == 200 << 30
     assert default_capacity_bytes((16 << 30) + 12345) % 4096 == 0
+
+
+@pytest.mark.reaches("store.segment._TOUCHED_MAX", 2)
+def test_a_forgotten_extent_keeps_its_content(segment: Segment) -> None:
+    for index in range(4):
+        segment.writable(index * MIB, MIB)[:1] = bytes([index])
+    assert [segment.writable(index * MIB, MIB)[0] for index in range(4)] == [0, 1, 2, 3]
+    assert len(segment._touched) <= 2

@@ -64,10 +64,8 @@ def test_the_slot_of_a_finished_actor_is_reused(table: StartedCallsFile) -> None
     assert table.read(region) == {OTHER: {SECOND: 0}}
 
 
-def test_after_an_overflow_the_started_calls_are_unknown(
-    table: StartedCallsFile, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(started_calls, "_ENTRIES_MAX", 3)
+@pytest.mark.reaches("store.started_calls._ENTRIES_MAX", 3)
+def test_after_an_overflow_the_started_calls_are_unknown(table: StartedCallsFile) -> None:
     region = table.allocate()
     notes = notes_in(table, region)
     notes.open(ACTOR, CALLER)
@@ -77,6 +75,7 @@ def test_after_an_overflow_the_started_calls_are_unknown(
     assert table.read(region) is None
 
 
+@pytest.mark.reaches("store.started_calls.REGIONS")
 def test_a_worker_without_a_region_records_nothing(table: StartedCallsFile) -> None:
     assert {table.allocate() for _ in range(started_calls.REGIONS)} == set(
         range(started_calls.REGIONS)

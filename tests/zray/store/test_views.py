@@ -149,16 +149,20 @@ def test_a_mapping_whose_pages_cannot_be_dropped_is_not_reused(
     assert int(other[0]) == 7
 
 
-@pytest.mark.parametrize("why", ["too many", "no address space"])
+@pytest.mark.parametrize(
+    "why",
+    [
+        pytest.param("too many", marks=pytest.mark.reaches("store.views.OVERLAYS_MAX", 0)),
+        "no address space",
+    ],
+)
 def test_without_a_copy_on_write_mapping_each_view_is_a_copy(
     segment: Segment, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     def refuse(*_: Any) -> None:
         raise OSError(12, "no memory")
 
-    if why == "too many":
-        monkeypatch.setattr(views, "OVERLAYS_MAX", 0)
-    else:
+    if why == "no address space":
         monkeypatch.setattr(views, "CowMapping", refuse)
     released: list[int] = []
     encoded = blob.encode([np.arange(9000), np.ones((20, 1000))])
@@ -169,13 +173,13 @@ def test_without_a_copy_on_write_mapping_each_view_is_a_copy(
     assert blob.decode(segment.readers.view(0, encoded.nbytes))[0][0] == 0
 
 
+@pytest.mark.reaches("store.views.OVERLAYS_MAX", 0)
 def test_no_memory_for_a_copy_is_a_typed_error(
     segment: Segment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: Any) -> None:
         raise MemoryError
 
-    monkeypatch.setattr(views, "OVERLAYS_MAX", 0)
     monkeypatch.setattr(np, "empty", refuse)
     with pytest.raises(OutOfMemoryError, match="4096 bytes"):
         segment.readers.view(0, 4096)
@@ -219,15 +223,13 @@ def test_a_cached_view_that_cannot_be_reset_is_dropped(
     assert kept.reuse() is None
 
 
-def test_a_copy_is_not_cached(segment: Segment, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "OVERLAYS_MAX", 0)
+@pytest.mark.reaches("store.views.OVERLAYS_MAX", 0)
+def test_a_copy_is_not_cached(segment: Segment) -> None:
     assert segment.readers.cache(segment.readers.view(0, MIB)) is None
 
 
-def test_views_beyond_the_mapping_limit_are_correct(
-    segment: Segment, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(views, "OVERLAYS_MAX", 3)
+@pytest.mark.reaches("store.views.OVERLAYS_MAX", 3)
+def test_views_beyond_the_mapping_limit_are_correct(segment: Segment) -> None:
     encoded = blob.encode(np.zeros(9000))
     blob.write_into(encoded, segment.writable(0, encoded.nbytes))
     arrays = [blob.decode(segment.readers.view(0, encoded.nbytes)) for _ in range(10)]
