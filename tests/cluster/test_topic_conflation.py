@@ -117,7 +117,6 @@ def test_held_arrays_are_copies(ticks, gate):
     assert (dict(get(display.read.remote())), ticks.dropped) == ({"a": 4, "b": 4, "c": 4}, 0)
 
 
-@pytest.mark.reaches("topics.conflation._UNANSWERED_MAX", 32)
 def test_the_number_of_held_keys_is_bounded(ticks, gate):
     display = new_display(gate)
     ticks.subscribe(display.show, conflate=True, backlog=10)
@@ -151,15 +150,3 @@ def test_a_row_of_release_0_3_subscribes_without_conflation(ticks):
     assert len(get(display.read.remote())) == 100
     with pytest.raises(TypeError, match="conflate"):
         ticks.subscribe(display.show, conflate=1)
-
-
-@pytest.mark.reaches("TOPIC_CONFLATED_BYTES_MAX", 2500)
-@pytest.mark.reaches("topics.conflation._UNANSWERED_MAX", 1)
-def test_the_size_of_the_held_values_is_bounded(ticks, gate):
-    display = new_display(gate)
-    ticks.subscribe(display.show, conflate=True)
-    for key in "abcde":
-        ticks.publish(key, "x" * 1000)
-    gate.touch()
-    assert ticks.flush(60)
-    assert ([key for key, _value in get(display.read.remote())], ticks.dropped) == ([*"abc"], 2)

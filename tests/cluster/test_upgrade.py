@@ -109,7 +109,6 @@ def test_a_failed_upgrade_leaves_the_old_actor_running(node, options, cls, cause
 
 
 @pytest.mark.parametrize("recovery", ["replay", "state"])
-@pytest.mark.reaches("actor.upgrade._ATTEMPTS_MAX")
 def test_an_upgrade_that_kills_the_worker_fails_and_the_actor_recovers(node, recovery):
     class Crashing:
         def __setstate__(self, _state):

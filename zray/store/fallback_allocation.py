@@ -20,8 +20,8 @@ from zray.protocol.outcome import ON_DISK
 
 from .memfd import PAGE_BYTES, commit
 
-_KEEP_SIZE, _PUNCH_HOLE = 1, 2
-"""Flags of fallocate(2)."""
+_PUNCH_HOLE = 1 | 2
+"""The flags FALLOC_FL_KEEP_SIZE and FALLOC_FL_PUNCH_HOLE of fallocate(2)."""
 _PARTS_MAX = knobs.tunes(1024, tiny=1)
 """The maximum number of buffers in one pwritev(2)."""
 
@@ -102,7 +102,7 @@ class DiskExtents:
         """Return an extent's disk space to the file system."""
         fallocate: Any = getattr(libc(), "fallocate", None)
         if fallocate is not None:  # Without it, a later extent reuses the space.
-            fallocate(self.descriptor, _KEEP_SIZE | _PUNCH_HOLE, offset - ON_DISK, nbytes)
+            fallocate(self.descriptor, _PUNCH_HOLE, offset - ON_DISK, nbytes)
 
     def remove(self) -> None:
         """Delete the file when the node exits. Existing mappings stay valid."""

@@ -236,3 +236,28 @@ def test_a_source_of_a_topic_waits_while_a_subscriber_is_behind(tmp_path):
     (tmp_path / "gate").touch()
     wait_until(lambda: offer(2))
     assert (zray.get(inbox.read.remote()), topic.dropped) == ([0, 1, 2], 0)
+
+
+@pytest.mark.reaches("TOPIC_CONFLATED_BYTES_MAX", 2500)
+@pytest.mark.reaches("topics.conflation._UNANSWERED_MAX", 1)
+def test_conflated_values_wait_for_their_subscriber_up_to_a_size(tmp_path):
+    inbox, topic = Inbox.remote(tmp_path / "gate"), zray.topic("ticks")
+    topic.subscribe(inbox.take, conflate=True)
+    for key in "abcde":
+        topic.publish(key, key * 1000)
+    (tmp_path / "gate").touch()
+    assert topic.flush(60)
+    assert ([value[0] for value in zray.get(inbox.read.remote())], topic.dropped) == ([*"abc"], 2)
+
+
+@pytest.mark.reaches("actor.upgrade._ATTEMPTS_MAX", 1)
+def test_an_upgrade_that_kills_its_worker_in_each_attempt_fails():
+    class Crashing:
+        def __setstate__(self, _state):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    bank = Bank.remote()
+    zray.get(bank.pay.remote("a"))
+    with pytest.raises(errors.UpgradeError, match="its worker died"):
+        zray.upgrade(bank, Crashing)
+    assert zray.get(bank.paid.remote()) == ["a"]
