@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Any
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 from zray.protocol.codec import name_of
 from zray.protocol.journal_records import JournalRecord
 from zray.protocol.packing import packb, unpackb
@@ -34,11 +35,12 @@ from .apply_deaths import (
     prune,
     record_of,
 )
-from .commands import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, Command
+from .commands import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, PAGE_LEN_MAX, Command
 from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
 
-REPLY_BYTES_MAX = 1 << 20
-"""The size limit for the result of a write, which is stored, and for one page of a read."""
+REPLY_BYTES_MAX = knobs.raises(1 << 20)
+"""The size of the values that one GCS transaction may read. A larger transaction raises GcsError,
+and a larger range is read in pages."""
 
 VOTERS_TABLE, VOTERS_KEY = "voters", b"group"
 """The row that holds the Raft configuration."""
@@ -349,6 +351,8 @@ def function_commands(function_id: bytes, code: bytes) -> list[Command]:
     chunks = [
         code[offset : offset + CHUNK_BYTES_MAX] for offset in range(0, len(code), CHUNK_BYTES_MAX)
     ]
+    if len(chunks) > 1:
+        knobs.reached("CHUNK_BYTES_MAX")
     return [
         *(
             commands.FunctionChunk(function_id, index, chunk)
@@ -500,9 +504,12 @@ def _read_page(state: State, table: str, prefix: bytes, limit: int, after: bytes
         for key, entry in step.entries:
             size += len(key) + len(entry.value)
             if entries and size > REPLY_BYTES_MAX:
+                knobs.reached("REPLY_BYTES_MAX")
                 return ScanResult(revision, tuple(entries), more=True)
             entries.append((key, entry))
         if not step.more or len(entries) >= limit:
+            if step.more and limit >= PAGE_LEN_MAX:
+                knobs.reached("PAGE_LEN_MAX")
             return ScanResult(revision, tuple(entries), more=step.more)
         after = entries[-1][0]
 
@@ -525,6 +532,7 @@ def _transact(state: State, command: commands.Transact, _now: float) -> Applied:
             entry = state.get(table, key)
             rows.append(None if entry is None else _row_of(entry))
     if sum(len(item[0]) for item in rows if item) > REPLY_BYTES_MAX:
+        knobs.reached("REPLY_BYTES_MAX")
         raise GcsError(
             f"a transaction that reads more than {REPLY_BYTES_MAX} bytes is refused,"
             " because the GCS stores its result until it is acknowledged; read large"

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
 
@@ -33,11 +34,11 @@ INCARNATIONS = "epochs"
 """The table of each node's last incarnation. It is separate from the node records so that it still
 fences an old incarnation after the node's record has been pruned."""
 
-SLICE_ROWS = 125
+SLICE_ROWS = knobs.waits(125)
 """The number of rows that one slice examines. This takes 3 ms of CPU time, and several times as
-long on a busy machine."""
+long on a busy machine. The next slice takes the rest."""
 
-SLICE_BYTES = 256 << 10
+SLICE_BYTES = knobs.waits(256 << 10, tiny=1)
 """A slice also ends once it has read this many bytes."""
 
 _SCAN_STEP = 50
@@ -234,6 +235,10 @@ class _CleanupSlice:
             if not page.more:
                 ranges.pop(0)
         if ranges:
+            if rows >= SLICE_ROWS:
+                knobs.reached("SLICE_ROWS")
+            if nbytes >= SLICE_BYTES:
+                knobs.reached("SLICE_BYTES")
             self.remaining = replace(self._cleanup, ranges=ranges, after=after)
 
     def _end_row(self, table: str, key: bytes, entry: Entry, owner_prefix: bytes) -> None:

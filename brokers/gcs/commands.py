@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.codec import Decoder, Message, Row, convert, kind_of, kinds_of, name_of
 from zray.protocol.fields import COUNT_MAX, ActorId, Count, Integer, NodeId, ProcessId
 from zray.protocol.journal_records import ENDED, LOST, RECORD_PREFIX
@@ -19,7 +20,7 @@ from zray.protocol.roles import PEER_ROLES
 from zray.protocol.specs import check_actor_spec
 
 from ..raft.log import VOTER_ID_BYTES
-from ..storage.store import CHANGES_MAX, Entry
+from ..storage.store import CHANGES_MAX, KEY_BYTES_MAX
 from .records import ActorRecord, JobRecord
 
 OPEN_TABLES = frozenset(("kv", "groups", "ledgers", "checkpoints", "cluster"))
@@ -30,14 +31,19 @@ KEYS_TABLE = "keys"
 """The table of the cluster's authorized keys. permissions.py restricts access to it."""
 
 TYPED_TABLES = frozenset(("nodes", "jobs", "actors", "names", "functions"))
-PAGE_LEN_MAX = 1000
+PAGE_LEN_MAX = knobs.waits(1000)
+"""The rows in one page of a range. The client asks for the next page."""
 
-CHUNK_BYTES_MAX = 1 << 20
+CHUNK_BYTES_MAX = knobs.waits(1 << 20)
 """The size of a chunk of function code: small enough not to delay the messages after it."""
 
-FUNCTION_CHUNKS_MAX = 100
-LOAD_BYTES_MAX = 64 << 10
-_OPTIONS_BYTES_MAX = 64 << 10
+FUNCTION_CHUNKS_MAX = knobs.raises(100)
+"""The chunks of 1 MiB in which the GCS stores one function or class. Larger code is refused."""
+LOAD_BYTES_MAX = knobs.counts(64 << 10)
+"""The size of a node's load report. A node with a larger one logs a warning and does not publish
+it."""
+_OPTIONS_BYTES_MAX = knobs.raises(64 << 10)
+"""The size of a named actor's options in the GCS. Larger ones are refused."""
 
 
 def _one_of(*words: str) -> Meta:
@@ -46,7 +52,7 @@ def _one_of(*words: str) -> Meta:
 
 Number = int | float
 """A number that keeps its type, because a record stores it as it came."""
-Prefix = Annotated[bytes, Meta(max_length=Entry.KEY_BYTES_MAX)]
+Prefix = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
 Key = Annotated[Prefix, Meta(min_length=1)]
 Hash = Annotated[bytes, Meta(min_length=16, max_length=16)]
 VoterId = Annotated[bytes, Meta(min_length=VOTER_ID_BYTES, max_length=VOTER_ID_BYTES)]
@@ -560,6 +566,7 @@ class _ActorChanges(_Map):
 
     def __post_init__(self) -> None:
         if len(packb(self.options)) > _OPTIONS_BYTES_MAX:
+            knobs.reached("_OPTIONS_BYTES_MAX")
             raise ValueError(f"the options are larger than {_OPTIONS_BYTES_MAX} bytes")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from zray.protocol import knobs
 from zray.protocol.roles import Role
 
 from ..storage.store import State
@@ -16,19 +17,22 @@ from .apply_deaths import SLICE_ROWS
 from .commands import Command
 from .records import ActorRecord, JobRecord, NodeRecord, Record
 
-STEP_ROWS = 500
+STEP_ROWS = knobs.waits(500, tiny=2)
 """The rows that one step scans, which takes 3 ms."""
 
-RETENTION: dict[str, tuple[type[Record], tuple[str, ...], int]] = {
-    "nodes": (NodeRecord, ("dead",), 1_000),
-    "jobs": (JobRecord, JobRecord.STATES[1:], 1_000),
-    "actors": (ActorRecord, ("dead",), 1_000),
-}
-"""For each table: its record class, its final states, and the number of ended rows to retain.
+ENDED_ROWS_MAX = knobs.rebuilds(1_000)
+"""The ended rows that each table retains. Older ones are pruned.
 
 The nodes of remote drivers are counted separately: there is one for each job, and they must not
 push out the row that names the successor of a real node.
 """
+
+RETENTION: dict[str, tuple[type[Record], tuple[str, ...]]] = {
+    "nodes": (NodeRecord, ("dead",)),
+    "jobs": (JobRecord, JobRecord.STATES[1:]),
+    "actors": (ActorRecord, ("dead",)),
+}
+"""For each table: its record class and its final states."""
 
 
 class PruneScan:
@@ -48,7 +52,7 @@ class PruneScan:
     def step(self) -> list[Command]:
         """Scan the next page. At the end of a table, return the PRUNE commands for it."""
         table = self._tables[0]
-        record_class, final_states, retained = RETENTION[table]
+        record_class, final_states = RETENTION[table]
         page = self._state.scan(table, limit=STEP_ROWS, after=self._after)
         for key, entry in page.entries:
             if record_class.field_of(entry.value, "state") in final_states:
@@ -57,13 +61,16 @@ class PruneScan:
                 )
                 self._ended[is_driver].append((entry.modify_revision, key))
         if page.more:
+            knobs.reached("STEP_ROWS")
             self._after = page.entries[-1][0]
             return []
         old = [
             (key, revision)
             for rows in self._ended.values()
-            for revision, key in sorted(rows)[: max(0, len(rows) - retained)]
+            for revision, key in sorted(rows)[: max(0, len(rows) - ENDED_ROWS_MAX)]
         ]
+        if old:
+            knobs.reached("ENDED_ROWS_MAX")
         self._tables.pop(0)
         self._after = b""
         self._ended.clear()

@@ -44,6 +44,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zray.errors import GcsUnavailableError, RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.codec import encode, encode_unbounded, name_of
 
 from ..storage.store import Change, Store
@@ -65,15 +66,19 @@ TICK_S = 0.25
 PEER_SILENT_S = 10.0
 """The watches of a peer are dropped after this much silence. The peer renews them if it returns."""
 
-SESSION_IDLE_S = 3600.0
-DEAD_SESSION_S = 60.0
+SESSION_IDLE_S = knobs.raises(3600.0)
+"""The GCS forgets the session of a client that is not a node after this idle time. Its pending
+commands then fail, and the client opens a new session."""
+DEAD_SESSION_S = knobs.rebuilds(60.0)
 """The session of a dead node is forgotten this long after its lease. That must be well above
 NODE_GRACE_S: see Membership.session_lost()."""
-SESSIONS_MAX = 20_000
+SESSIONS_MAX = knobs.raises(20_000)
+"""Beyond this many sessions, the GCS forgets the oldest of those that belong to no node and have
+been idle for a minute. Their clients open new sessions."""
 UPLOAD_TIMEOUT_S = 600.0
 """An upload of a function is discarded if it is not finished this long after its first chunk."""
 
-REPLY_SILENCE_MAX_S = 0.75
+REPLY_SILENCE_MAX_S = knobs.tunes(0.75)
 """A heartbeat does not renew the lease if its node has received nothing for longer than this. The
 replies are evidently being lost, so the node will pause its actors anyway."""
 
@@ -586,18 +591,7 @@ class Leader:
             session_id for session_id in self._peer_of_session if session_id not in sessions
         ]:
             del self._peer_of_session[session_id]
-        ended = [
-            session_id
-            for session_id, seen_at in self._session_seen_at.items()
-            if now - seen_at > DEAD_SESSION_S
-            and now - seen_at > self._idle_s_max(sessions[session_id])
-        ]
-        if len(sessions) - len(ended) > SESSIONS_MAX:
-            idle = sorted(self._session_seen_at, key=self._session_seen_at.__getitem__)
-            ended = [
-                session_id for session_id in idle if not self._is_live_session(sessions[session_id])
-            ]
-            ended = ended[: len(sessions) - SESSIONS_MAX]
+        ended = self._expired_sessions(now)
         if ended:
             self._internal.append(commands.SessionEnd(ended))
         abandoned = [
@@ -613,6 +607,33 @@ class Leader:
         elif self._changes_since_prune >= _PRUNE_CHANGES and not self._prunes:
             self._changes_since_prune = 0
             self._prune_scan = PruneScan(self._store)
+
+    def _expired_sessions(self, now: float) -> list[bytes]:
+        """Return the sessions to forget.
+
+        A full table takes no session of a node, which might then resume actors that have moved,
+        and none that was just used, whose first commands might be retransmitted and run twice.
+        """
+        sessions = self.state_machine.sessions
+        ended: list[bytes] = []
+        spare: list[tuple[float, bytes]] = []
+        for session_id, seen_at in self._session_seen_at.items():
+            if now - seen_at <= DEAD_SESSION_S:
+                continue
+            session = sessions[session_id]
+            if now - seen_at <= self._idle_s_max(session):
+                spare += [] if session.node else [(seen_at, session_id)]
+                continue
+            if session.node:
+                knobs.reached("DEAD_SESSION_S")
+            else:
+                knobs.reached("SESSION_IDLE_S")
+            ended.append(session_id)
+        excess = len(sessions) - len(ended) - SESSIONS_MAX
+        if excess > 0:
+            knobs.reached("SESSIONS_MAX")
+            ended += [session_id for _seen_at, session_id in sorted(spare)[:excess]]
+        return ended
 
     def _idle_s_max(self, session: Session) -> float:
         """Return how long an idle session is retained."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from zray.protocol import knobs
 from zray.protocol.codec import encode
 
 from . import wire
@@ -22,7 +23,7 @@ SPACING_S_PER_PEER = 0.001
 """The interval per subscriber, which reflects the cost of one message to the GCS and the head."""
 
 SUSTAINED_S_PER_PEER = 0.005
-SUSTAINED_S_MAX = 0.25
+SUSTAINED_S_MAX = knobs.tunes(0.25)
 """The mean interval per subscriber if reports keep changing, and the limit on their sum."""
 
 _BURST_S = 0.5

@@ -22,24 +22,28 @@ from typing import Protocol
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.codec import Decoder, Message
 from zray.protocol.fields import Count
 from zray.protocol.roles import PEER_ROLES, Role
 
 from .wire import is_renewal
 
-WINDOW_FRAMES = 256
-WINDOW_BYTES = 8 << 20
+WINDOW_FRAMES = knobs.waits(256, tiny=4)
+"""The frames that may be in flight to one proxied client. Further ones wait for a FLOW_ACK."""
+WINDOW_BYTES = knobs.waits(8 << 20, tiny=1024)
 """The bytes that may be in flight to one proxied client. The last frame may exceed the limit."""
 
-HEARTBEAT_REPLIES_MAX = 64
-"""The heartbeat replies that may be in flight in addition to the window."""
+HEARTBEAT_REPLIES_MAX = knobs.rebuilds(64)
+"""The heartbeat replies that may be in flight in addition to the window. Further ones are dropped,
+and the client's next heartbeat asks again."""
 
-PROXY_BYTES_MAX = 64 << 20
-"""The bytes that may be in flight to all clients of one proxy."""
+PROXY_BYTES_MAX = knobs.waits(64 << 20)
+"""The bytes that may be in flight to all clients of one proxy. Further frames wait."""
 
-PEERS_MAX = 16_384
-"""The maximum number of proxied clients. Messages from further ones are rejected."""
+PEERS_MAX = knobs.raises(16_384)
+"""The nodes, gateways and remote drivers that the GCS serves at once. It refuses the messages of
+further ones, whose requests time out."""
 
 VOTER = b"voter"
 """Replaces the role or the peer in a message between two GCS processes."""
@@ -208,6 +212,8 @@ class Peers:
         client = self._proxied.get(peer)
         if client is None or client.connection != connection:
             if not peer or role not in _ROLES or len(self._proxied) >= PEERS_MAX:
+                if len(self._proxied) >= PEERS_MAX:
+                    knobs.reached("PEERS_MAX")
                 raise RemoteProtocolError(f"a frame of {peer.hex()!r} in the role {role!r}")
             self._proxied[peer] = _ProxiedClient(connection)
             self._in_flight_bytes.setdefault(connection, 0)
@@ -268,6 +274,8 @@ class Peers:
         # A lease must not expire because a large reply is in flight to its holder.
         has_priority = is_renewal(frame) and client.frames < WINDOW_FRAMES + HEARTBEAT_REPLIES_MAX
         if not has_priority and self._is_full(client):
+            if is_renewal(frame):
+                knobs.reached("HEARTBEAT_REPLIES_MAX")
             return False
         if not self._link.send(client.connection, peer, frame):
             return False
@@ -284,11 +292,15 @@ class Peers:
         return not self._is_full(client) and self._link.can_send(client.connection)
 
     def _is_full(self, client: _ProxiedClient) -> bool:
-        return (
-            client.frames >= WINDOW_FRAMES
-            or client.nbytes >= WINDOW_BYTES
-            or self._in_flight_bytes[client.connection] >= PROXY_BYTES_MAX
-        )
+        if client.frames >= WINDOW_FRAMES:
+            knobs.reached("WINDOW_FRAMES")
+        elif client.nbytes >= WINDOW_BYTES:
+            knobs.reached("WINDOW_BYTES")
+        elif self._in_flight_bytes[client.connection] >= PROXY_BYTES_MAX:
+            knobs.reached("PROXY_BYTES_MAX")
+        else:
+            return False
+        return True
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated."""

@@ -21,6 +21,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
+from zray.protocol import knobs
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.packing import packb
 
@@ -63,7 +64,7 @@ UNREACHABLE_S = 30.0
 """A voter that is silent for this long is demoted if a learner can replace it. A machine that
 merely reboots keeps its vote."""
 
-HISTORY_LEN = 5_000
+HISTORY_LEN = knobs.rebuilds(5_000, tiny=2)
 """The changes retained for watchers that reconnect. A watcher that lacks more rereads its range."""
 
 _BACKUP_PAUSE_S = 60.0
@@ -373,6 +374,7 @@ class RaftNode:
             return
         has_reader = self._snapshot_senders or now - self._backup_at < _BACKUP_PAUSE_S
         if not has_reader and not (self.leader and self.leader.has_lagging_watch):
+            knobs.reached("HISTORY_LEN")
             store.compact(store.revision - HISTORY_LEN)
 
     # -- leader ----------------------------------------------------------------------------------

@@ -10,10 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from zray.protocol import knobs
+
 from .state_machine import Request
 
-BATCH_BYTES_MAX = 64 << 20
-"""The size limit of the new requests, and separately of the held ones."""
+BATCH_BYTES_MAX = knobs.rebuilds(64 << 20, tiny=64 << 10)
+"""The size limit of the new requests, and separately of the held ones. Further ones are dropped,
+and their sessions retransmit them."""
 
 
 class RequestQueue:
@@ -34,6 +37,7 @@ class RequestQueue:
         """Queue a request. Return False if the queue is full."""
         size = _size(request)
         if self._new_bytes + size > BATCH_BYTES_MAX and self._new:
+            knobs.reached("BATCH_BYTES_MAX")
             return False
         self._new_bytes += size
         self._new.append(request)
@@ -76,6 +80,7 @@ class RequestQueue:
         repeated = [each for each in held if _is_covered_by(each, request)]
         size = _size(request) - sum(map(_size, repeated))
         if self._held_bytes + size > BATCH_BYTES_MAX and self._held_bytes:
+            knobs.reached("BATCH_BYTES_MAX")
             return False
         self._held_bytes += size
         position = held.index(repeated[0]) if repeated else len(held)

@@ -30,6 +30,7 @@ from zray import errors
 from zray.net.gcs_stream import GcsEndpoint
 from zray.net.poller import READABLE, new_poller
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol import knobs
 from zray.protocol.packing import packb
 
 from ..storage.recovery import open_with_recovery
@@ -54,14 +55,15 @@ from .wire import is_renewal
 _log = logging.getLogger(__name__)
 
 _BATCH_MESSAGES = 4000
-_HISTORY_LEN = 100_000
-_HISTORY_BYTES = 64 << 20
 _SYNC_S = 1.0
 _RETRY_S = 0.1
 _LEADER_INFO_INTERVAL_S = 0.25
-_FAILING_S_MAX = 5.0
+_FAILING_S_MAX = knobs.raises(5.0)
+"""The GCS process exits if no commit has succeeded for this long, as on a full disk. Its node
+starts another, and requests wait or raise GcsUnavailableError."""
 _LINGER_MS = 500
-_LOG_LINES_MAX = 20
+_LOG_LINES_MAX = knobs.counts(20)
+"""After this many warnings, the process logs only those whose number is a power of two."""
 
 
 class Endpoint(Link, Protocol):
@@ -301,6 +303,7 @@ class GcsServer:
             self._failing_since = now
             self._log("a commit has failed without any effect, and will be retried")
         elif now - self._failing_since > _FAILING_S_MAX:
+            knobs.reached("_FAILING_S_MAX")
             raise errors.GcsUnavailableError(
                 f"no commit has succeeded for {_FAILING_S_MAX} s; make room on the disk"
             )
@@ -309,6 +312,10 @@ class GcsServer:
         self._log_lines += 1
         if self._log_lines <= _LOG_LINES_MAX:
             _log.warning(text)
+            return
+        knobs.reached("_LOG_LINES_MAX")
+        if self._log_lines.bit_count() == 1:
+            _log.warning(f"{text} (warning {self._log_lines}; most are not logged)")
 
     def close(self) -> None:
         """Close the endpoint and the tables. Every acknowledged write is on disk."""
@@ -401,12 +408,7 @@ def _open_or_salvage(directory: str) -> WalStore:
 
 
 def _open_store(directory: str) -> WalStore:
-    return open_wal_store(
-        directory,
-        has_voters=True,
-        history_len_max=_HISTORY_LEN,
-        history_bytes_max=_HISTORY_BYTES,
-    )
+    return open_wal_store(directory, has_voters=True)
 
 
 def _write_report(directory: str, report: dict[str, Any]) -> None:

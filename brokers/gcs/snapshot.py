@@ -11,11 +11,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Protocol
 
+from zray.protocol import knobs
+
 from ..raft.log import RaftLog
 from ..raft.messages import InstallSnapshot
 from ..storage.store import Change, Entry, Row, State
 
-CHUNK_BYTES = 256 << 10
+CHUNK_BYTES = knobs.waits(256 << 10, tiny=256)
+"""The size of one chunk of a snapshot or a backup. The next chunk takes the rest."""
 _SCAN_STEP = 8
 """The maximum number of rows per scan. It is small because rows can be large."""
 
@@ -64,6 +67,7 @@ def read_chunk(
         page = store.scan(names[0], limit=min(_SCAN_STEP, 1 + len(rows)), after=after)
         for key, entry in page.entries:
             if size >= CHUNK_BYTES:
+                knobs.reached("CHUNK_BYTES")
                 return rows, names, after
             rows.append((names[0], key, entry.value, entry.create_revision, entry.modify_revision))
             size += len(key) + len(entry.value)

@@ -39,6 +39,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.codec import name_of
 from zray.protocol.packing import packb, unpackb
 
@@ -50,18 +51,19 @@ from .commands import Command, decode_command
 from .records import NodeRecord
 from .wire import SESSION_BYTES
 
-REPLIES_LEN_MAX = 8192
+REPLIES_LEN_MAX = knobs.waits(8192)
 """The replies stored per session. Further commands wait until some are acknowledged."""
 
-REPLIES_BYTES_MAX = 16 << 20
+REPLIES_BYTES_MAX = knobs.waits(16 << 20)
+"""The same limit on the size of those replies."""
 
-READ_BYTES_MAX = 8 << 20
+READ_BYTES_MAX = knobs.waits(8 << 20, tiny=1)
 """A batch stops reading once it exceeds this size. The remaining reads go into the next batch."""
 
-COMMIT_BYTES_MAX = 1 << 20
+COMMIT_BYTES_MAX = knobs.waits(1 << 20, tiny=256)
 """A batch ends with the command whose writes reach this size."""
 
-COMMIT_COMMANDS_MAX = 500
+COMMIT_COMMANDS_MAX = knobs.waits(500, tiny=4)
 """The limit on the commands, and on the changes, of one batch. This many take 10 to 20 ms."""
 
 _SelfOnly = commands.Join | commands.Leave | commands.Successor
@@ -334,7 +336,13 @@ class _Batch:
         if self._changes_config:
             return True  # Raft allows only one configuration change at a time.
         done = max(self.result.commands + self.result.internal, len(self.write_batch.changes))
-        return done >= COMMIT_COMMANDS_MAX or self.write_batch.nbytes >= COMMIT_BYTES_MAX
+        if done >= COMMIT_COMMANDS_MAX:
+            knobs.reached("COMMIT_COMMANDS_MAX")
+        elif self.write_batch.nbytes >= COMMIT_BYTES_MAX:
+            knobs.reached("COMMIT_BYTES_MAX")
+        else:
+            return False
+        return True
 
     def run_internal(self, command: Command) -> None:
         """Run one of the leader's own commands."""
@@ -377,6 +385,10 @@ class _Batch:
                 len(session.replies) >= REPLIES_LEN_MAX or session.reply_bytes >= REPLIES_BYTES_MAX
             )
             if is_session_full and number >= session.next:
+                if len(session.replies) >= REPLIES_LEN_MAX:
+                    knobs.reached("REPLIES_LEN_MAX")
+                if session.reply_bytes >= REPLIES_BYTES_MAX:
+                    knobs.reached("REPLIES_BYTES_MAX")
                 break
             if self.is_full():
                 done = number - request.first
@@ -485,6 +497,7 @@ class _Batch:
         size = 0
         for reply, command in self._reads:
             if size > READ_BYTES_MAX:
+                knobs.reached("READ_BYTES_MAX")
                 reply.clear()
                 continue
             try:

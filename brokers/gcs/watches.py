@@ -16,16 +16,18 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray.errors import GcsCompactedError
+from zray.protocol import knobs
 from zray.protocol.codec import encode
 
 from ..storage.store import Change, Store
 from . import wire
 
-EVENTS_BYTES_MAX = 256 << 10
+EVENTS_BYTES_MAX = knobs.waits(256 << 10, tiny=1)
 """A message of changes ends with the revision that reaches this size."""
 
-WATCHES_MAX = 256
-"""The limit on the watches of one peer. A further watch replaces the peer's oldest."""
+WATCHES_MAX = knobs.rebuilds(256)
+"""The limit on the watches of one peer. A further watch replaces the peer's oldest. A session that
+still needs that one renews it after its next heartbeat."""
 
 Send = Callable[[bytes, bytes], bool]
 
@@ -64,6 +66,7 @@ class Watchers:
         range_key = (table, prefix)
         own = self._ranges_by_peer.setdefault(peer, {})
         if range_key not in own and len(own) >= WATCHES_MAX:
+            knobs.reached("WATCHES_MAX")
             self.remove(peer, *next(iter(own)))
             own = self._ranges_by_peer.setdefault(peer, {})
         own[range_key] = None
@@ -193,4 +196,6 @@ def _split(changes: list[Change]) -> list[list[Change]]:
             size = 0
         parts[-1].append(change)
         size += 32 + len(change.key) + len(change.value or b"")
+    if len(parts) > 1:
+        knobs.reached("EVENTS_BYTES_MAX")
     return parts

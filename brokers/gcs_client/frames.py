@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 
-FRAGMENT_BYTES = 1 << 20
-FRAME_BYTES_MAX = 80 << 20
-"""Enough for a value of 64 MiB and the rest of its message."""
+FRAGMENT_BYTES = knobs.waits(1 << 20)
+"""A larger frame crosses a link in fragments, so that other messages can go between them."""
+FRAME_BYTES_MAX = knobs.raises(80 << 20)
+"""The largest message to or from the GCS: a value of 64 MiB and the rest of its message. A larger
+one is a protocol error."""
 
 
 def split_frame(frame: bytes) -> Iterator[tuple[int, bytes]]:
@@ -20,6 +23,7 @@ def split_frame(frame: bytes) -> Iterator[tuple[int, bytes]]:
     if len(frame) <= FRAGMENT_BYTES:
         yield 0, frame
         return
+    knobs.reached("FRAGMENT_BYTES")
     for offset in range(0, len(frame), FRAGMENT_BYTES):
         yield offset, frame[offset : offset + FRAGMENT_BYTES]
 
@@ -43,6 +47,8 @@ class Reassembler:
             return fragment  # An unfragmented frame may overtake a fragmented one.
         is_valid = type(offset) is int and type(nbytes) is int and 0 < nbytes <= FRAME_BYTES_MAX
         if not is_valid or not fragment or not 0 <= offset <= nbytes - len(fragment):
+            if type(nbytes) is int and nbytes > FRAME_BYTES_MAX:
+                knobs.reached("FRAME_BYTES_MAX")
             self._reset()
             raise RemoteProtocolError("an invalid fragment of a GCS frame")
         if offset != self._received_bytes:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zray import errors
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, node_of
 
 from ..gcs.records import code_hash
@@ -28,10 +28,11 @@ _log = logging.getLogger(__name__)
 _OWNER_TIMEOUT_S = 1.0
 """The time to wait for the job's owner node before falling back to the GCS."""
 OPTIONAL_CODE_WAIT_S = 2 * _OWNER_TIMEOUT_S
-_REQUEST_EXPIRY_S = 5.0
+_REQUEST_EXPIRY_S = knobs.rebuilds(5.0)
 """Another node's request expires after this time. A node that still needs the code asks again."""
-_TRIES_MAX = 5
-"""The number of attempts for code that may still be in transit to the owner node and the GCS."""
+_TRIES_MAX = knobs.raises(5)
+"""The attempts to fetch a function's code from its job's node and from the GCS. Its tasks then fail
+with ClusterError."""
 
 
 class RemoteFunctions:
@@ -98,6 +99,7 @@ class RemoteFunctions:
         for function, requesters in list(self._incoming_requests.items()):
             for requester, requested_at in list(requesters.items()):
                 if self._loop.now - requested_at > _REQUEST_EXPIRY_S:
+                    knobs.reached("_REQUEST_EXPIRY_S")
                     del requesters[requester]
             if not requesters:
                 del self._incoming_requests[function]
@@ -173,6 +175,8 @@ class RemoteFunctions:
             self._outgoing_requests[function, job] = self._loop.now
             self._request_from_owner(function, job)
             return
+        if not has_tries:
+            knobs.reached("_TRIES_MAX")
         del self._tries[function, job]
         reason = (
             "the job has ended, or its node is gone" if has_ended else f"no node has it ({error})"

@@ -24,6 +24,7 @@ from typing import Any
 from zray.errors import NodeStartError
 from zray.net.node_sockets import ipc_endpoint
 from zray.net.poller import is_readable
+from zray.protocol import knobs
 from zray.protocol.ids import NodeId
 from zray.protocol.limits import NODE_START_TIMEOUT_S
 
@@ -38,7 +39,8 @@ _RESTART_S = 15.0
 """A process that takes longer to start is replaced, and its replacement gets twice as long."""
 _STOP_TIMEOUT_S = 3.0
 _RETRY_S = 0.1
-_RETRY_S_MAX = 5.0
+_RETRY_S_MAX = knobs.tunes(5.0)
+"""The longest backoff between two starts of the GCS process."""
 _STEADY_S = 10.0
 """A process that has run for this long did not fail to start, so its replacement needs no backoff.
 """

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.codec import encode
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 _BATCH_FRAMES = 1000
 """The frames to read from the GCS process in one event loop iteration."""
-_UNANSWERED_BYTES_MAX = 64 << 20
+_UNANSWERED_BYTES_MAX = knobs.rebuilds(64 << 20, tiny=64 << 10)
 """The bytes that may be sent to a silent GCS process. Further frames are dropped and later
 retransmitted."""
 _FULL_LINK_POLL_S = 0.005
@@ -62,8 +62,8 @@ _SUBSCRIBE_INTERVAL_S = 0.25
 """
 _DEATH_MEMORY_S = 10.0
 """How long a node's death is remembered for a new leader, which ignored it as a follower."""
-_NOTIFICATIONS_MAX = 1000
-_GUESTS_MAX = 256
+_GUESTS_MAX = knobs.rebuilds(256)
+"""The guests that have a link. A further one replaces the oldest, which must connect again."""
 _LINGER_MS = 200
 
 
@@ -132,9 +132,9 @@ class GcsProxy:
         self._unacked: dict[NodeId, _Unacked] = {}
         self._waiting: dict[NodeId, deque[tuple[int, int, bytes]]] = {}
         """The replies that wait for a full link, at most one window per node."""
-        self._notifications: deque[tuple[bytes, bytes]] = deque(maxlen=_NOTIFICATIONS_MAX)
-        """The notifications that could not be sent yet. A new GCS process does not need the oldest.
-        """
+        self._notifications: deque[Notification] = deque()
+        """The notifications that could not be sent yet. A lost FlowAck would shrink a window for
+        good, so none is dropped until the watchdog has replaced a process that does not read."""
         self._unanswered_bytes = 0
         self._starts = self.process.starts
         self._from_process: deque[list[bytes]] = deque()
@@ -165,6 +165,8 @@ class GcsProxy:
         """Send [frame] or [peer, role, frame] to the process. Return False on backpressure."""
         is_over_limit = self._unanswered_bytes > _UNANSWERED_BYTES_MAX
         if self._notifications or (is_over_limit and not is_soft(frames[-1])):
+            if is_over_limit:
+                knobs.reached("_UNANSWERED_BYTES_MAX")
             return False
         if not self._peer.send(*frames):
             return False
@@ -202,11 +204,11 @@ class GcsProxy:
             self.send(peer, AUTHORITY if is_authority else client.role.value.encode(), frame)
 
     def _notify(self, message: Notification) -> None:
-        self._notifications.append((b"", encode(message)))
+        self._notifications.append(message)
         self._flush_notifications()
 
     def _flush_notifications(self) -> None:
-        while self._notifications and self._peer.send(*self._notifications[0]):
+        while self._notifications and self._peer.send(b"", encode(self._notifications[0])):
             self._notifications.popleft()
 
     # -- links -----------------------------------------------------------------------------------
@@ -223,6 +225,7 @@ class GcsProxy:
         peer = sender.peer
         self._drop_guest(peer)
         while len(self._guests) >= _GUESTS_MAX:
+            knobs.reached("_GUESTS_MAX")
             self._close_guest(next(iter(self._guests)))
         link = b"visitor " + peer
         self._guests[peer] = _Guest(link, address, sender.stream, role)
@@ -279,6 +282,10 @@ class GcsProxy:
             # Bytes that the previous process never answered do not count against the new one.
             self._starts, self._unanswered_bytes = self.process.starts, 0
             self._is_leader = False
+            # The new process has no windows or links yet, and needs to know only of deaths.
+            self._notifications = deque(
+                each for each in self._notifications if isinstance(each, Unlinked) and each.is_dead
+            )
             self.raft_transport.on_process_restarted(self._leader_tracker.voters)
         self.raft_transport.serve()
         self._subscribe_to_leader()

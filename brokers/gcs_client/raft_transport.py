@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from zray.errors import SecurityError
 from zray.net.peer_dealers import LinkState
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.codec import encode
 from zray.protocol.ids import PROCESS_ID_BYTES, NodeId
 
@@ -29,12 +29,14 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_UNCONNECTED_FRAMES_MAX = 16
-"""The frames to queue for a voter that is not connected yet."""
-_FRAMES_MAX = 1000
-_BYTES_MAX = 8 << 20
-"""Frames beyond these limits are dropped until the voter has read some."""
-_LARGE_BYTES_MAX = 64 << 20
+_UNCONNECTED_FRAMES_MAX = knobs.rebuilds(16, tiny=2)
+"""The frames to queue for a voter that is not connected yet. Further ones are dropped, and Raft
+sends them again."""
+_FRAMES_MAX = knobs.rebuilds(1000, tiny=8)
+"""The same limit for a connected voter."""
+_BYTES_MAX = knobs.rebuilds(8 << 20, tiny=4096)
+"""The same limit on the size of the queued frames."""
+_LARGE_BYTES_MAX = knobs.rebuilds(64 << 20, tiny=1)
 """The limit on the queued fragments of large frames, per voter."""
 _FULL_LINK_POLL_S = 0.005
 """The polling interval while a link is full."""
@@ -89,12 +91,19 @@ class RaftTransport:
         waiting_len, waiting_bytes = self._links.queued(link)
         is_up = self._links.is_connected(link)
         if len(frame) <= FRAGMENT_BYTES:
-            frames_max = _FRAMES_MAX if is_up else _UNCONNECTED_FRAMES_MAX
-            if waiting_len < frames_max and waiting_bytes < _BYTES_MAX:
+            if not is_up and waiting_len >= _UNCONNECTED_FRAMES_MAX:
+                knobs.reached("_UNCONNECTED_FRAMES_MAX")
+            elif waiting_len >= _FRAMES_MAX:
+                knobs.reached("_FRAMES_MAX")
+            elif waiting_bytes >= _BYTES_MAX:
+                knobs.reached("_BYTES_MAX")
+            else:
                 self._send(address, 0, len(frame), frame)
             return
         fragments = self._fragments.get(address)
         if not is_up or sum(len(fragment) for *_, fragment in fragments or ()) > _LARGE_BYTES_MAX:
+            if is_up:
+                knobs.reached("_LARGE_BYTES_MAX")
             return
         if fragments is None:
             fragments = self._fragments[address] = deque()

@@ -26,6 +26,7 @@ from zray.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
+from zray.protocol import knobs
 from zray.protocol.codec import encode, name_of
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
@@ -35,6 +36,7 @@ from ..gcs.apply import function_commands
 from ..gcs.commands import (
     CHUNK_BYTES_MAX,
     FUNCTION_CHUNKS_MAX,
+    LOAD_BYTES_MAX,
     Command,
     decode_command,
 )
@@ -46,16 +48,23 @@ from .watches import RANGES_MAX, OnRange, WatchedRanges
 REQUEST_TIMEOUT_S = 30.0
 HEARTBEAT_INTERVAL_S = 0.25
 RESEND_S = 0.5
-RESEND_S_MAX = 4.0
+RESEND_S_MAX = knobs.tunes(4.0)
+"""The longest backoff between two retransmissions."""
 RESEND_BYTES_PER_S = 16 << 20
 """The assumed throughput, which extends the retransmission timeout of a large queue. Resending
 early would only slow it down."""
 
-QUEUE_LEN_MAX = 16_384
-QUEUE_BYTES_MAX = 256 << 20
-WINDOW_LEN_MAX = 4_096
-WINDOW_BYTES_MAX = 8 << 20
-MESSAGE_BYTES_MAX = 64 << 10
+QUEUE_LEN_MAX = knobs.raises(16_384)
+"""The commands of one node that wait for the GCS. A further one raises GcsUnavailableError, and is
+not sent."""
+QUEUE_BYTES_MAX = knobs.raises(256 << 20)
+"""The size of the commands of one node that wait for the GCS, beyond which a further one raises
+GcsUnavailableError too."""
+WINDOW_LEN_MAX = knobs.waits(4_096, tiny=16)
+"""The commands that may be in flight. Further ones wait for replies."""
+WINDOW_BYTES_MAX = knobs.waits(8 << 20, tiny=256 << 10)
+"""The same limit on their size. A larger command is sent alone."""
+MESSAGE_BYTES_MAX = knobs.waits(64 << 10, tiny=64)
 """The size limit of a message with several commands. It is small so that the GCS can run the first
 ones while the others are being sent."""
 
@@ -63,7 +72,8 @@ ones while the others are being sent."""
 Done = Callable[[Any, GcsError | None], None]
 OnLoads = Callable[[Mapping[bytes, bytes]], None]
 
-_EXPIRE_S = 0.1
+_EXPIRE_S = knobs.tunes(0.1)
+"""The interval between checks for requests that have timed out."""
 _JOINING_COMMANDS = (gcs_commands.LeaseSettings, gcs_commands.Join)
 _NOOP = encode(gcs_commands.Noop())
 
@@ -192,6 +202,10 @@ class GcsSession:
         is_joining = isinstance(command, _JOINING_COMMANDS)
         nbytes = self._queue_bytes + self._held_bytes
         if not is_joining and (self.unanswered >= QUEUE_LEN_MAX or nbytes >= QUEUE_BYTES_MAX):
+            if self.unanswered >= QUEUE_LEN_MAX:
+                knobs.reached("QUEUE_LEN_MAX")
+            if nbytes >= QUEUE_BYTES_MAX:
+                knobs.reached("QUEUE_BYTES_MAX")
             raise GcsUnavailableError(
                 f"{self.unanswered} commands ({nbytes} bytes) wait for the GCS already"
                 f" ({self.outage_reason or self._reason}); nothing was sent, try again when it"
@@ -266,11 +280,18 @@ class GcsSession:
         # No deadline: a node may wait for a quorum for days.
         self.request(gcs_commands.Join(*fields), on_reply, timeout_s=float("inf"))
 
-    def set_load(self, row: bytes) -> None:
-        """Report this node's load. Heartbeats repeat the report in case it is lost."""
+    def set_load(self, row: bytes) -> bool:
+        """Report this node's load. Heartbeats repeat the report in case it is lost.
+
+        Returns False if the report is too large. The GCS would refuse every heartbeat with it.
+        """
+        if len(row) > LOAD_BYTES_MAX:
+            knobs.reached("LOAD_BYTES_MAX")
+            return False
         self._load = row
         if self.incarnation:
             self._send_soft(gcs_commands.Load(row))
+        return True
 
     def put_function(
         self, code: bytes, done: Done, *, timeout_s: float = REQUEST_TIMEOUT_S
@@ -284,6 +305,7 @@ class GcsSession:
         function_id = code_hash(code)
         *chunks, last = function_commands(function_id, code)
         if len(chunks) >= FUNCTION_CHUNKS_MAX:
+            knobs.reached("FUNCTION_CHUNKS_MAX")
             raise LocalProtocolError(
                 f"a function of {len(code)} bytes is refused: the bound is "
                 f"{FUNCTION_CHUNKS_MAX * CHUNK_BYTES_MAX}; put the data into the object store, pass"
@@ -345,6 +367,7 @@ class GcsSession:
         """
         _check(encode(gcs_commands.Watch(table, prefix, 0)))
         if self._ranges.is_full:
+            knobs.reached("RANGES_MAX")
             raise LocalProtocolError(
                 f"a watch beyond {RANGES_MAX} of one session is refused: watch a shorter prefix "
                 "that covers several of them"
@@ -581,17 +604,21 @@ class GcsSession:
             while last < end:
                 packed = self._pending[last].packed
                 if batch and size + len(packed) > MESSAGE_BYTES_MAX:
+                    knobs.reached("MESSAGE_BYTES_MAX")
                     break
                 batch.append(packed)
                 size += len(packed)
                 last += 1
             if self._in_flight_bytes(window) + size > window and self._unsent > self._first:
+                knobs.reached("WINDOW_BYTES_MAX")
                 return
             if not self._send(
                 encode(wire.Commands(self.session, self._first, self._unsent, batch))
             ):
                 return
             self._unsent = last
+            if last == end < self._next:
+                knobs.reached("WINDOW_LEN_MAX")
 
     def _in_flight_bytes(self, limit: int) -> int:
         """Return the bytes in flight, only precisely enough to compare them with `limit`."""

@@ -7,6 +7,8 @@ commit, a busy machine) can finish. A stall of the node itself does not count as
 
 from __future__ import annotations
 
+from zray.protocol import knobs
+
 STOPPED = ("T", "t")
 """The /proc states of a process that a signal or a debugger has stopped."""
 
@@ -18,7 +20,8 @@ STOPPED_S = 0.5
 """The timeout for a stopped process, which will not continue by itself."""
 
 SILENT_S = 1.2
-SILENT_S_MAX = 5.0
+SILENT_S_MAX = knobs.tunes(5.0)
+"""The cap on that timeout, which doubles with each replacement."""
 WORKING_S = 6.0
 _STALL_S = 0.4
 """A longer gap between two checks means that this node has stalled."""

@@ -15,14 +15,15 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 
 from ..gcs import commands as gcs_commands
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.watches import WATCHES_MAX
 from ..storage.store import Change
 
-RANGES_MAX = WATCHES_MAX - 1
-"""The limit on one session's ranges. The load table takes one more watch."""
+RANGES_MAX = knobs.raises(WATCHES_MAX - 1)  # The load table takes one more watch.
+"""The ranges of GCS tables that one node may watch. A further watch raises LocalProtocolError."""
 
 
 class RangeUpdate(Struct, frozen=True):

@@ -20,6 +20,7 @@ from typing import Any
 import msgpack
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
@@ -58,12 +59,16 @@ STATES = {
 
 _LONG_ARGUMENTS_BYTES = 512
 """From this size per task on, writing the arguments takes longer than extracting their refs."""
-_LOGGED_FAILURES_MAX = 20
-_DEAD_ACTORS_MAX = 10_000
-_ENDED_JOBS_MAX = 1_000
+_LOGGED_FAILURES_MAX = knobs.counts(20)
+"""The failed writes that are logged. Further ones are only counted."""
+_DEAD_ACTORS_MAX = knobs.counts(10_000)
+"""The dead actors that the state API lists. The records of older ones are deleted."""
+_ENDED_JOBS_MAX = knobs.counts(1_000)
+"""The ended jobs that the state API lists. The records of older ones are deleted."""
 _CODE_SLICES = 8
 _ACTOR_PAGE_LEN = 100
-_UNWRITTEN_MAX = 20_000
+_UNWRITTEN_MAX = knobs.tunes(20_000, tiny=2)
+"""The changes of unnamed actors are written early once there are this many."""
 _DEAD_IDS_PER_GROUP = 2_000
 _STOPPED = "its node was stopped"
 
@@ -187,6 +192,7 @@ class LocalTables:
         self._ended_jobs.append(driver)
         excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
         if excess > 0:
+            knobs.reached("_ENDED_JOBS_MAX")
             write(self.store, [Delete("jobs", self._ended_jobs.popleft()) for _ in range(excess)])
         self.events.record("job_finished", now, driver.hex(), state)
 
@@ -288,6 +294,7 @@ class LocalTables:
             oldest: list[bytes] = msgpack.unpackb(self._dead_ids[0])
             if self._dead_ids_len - len(oldest) < _DEAD_ACTORS_MAX:
                 return  # A packed group is deleted only as a whole.
+            knobs.reached("_DEAD_ACTORS_MAX")
             write(self.store, [Delete("actors", actor) for actor in oldest])
             self._dead_ids.popleft()
             self._dead_ids_len -= len(oldest)
@@ -422,7 +429,10 @@ class LocalTables:
 
     def lineage_eviction_positions(self) -> dict[str, int]:
         """Return, by job near its size limit, the position below which records will be lost."""
-        return self.lineage.eviction_positions()
+        positions = self.lineage.eviction_positions()
+        if positions:
+            knobs.reached("LINEAGE_BYTES_MAX")
+        return positions
 
     def read_lineage_records(self, job: str, position: int) -> dict[int, bytes]:
         """Return some records by position, including this one if it is still stored."""
@@ -546,6 +556,8 @@ class LocalTables:
         self.write_failures += 1
         if self.write_failures <= _LOGGED_FAILURES_MAX:
             _log.warning(f"{subject} can't be written: {error}")
+        else:
+            knobs.reached("_LOGGED_FAILURES_MAX")
 
     def statistics(self) -> dict[str, Any]:
         """Return sizes for status and metrics."""

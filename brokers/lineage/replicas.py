@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from zray import errors
 from zray.net.peer_router import LINK_FRAME_BYTES_MAX, Payload
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ProcessId
 from zray.protocol.limits import LINEAGE_COPIES, LINEAGE_MESSAGE_BYTES_MAX
 from zray.protocol.roles import Role
@@ -40,8 +40,9 @@ _SUBMISSION_WAIT_S = 1.0
 """The longest time for which a stalled process delays the messages of the others."""
 _BARRIER_POLL_S = 0.05
 """The polling interval while messages wait at the barrier."""
-SEALED_MAX = 16
-"""The number of dead nodes whose lineage is retained. Beyond it the oldest is deleted."""
+SEALED_MAX = knobs.raises(16)
+"""The dead nodes whose lineage a node keeps. Beyond it the oldest is deleted, and a lost result
+that needs it raises ObjectLostError."""
 
 
 class _Replica(Struct):
@@ -197,6 +198,7 @@ class LineageReplicas:
         end = command.position
         for position, blob in self._local_tables.lineage.read(command.job, command.position):
             if size and size + len(blob) > LINEAGE_MESSAGE_BYTES_MAX:
+                knobs.reached("LINEAGE_MESSAGE_BYTES_MAX")
                 break
             size += len(blob)
             end = position + record_count(blob)
@@ -294,6 +296,7 @@ class LineageReplicas:
             if any(c.sealed for c in replicas.values())
         ]
         for key in sealed[: max(0, len(sealed) - SEALED_MAX)]:
+            knobs.reached("SEALED_MAX")
             for replica in self.replicas.pop(key).values():
                 replica.log.discard()
 

@@ -17,10 +17,14 @@ from functools import cached_property
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 
-VOTERS_MAX = 5
-_CLUSTERS_MAX = 8
+VOTERS_MAX = knobs.tunes(5)
+"""The members that vote. Further ones are learners."""
+_CLUSTERS_MAX = knobs.raises(8)
+"""The cluster ids that the GCS's tables record: their own, and one for each restore or forced
+recovery. A voter from a still earlier cluster is refused as foreign."""
 
 
 class RaftMember(Struct, frozen=True):
@@ -62,6 +66,8 @@ class Configuration:
     def as_new_cluster(self, voter_id: bytes) -> Configuration:
         """Return a copy for a new cluster that this voter founds from the present tables."""
         ancestors = tuple(cluster_id for cluster_id in self.cluster_ids if cluster_id != voter_id)
+        if len(ancestors) >= _CLUSTERS_MAX:
+            knobs.reached("_CLUSTERS_MAX")
         return Configuration(self.members, (voter_id, *ancestors)[:_CLUSTERS_MAX])
 
     def pack(self) -> bytes:

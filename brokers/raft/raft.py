@@ -45,6 +45,8 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
+from zray.protocol import knobs
+
 from .configuration import Configuration
 from .log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HardState, LogEntry, RaftLog
 from .messages import (
@@ -71,7 +73,7 @@ PRE_VOTE_RETRY_S = ELECTION_TIMEOUT_S / 8
 usual causes pass quickly: two voters campaigned at once, or the others had not yet noticed that the
 leader was gone."""
 
-APPEND_BYTES_MAX = 1 << 20
+APPEND_BYTES_MAX = knobs.waits(1 << 20, tiny=1)
 """An APPEND_ENTRIES message ends with the entry that reaches this size."""
 
 NOOP = b"\x90"
@@ -597,6 +599,7 @@ class Raft:
             progress.on_sent(progress.sent_index + len(entries), nbytes, now)
             if progress.sent_index >= self._log.last_index:
                 return True
+            knobs.reached("APPEND_BYTES_MAX")
 
     def _handle_response(self, sender: bytes, rpc: Rpc, now: float) -> None:
         progress = self.progress[sender]

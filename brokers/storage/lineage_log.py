@@ -21,12 +21,20 @@ import lmdb
 from msgspec import Struct
 
 from zray.errors import GcsError, GcsUnavailableError
+from zray.protocol import knobs
 
 from .lmdb_env import DirectoryLock, Durability, LmdbEnvironment, translate_error
 from .recovery import set_aside
 
 # A blob is this header (the crc32 of the rest, the number of records), the length of each record,
 # and the records.
+RECORD_BYTES_MAX = knobs.raises(64 << 20)
+"""The size of a batch of tasks in the lineage log. A larger batch runs, but a lost result of it
+raises ObjectLostError."""
+_BLOB_RECORDS_MAX = knobs.waits(1 << 16)
+"""The records in one blob. The next blob takes the rest. Recovery relies on this value to skip a
+damaged blob."""
+
 _HEAD = struct.Struct(">II")
 _POSITION = struct.Struct(">Q")
 _PAGE_BYTES = 4096
@@ -105,11 +113,9 @@ class LineageLog:
         GcsError: the sizes are inconsistent.
     """
 
-    RECORD_BYTES_MAX: ClassVar[int] = 64 << 20
     # This stays below malloc's mmap threshold of 128 KiB. Blobs of 1 MiB cause page faults at every
     # flush, which then takes 15 us per 10 KB instead of 6.
     _BLOB_BYTES: ClassVar[int] = 96 << 10
-    _BLOB_RECORDS_MAX: ClassVar[int] = 1 << 16
     _READ_BYTES: ClassVar[int] = 4 << 20
 
     def __init__(
@@ -163,9 +169,10 @@ class LineageLog:
             GcsUnavailableError: the queue is full and can't be flushed. Nothing was queued.
         """
         size = sum(map(len, records))
-        if size > self.RECORD_BYTES_MAX and max(map(len, records)) > self.RECORD_BYTES_MAX:
+        if size > RECORD_BYTES_MAX and max(map(len, records)) > RECORD_BYTES_MAX:
+            knobs.reached("RECORD_BYTES_MAX")
             raise GcsError(
-                f"a lineage record of more than {self.RECORD_BYTES_MAX} bytes is refused:"
+                f"a lineage record of more than {RECORD_BYTES_MAX} bytes is refused:"
                 " put large arguments into the object store"
             )
         if self._pending and self._pending_bytes + size > self._pending_bytes_max:
@@ -235,11 +242,13 @@ class LineageLog:
     def _blob_len(self, records: list[bytes], start: int) -> int:
         """Return how many records from `start` on make up the next blob."""
         size = 0
-        stop = min(len(records), start + self._BLOB_RECORDS_MAX)
+        stop = min(len(records), start + _BLOB_RECORDS_MAX)
         for index in range(start, stop):
             size += len(records[index])
             if size >= self._BLOB_BYTES:
                 return index - start + 1
+        if stop < len(records):
+            knobs.reached("_BLOB_RECORDS_MAX")
         return stop - start
 
     def release(self, before: int) -> None:
@@ -272,7 +281,7 @@ class LineageLog:
             self._path / f"segment-{first:020d}",
             durability=self._durability,
             # One record may overshoot the segment's size, and must still fit into the map.
-            map_bytes=2 * self._segment_bytes + 2 * self.RECORD_BYTES_MAX,
+            map_bytes=2 * self._segment_bytes + 2 * RECORD_BYTES_MAX,
             lock=self._directory_lock,
         )
         return _Segment(first, environment)
@@ -295,7 +304,7 @@ class LineageLog:
                 if index + 1 < len(paths):
                     next_first = int(paths[index + 1].name.removeprefix("segment-"))
                     self._dropped_records += next_first - first
-                position = max(position, first + self._BLOB_RECORDS_MAX)
+                position = max(position, first + _BLOB_RECORDS_MAX)
                 continue
             segment.stored_bytes = (path / "data.mdb").stat().st_size
             end = self._truncate_damaged_tail(segment)
@@ -322,7 +331,7 @@ class LineageLog:
                     self._damaged.add(first)
                     # Positions must never be reused. The blob's record count is unreliable, so skip
                     # the maximum.
-                    end = max(end, first + self._BLOB_RECORDS_MAX)
+                    end = max(end, first + _BLOB_RECORDS_MAX)
         except lmdb.Error as error:
             raise translate_error(error, segment.environment.path) from error
         return end

@@ -23,6 +23,7 @@ import lmdb
 from zray.errors import ForkedProcessError, GcsError, GcsUnavailableError
 from zray.host.fsync import sync_directory
 from zray.host.resources import mappable_bytes
+from zray.protocol import knobs
 
 from .checkpoint import Checkpoint
 from .store import DamagedError
@@ -34,10 +35,12 @@ Durability = Literal["process", "disk"]
 StoreError = lmdb.Error
 """The base class of LMDB's errors, for callers of translate_error()."""
 
-MAP_BYTES = 64 << 30
-"""The size of the map, which costs only address space. It is so large that a store never needs
-resizing."""
+MAP_BYTES = knobs.raises(64 << 30)
+"""The size of the GCS's tables on one node, beyond which writes raise GcsUnavailableError. The map
+costs only address space, so it is never resized."""
 
+TABLES_MAX = knobs.raises(64)
+"""The tables in one LMDB file. Creating a further one raises GcsError."""
 _MAP_SHARE = 10
 """Under a limit on the address space (ulimit -v), a store maps at most 1/_MAP_SHARE of it."""
 
@@ -67,10 +70,14 @@ _CORRUPTION_ERRORS = (
 def translate_error(error: lmdb.Error, path: Path) -> GcsError:
     """Convert an LMDB error into a zray error that says what to do."""
     if isinstance(error, lmdb.MapFullError):
+        knobs.reached("MAP_BYTES")
         return GcsUnavailableError(
             f"{path} has reached its map size; nothing of the last change was written. Delete "
             "what is not needed, or open it with more map_bytes"
         )
+    if isinstance(error, lmdb.DbsFullError):
+        knobs.reached("TABLES_MAX")
+        return GcsError(f"{path} has no room for another table; use an existing one")
     if isinstance(error, _CORRUPTION_ERRORS):
         return damaged_error(path, str(error))
     if isinstance(error, lmdb.PanicError):
@@ -187,7 +194,7 @@ class LmdbEnvironment:
         *,
         durability: Durability,
         map_bytes: int = MAP_BYTES,
-        databases_max: int = 64,
+        databases_max: int = TABLES_MAX,
         lock: DirectoryLock | None = None,
         has_log: bool = False,
     ) -> None:

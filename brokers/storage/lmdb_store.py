@@ -22,7 +22,7 @@ from zray.errors import GcsError, InternalError
 
 from .lmdb_env import MAP_BYTES, Durability, LmdbEnvironment
 from .store import Change, Entry, Row, ScanResult
-from .watch_history import History, HistoryWatch
+from .watch_history import HISTORY_BYTES_MAX, HISTORY_LEN_MAX, History, HistoryWatch
 
 # The header of a stored entry: the create revision, the modify revision, a reserved 0, and the
 # crc32 of these three and the value.
@@ -151,8 +151,8 @@ class LmdbStore:
         *,
         durability: Durability = "process",
         map_bytes: int = MAP_BYTES,
-        history_len_max: int = 20_000,
-        history_bytes_max: int = 16 << 20,
+        history_len_max: int = HISTORY_LEN_MAX,
+        history_bytes_max: int = HISTORY_BYTES_MAX,
         has_log: bool = False,
     ) -> None:
         self._directory = LmdbEnvironment(

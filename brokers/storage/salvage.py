@@ -15,12 +15,10 @@ import lmdb
 from zray.errors import GcsError
 from zray.host.log_stream import log_to_stdout
 
-from .lmdb_env import MAP_BYTES, WAL_DIRECTORY
+from .lmdb_env import MAP_BYTES, TABLES_MAX, WAL_DIRECTORY
 from .lmdb_store import HEAD, HEAD_FIELDS, LmdbStore
 from .wal_records import read_records
 from .wal_store import changes_of
-
-_TABLES_MAX = 64
 
 
 def is_intact(stored: bytes) -> bool:
@@ -36,11 +34,9 @@ def salvage(damaged: Path, path: Path) -> str:
     """Copy a store, and return a summary for the log."""
     path.mkdir(mode=0o700, exist_ok=True)
     source = lmdb.open(
-        str(damaged), readonly=True, lock=False, max_dbs=_TABLES_MAX, map_size=MAP_BYTES
+        str(damaged), readonly=True, lock=False, max_dbs=TABLES_MAX, map_size=MAP_BYTES
     )
-    target = lmdb.open(
-        str(path), max_dbs=_TABLES_MAX, map_size=MAP_BYTES, mode=0o600, lib_version=0
-    )
+    target = lmdb.open(str(path), max_dbs=TABLES_MAX, map_size=MAP_BYTES, mode=0o600, lib_version=0)
     lost: list[str] = []
     copied = 0
     with source, target:

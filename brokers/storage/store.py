@@ -16,10 +16,16 @@ from typing import Any, NamedTuple, Protocol, Self
 from msgspec import Struct
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 from zray.protocol.limits import KV_VALUE_BYTES_MAX
 
-CHANGES_MAX = 4096
-"""The maximum number of changes that share one revision."""
+# LMDB's own limit is 511 bytes. A round number below it also suits other engines.
+KEY_BYTES_MAX = knobs.raises(500)
+"""The size of a key in the GCS's tables. A longer one raises GcsError."""
+
+CHANGES_MAX = knobs.waits(4096)
+"""The maximum number of changes that share one revision. The further changes of a command get the
+next revision."""
 
 
 class DamagedError(GcsError):
@@ -33,11 +39,6 @@ class DamagedError(GcsError):
 class Entry(Struct, frozen=True):
     """The value of a key, with its revisions."""
 
-    # LMDB's own limit is 511 bytes. A round number below it also suits other engines.
-    KEY_BYTES_MAX = 500
-    # This also limits how much memory one slow reader can make a store hold.
-    VALUE_BYTES_MAX = KV_VALUE_BYTES_MAX
-
     value: bytes
     create_revision: int
     modify_revision: int
@@ -49,10 +50,12 @@ def _check_key(table: str, key: bytes) -> None:
         raise GcsError(
             f"table name {table!r} is refused: give 1 to 64 characters, the first no underscore"
         )
-    if not 0 < len(key) <= Entry.KEY_BYTES_MAX:
+    if not 0 < len(key) <= KEY_BYTES_MAX:
+        if key:
+            knobs.reached("KEY_BYTES_MAX")
         raise GcsError(
             f"a key of {len(key)} bytes in table {table!r} is refused: keys have 1 to "
-            f"{Entry.KEY_BYTES_MAX} bytes; store a hash of a longer name instead"
+            f"{KEY_BYTES_MAX} bytes; store a hash of a longer name instead"
         )
 
 
@@ -70,10 +73,11 @@ class Put:
 
     def __post_init__(self) -> None:
         _check_key(self.table, self.key)
-        if len(self.value) > Entry.VALUE_BYTES_MAX:
+        if len(self.value) > KV_VALUE_BYTES_MAX:
+            knobs.reached("KV_VALUE_BYTES_MAX")
             raise GcsError(
                 f"a value of {len(self.value)} bytes in table {self.table!r} is refused: the "
-                f"bound is {Entry.VALUE_BYTES_MAX} bytes; put it into the object store instead"
+                f"bound is {KV_VALUE_BYTES_MAX} bytes; put it into the object store instead"
             )
 
 

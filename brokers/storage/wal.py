@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 
 from zray.errors import GcsError, GcsUnavailableError
 from zray.host.fsync import sync_directory
+from zray.protocol import knobs
 
 from ..raft.log import HARD_STATE, HardState, LogEntry
 from .lmdb_env import damaged_error
@@ -37,7 +38,7 @@ from .wal_records import (
 
 FILE_BYTES = 4 << 20
 
-_RETAINED_FILES = 2
+_RETAINED_FILES = knobs.rebuilds(2)
 """This many files' worth of compacted entries is retained, to refill the watch history after a
 restart."""
 
@@ -438,6 +439,7 @@ class WriteAheadLog:
             for name, (last, nbytes) in list(self._sealed.items()):
                 if retained_bytes <= _RETAINED_FILES * self._file_bytes or last > index:
                     break
+                knobs.reached("_RETAINED_FILES")
                 self._remove(name)
                 retained_bytes -= nbytes
             if self._next_file is None and self._file is not None:

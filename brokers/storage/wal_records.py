@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 
 from ..raft.log import ENTRY_CONF_CHANGE, ENTRY_NORMAL, HARD_STATE, HardState, LogEntry
 
@@ -36,7 +37,9 @@ _CHECKED = struct.Struct("<8sI")
 _HEAD = struct.Struct("<IIHHQQ")
 """The previous record's checksum, the body's size, kind, position in the write, index and term."""
 
-_POSITION_MAX = 0xFFFF
+_POSITION_MAX = knobs.raises(0xFFFF)
+"""A record of the write-ahead log stores its position in one write in 16 bits. If a power loss
+tears off more records than that, the log is reported as damaged."""
 
 _BODY_OFFSET = _CHECKED.size + _HEAD.size
 
@@ -100,6 +103,8 @@ def pack_record(
         previous_checksum: the checksum of the previous record.
         position: the number of records before this one in the same write.
     """
+    if position > _POSITION_MAX:
+        knobs.reached("_POSITION_MAX")
     body, position = entry.body, min(position, _POSITION_MAX)
     header = _HEAD.pack(previous_checksum, len(body), entry.kind, position, entry.index, entry.term)
     checksum = zlib.crc32(body, zlib.crc32(header))

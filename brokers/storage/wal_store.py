@@ -50,6 +50,7 @@ from typing import Protocol, Self, TypeVar
 from msgspec import Struct
 
 from zray.errors import GcsError, GcsUnavailableError, InternalError
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 
 from ..raft.log import HardState, LogEntry, RaftLog
@@ -57,19 +58,19 @@ from .lmdb_env import WAL_DIRECTORY
 from .lmdb_store import LmdbStore
 from .store import Change, Entry, Reader, Row, ScanResult, Writable
 from .wal import DiskWalDirectory, LogPosition, WriteAheadLog
-from .watch_history import History, HistoryWatch
+from .watch_history import HISTORY_BYTES_MAX, HISTORY_LEN_MAX, History, HistoryWatch
 
 _log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
-ENTRIES_BYTES_MAX = 16 << 20
+ENTRIES_BYTES_MAX = knobs.rebuilds(16 << 20, tiny=1024)
 """The size limit of the in-memory log. A follower that lags further gets a snapshot."""
 
 REPLAYED_ENTRIES = 2_000
 """The number of checkpointed entries to reread on opening, for watchers. This takes 50 ms."""
 
-MEMTABLE_BYTES_MAX = 64 << 20
+MEMTABLE_BYTES_MAX = knobs.waits(64 << 20, tiny=4096)
 """If the memtable exceeds this size, a write first waits for a checkpoint."""
 
 
@@ -207,8 +208,8 @@ class WalStore:
         log: WriteAheadLog,
         *,
         has_voters: bool = False,
-        history_len_max: int = 20_000,
-        history_bytes_max: int = 16 << 20,
+        history_len_max: int = HISTORY_LEN_MAX,
+        history_bytes_max: int = HISTORY_BYTES_MAX,
     ) -> None:
         self._tables = tables
         self._log = log
@@ -295,6 +296,7 @@ class WalStore:
 
     def _prepare_write(self) -> None:
         if self._active.nbytes > MEMTABLE_BYTES_MAX:
+            knobs.reached("MEMTABLE_BYTES_MAX")
             self.checkpoint()
         if not self._is_log_open:
             self._open_log()
@@ -330,6 +332,8 @@ class WalStore:
                 changes = changes_of(entry)
             self._apply_entry(changes, entry)
             applied_changes += changes
+        if self.entries.nbytes > ENTRIES_BYTES_MAX:
+            knobs.reached("ENTRIES_BYTES_MAX")
         self.entries.compact(self.applied_index, ENTRIES_BYTES_MAX)
         return applied_changes
 
@@ -615,8 +619,8 @@ def open_wal_store(
     path: str | Path,
     *,
     has_voters: bool = False,
-    history_len_max: int = 20_000,
-    history_bytes_max: int = 16 << 20,
+    history_len_max: int = HISTORY_LEN_MAX,
+    history_bytes_max: int = HISTORY_BYTES_MAX,
 ) -> WalStore:
     """Open the durable store in a directory.
 

@@ -13,8 +13,15 @@ from operator import attrgetter
 from typing import Any
 
 from zray.errors import GcsCompactedError, GcsError
+from zray.protocol import knobs
 
 from .store import Change
+
+HISTORY_LEN_MAX = knobs.rebuilds(100_000)
+"""The changes that a store keeps for watches by default. A watcher that lacks more rereads its
+range."""
+HISTORY_BYTES_MAX = knobs.rebuilds(64 << 20)
+"""The same limit on their estimated memory."""
 
 _revision_of = attrgetter("revision")
 
@@ -45,6 +52,10 @@ class History:
         self.changes += changes
         self.bytes += sum(map(_change_bytes, changes))
         if len(self.changes) > self._len_max or self.bytes > self._bytes_max:
+            if len(self.changes) > self._len_max:
+                knobs.reached("HISTORY_LEN_MAX")
+            if self.bytes > self._bytes_max:
+                knobs.reached("HISTORY_BYTES_MAX")
             self._shrink()
 
     def _shrink(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 
 from .store import CHANGES_MAX, Change, Entry, Put, ScanResult, Writable, Write
 
@@ -75,6 +76,8 @@ class WriteBatch:
             if previous is None and value is None:
                 continue
             if count % CHANGES_MAX == 0:
+                if count:
+                    knobs.reached("CHANGES_MAX")
                 self.revision += 1
             count += 1
             revision = self.revision

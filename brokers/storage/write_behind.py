@@ -12,13 +12,16 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from zray.errors import GcsError, GcsUnavailableError
+from zray.protocol import knobs
 
 from .lmdb_store import LmdbStore
 from .store import Change, Entry, ScanResult
 
 _log = logging.getLogger(__name__)
 
-BUFFER_BYTES_MAX = 256 << 20
+BUFFER_BYTES_MAX = knobs.raises(256 << 20)
+"""The writes to its own tables that a node keeps in memory while its disk is full. Further ones
+raise GcsUnavailableError."""
 
 _T = TypeVar("_T")
 
@@ -75,6 +78,7 @@ class WriteBehind:
     def _check_capacity(self, changes: Sequence[Change], error: GcsError | None) -> None:
         nbytes = sum(len(change.value) for change in changes if change.value is not None)
         if nbytes and self._buffer_bytes + nbytes > self._bytes_max:
+            knobs.reached("BUFFER_BYTES_MAX")
             raise GcsUnavailableError(
                 f"{nbytes} bytes for the tables of this node are refused: its disk accepts"
                 f" no writes, and {self._buffer_bytes} bytes are already buffered, with a"

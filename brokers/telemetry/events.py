@@ -21,7 +21,9 @@ import msgpack
 from msgspec import Struct
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 from zray.protocol.events import EVENT_FIELDS, fields_by_name
+from zray.protocol.limits import EVENTS_MAX
 
 from ..storage.lmdb_env import Durability, LmdbEnvironment, StoreError, translate_error
 
@@ -29,9 +31,11 @@ from ..storage.lmdb_env import Durability, LmdbEnvironment, StoreError, translat
 _HEAD = struct.Struct(">IdI")
 _NUMBER = struct.Struct(">Q")
 
-_RUN_LEN_MAX = 512
+_RUN_LEN_MAX = knobs.waits(512, tiny=2)
 """The maximum number of events per batch, all of which a query must parse to see one."""
 
+_PENDING_LEN_MAX = knobs.counts(100_000)
+"""The events that wait for the disk. Beyond it the oldest are dropped and counted."""
 _READ_BYTES = 64 * 1024
 """A read from disk ends with the batch that exceeds this size."""
 
@@ -98,8 +102,8 @@ class EventRing:
         self,
         path: str | Path,
         *,
-        len_max: int = 200_000,
-        pending_len_max: int = 100_000,
+        len_max: int = EVENTS_MAX,
+        pending_len_max: int = _PENDING_LEN_MAX,
         fields: Mapping[str, tuple[str, ...]] = EVENT_FIELDS,
         durability: Durability = "process",
     ) -> None:
@@ -172,6 +176,7 @@ class EventRing:
 
     def _shed_oldest(self) -> None:
         """Drop the oldest quarter of a queue that has overflowed, for example on a full disk."""
+        knobs.reached("_PENDING_LEN_MAX")
         cut, rest = 0, self._pending_len
         while cut < len(self._pending) and rest > self._pending_len_max * 3 // 4:
             rest -= _pending_event_len(self._pending[cut])
@@ -217,6 +222,7 @@ class EventRing:
                     end += packed_len(packed)
                 cursor = txn.cursor()
                 while end - first > self._len_max and cursor.first():
+                    knobs.reached("EVENTS_MAX")
                     first = _number(cursor.key()) + _event_len(cursor.value())
                     cursor.delete()
         except StoreError as error:
@@ -401,6 +407,8 @@ def _batches(pending: list[_Pending]) -> Iterator[bytes]:
     run: list[list[Any]] = []
     for item in pending:
         if run and (isinstance(item, bytes) or len(run) == _RUN_LEN_MAX):
+            if len(run) == _RUN_LEN_MAX:
+                knobs.reached("_RUN_LEN_MAX")
             yield cast("bytes", msgpack.packb(run))
             run = []
         if isinstance(item, bytes):

@@ -13,6 +13,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from zray.protocol import knobs
 from zray.protocol.limits import METRIC_SERIES_MAX
 from zray.protocol.metrics import GAUGE, Metric
 
@@ -39,6 +40,7 @@ class Metrics:
             key = (row.kind, row.name, tuple(row.tags), tuple(row.boundaries))
             series = self._series.get(key)
             if series is None and len(self._series) >= METRIC_SERIES_MAX:
+                knobs.reached("METRIC_SERIES_MAX")
                 self.dropped += 1
             elif series is None:
                 self._series[key] = Series(row, process, now)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.events import OTHER
 from zray.protocol.limits import (
     ERRORS_KEPT_MAX,
@@ -42,6 +43,7 @@ class FunctionStats:
         if totals is None:
             name = name[:FUNCTION_NAME_CHARACTERS_MAX]
             if len(self.by_name) >= FUNCTIONS_COUNTED_MAX:
+                knobs.reached("FUNCTIONS_COUNTED_MAX")
                 name = OTHER
             totals = self.by_name.setdefault((name, is_method), FunctionTotals())
         totals.ran += ran
@@ -101,6 +103,7 @@ class Failures:
             new.first_at = existing.first_at
         self.by_kind[key] = new
         if len(self.by_kind) > ERRORS_KEPT_MAX:
+            knobs.reached("ERRORS_KEPT_MAX")
             _key, oldest = self.by_kind.popitem(last=False)
             self.dropped += oldest.count
 

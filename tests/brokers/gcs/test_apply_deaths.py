@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.knobs import shrunk
 from zray.brokers.gcs import apply_deaths
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
@@ -18,13 +19,13 @@ ROWS = 5
 @pytest.fixture
 def commits(world, monkeypatch):
     """Record each commit's changes until the first restart, with a small slice size."""
-    monkeypatch.setattr(apply_deaths, "SLICE_ROWS", ROWS)
     made = []
     commit = world.store.commit
     monkeypatch.setattr(
         world.store, "commit", lambda changes: made.append(list(changes)) or commit(changes)
     )
-    return made
+    with shrunk({"brokers.gcs.apply_deaths.SLICE_ROWS": ROWS}):
+        yield made
 
 
 def actor(number: int) -> bytes:
@@ -54,6 +55,7 @@ def dies(world, session):
     world.replica.on_peer_died(session.name)
 
 
+@pytest.mark.reaches("brokers.gcs.apply_deaths.SLICE_ROWS")
 def test_a_node_death_is_committed_first_and_its_actors_follow_in_slices(world, commits):
     node = populated(world, NODE)
     del commits[:]
@@ -72,6 +74,7 @@ def test_a_node_death_is_committed_first_and_its_actors_follow_in_slices(world, 
     assert job.state == "failed"
 
 
+@pytest.mark.reaches("brokers.gcs.apply_deaths.SLICE_BYTES", 1)
 @pytest.mark.parametrize("commits_before", range(1, 7))
 def test_a_new_leader_resumes_a_partly_applied_node_death(world, commits, commits_before):
     node = populated(world, NODE)
@@ -188,11 +191,15 @@ def records(world) -> dict[bytes, tuple[str, bytes]]:
     return {row.actor_id: (row.state, row.keeper) for row in rows}
 
 
-@pytest.mark.parametrize("rows", [ROWS, 10 * MANY])
+@pytest.fixture(params=[ROWS, 10 * MANY])
+def each_slice_size(request):
+    with shrunk({"brokers.gcs.apply_deaths.SLICE_ROWS": request.param}):
+        yield
+
+
 def test_the_deaths_of_a_rejoined_owner_node_and_its_successor_end_only_their_own_actors(
-    world, monkeypatch, rows
+    world, each_slice_size
 ):
-    monkeypatch.setattr(apply_deaths, "SLICE_ROWS", rows)
     heir = world.client(b"heir")
     heir.join(HEIR)
     lives = {"outlives_home": True, "restarts_left": 5}

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.knobs import shrunk
 from zray.brokers.gcs import commands as gcs_commands
-from zray.brokers.gcs import gc, state_machine
 from zray.brokers.gcs.state_machine import COMMIT_BYTES_MAX, COMMIT_COMMANDS_MAX
 from zray.errors import GcsUnavailableError
 
@@ -32,6 +32,7 @@ def put_all(client, values):
     return answers
 
 
+@pytest.mark.reaches("brokers.gcs.state_machine.COMMIT_COMMANDS_MAX")
 def test_many_commands_span_several_commits_and_run_once_in_order(world, commits):
     client = world.client()
     assert client.ask(gcs_commands.KvPut("n", b"other", b"", True)) is True
@@ -47,6 +48,8 @@ def test_many_commands_span_several_commits_and_run_once_in_order(world, commits
     assert client.ask(gcs_commands.KvGet("n", b"k")) == b"%d" % (count - 1)
 
 
+@pytest.mark.reaches("brokers.gcs.state_machine.COMMIT_BYTES_MAX")
+@pytest.mark.reaches("brokers.gcs_client.session.MESSAGE_BYTES_MAX")
 def test_large_values_span_several_commits(world, commits):
     quarter = COMMIT_BYTES_MAX // 4
     answers = put_all(world.client(), [bytes([number]) * quarter for number in range(12)])
@@ -56,9 +59,9 @@ def test_large_values_span_several_commits(world, commits):
     assert len(sizes) >= 3
 
 
-def test_reads_deferred_to_the_next_batch_are_answered_once_and_in_order(world, monkeypatch):
+@pytest.mark.reaches("brokers.gcs.state_machine.READ_BYTES_MAX", 1000)
+def test_reads_deferred_to_the_next_batch_are_answered_once_and_in_order(world):
     """Both the read limit and the command limit split one request."""
-    monkeypatch.setattr("zray.brokers.gcs.state_machine.READ_BYTES_MAX", 1000)
     client = world.client()
     client.ask(gcs_commands.KvPut("n", b"k", bytes(100), True))
     answers = []
@@ -85,10 +88,19 @@ def test_the_deaths_of_many_nodes_span_several_commits(world, commits):
     assert max(map(len, commits)) <= COMMIT_COMMANDS_MAX
 
 
-def test_pruning_does_not_delay_client_requests(world, monkeypatch):
-    monkeypatch.setattr(state_machine, "COMMIT_COMMANDS_MAX", 20)
-    monkeypatch.setattr(gc, "SLICE_ROWS", 10)
-    monkeypatch.setitem(gc.RETENTION, "actors", (*gc.RETENTION["actors"][:2], 0))
+@pytest.fixture
+def short_slices():
+    with shrunk(
+        {
+            "brokers.gcs.apply_deaths.SLICE_ROWS": 10,
+            "brokers.gcs.state_machine.COMMIT_COMMANDS_MAX": 20,
+        }
+    ):
+        yield
+
+
+@pytest.mark.reaches("brokers.gcs.gc.ENDED_ROWS_MAX", 0)
+def test_pruning_does_not_delay_client_requests(world, short_slices):
     client = world.client()
     for number in range(100):
         actor = NODE + number.to_bytes(8, "big")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.knobs import shrunk
 from tests.wire import forged
 from zray.brokers.gcs import apply as rules
 from zray.brokers.gcs import apply_deaths, gc
@@ -298,24 +299,40 @@ def test_an_owner_node_that_failed_over_twice_is_processed_once_when_its_success
     assert state_of(store, ACTOR) == "dead"
 
 
-def prune(run, store, monkeypatch, table, keep):
-    """Run one complete pruning pass over a table."""
-    monkeypatch.setitem(gc.RETENTION, table, (*gc.RETENTION[table][:2], keep))
+def prune(run, store):
+    """Run one complete pruning pass."""
     look = gc.PruneScan(store)
     while not look.is_done:
         for command in look.step():
             run(command)
 
 
-def test_a_pruned_node_rejoins_with_a_higher_incarnation(run, store, monkeypatch):
+@pytest.mark.reaches("brokers.gcs.gc.ENDED_ROWS_MAX", 0)
+def test_a_pruned_node_rejoins_with_a_higher_incarnation(run, store):
     """The GCS must still reject messages from the earlier incarnation."""
     run(gcs_commands.Join(*GOOD["JOIN"]))
     run(gcs_commands.Leave(NODE, 1))
     record = NodeRecord.unpack(store.get("nodes", NODE).value)
     assert (record.state, record.host) == ("dead", "host")
-    prune(run, store, monkeypatch, "nodes", 0)
+    prune(run, store)
     assert store.get("nodes", NODE) is None
     assert run(gcs_commands.Join(*GOOD["JOIN"])) == 2
+
+
+@pytest.mark.xfail(reason="pruning deletes the only record of a dead node's successor")
+@pytest.mark.reaches("brokers.gcs.gc.ENDED_ROWS_MAX", 0)
+def test_the_row_of_a_dead_node_stays_while_an_actor_with_its_prefix_lives(run, store):
+    other = b"othr" + bytes(4)
+    for node in (NODE, HEIR, other):
+        run(gcs_commands.Join(node, *GOOD["JOIN"][1:]))
+    lives = {"outlives_home": True, "restarts_left": 5}
+    run(gcs_commands.ActorRegister({"actor_id": ACTOR, "class_id": b"c", **lives}))
+    run(gcs_commands.Successor(NODE, 1, HEIR))
+    for node in (NODE, other):
+        run(gcs_commands.NodeDied(node, 1, "silence"))
+    prune(run, store)
+    assert state_of(store, ACTOR) != "dead"
+    assert store.get("nodes", NODE) is not None
 
 
 def test_a_node_death_ends_only_the_actors_names_and_jobs_of_that_node(run, store):
@@ -342,14 +359,15 @@ def test_a_node_death_ends_only_the_actors_names_and_jobs_of_that_node(run, stor
     assert JobRecord.unpack(store.get("jobs", b"elsedriv").value).state == "running"
 
 
-def test_pruning_keeps_live_records_and_the_newest_dead_ones(run, store, monkeypatch):
-    monkeypatch.setattr(gc, "STEP_ROWS", 2)
+@pytest.mark.reaches("brokers.gcs.gc.ENDED_ROWS_MAX", 2)
+@pytest.mark.reaches("brokers.gcs.gc.STEP_ROWS", 2)
+def test_pruning_keeps_live_records_and_the_newest_dead_ones(run, store):
     ids = [DRIVER + number.to_bytes(8, "big") for number in range(5)]
     for actor_id in ids:
         run(gcs_commands.ActorRegister({"actor_id": actor_id, "class_id": b"c"}))
     for actor_id in (ids[3], ids[1], ids[0], ids[2]):
         run(gcs_commands.ActorUpdate(actor_id, {"state": "dead"}))
-    prune(run, store, monkeypatch, "actors", 2)
+    prune(run, store)
     assert [key for key, _ in store.scan("actors").entries] == [ids[0], ids[2], ids[4]]
 
 
@@ -494,10 +512,15 @@ def test_a_listing_continues_after_the_previous_page(run):
 # ------------------------------------------------------------------------ functions, jobs, tables
 
 
+@pytest.fixture
+def short_chunks():
+    with shrunk({"brokers.gcs.commands.CHUNK_BYTES_MAX": 4}):
+        yield
+
+
 def test_a_function_exists_once_all_chunks_are_stored_and_is_then_immutable(
-    run, store, monkeypatch
+    run, store, short_chunks
 ):
-    monkeypatch.setattr(rules, "CHUNK_BYTES_MAX", 4)
     code = b"abcdefghij"
     name = code_hash(code)
     with pytest.raises(GcsError, match="chunk 1"):
@@ -573,8 +596,8 @@ def test_the_empty_key_does_not_restart_pagination(run):
     assert run(gcs_commands.KvKeys("n", b"", limit=10, after=b"")) == [[b"", b"a", b"b"], None]
 
 
-def test_a_page_respects_the_byte_limit_but_has_at_least_one_row(run, monkeypatch):
-    monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
+@pytest.mark.reaches("brokers.gcs.apply.REPLY_BYTES_MAX", 100)
+def test_a_page_respects_the_byte_limit_but_has_at_least_one_row(run):
     for number in range(4):
         run(gcs_commands.KvPut("", b"%d" % number, b"v" * 60 * (1 + number), True))
     after, sizes = b"", []
@@ -660,9 +683,9 @@ def test_a_transaction_runs_one_branch_atomically(run):
         run(gcs_commands.Transact([["kv", b"k", "value", 7]], [], []))
 
 
-def test_a_transaction_with_an_oversized_reply_is_rejected(run, monkeypatch):
+@pytest.mark.reaches("brokers.gcs.apply.REPLY_BYTES_MAX", 100)
+def test_a_transaction_with_an_oversized_reply_is_rejected(run):
     run(gcs_commands.KvPut("", b"k", b"v" * 200, True))
-    monkeypatch.setattr(rules, "REPLY_BYTES_MAX", 100)
     with pytest.raises(GcsError, match="read large values with GET"):
         run(gcs_commands.Transact([], [["get", "kv", b"\0k"], ["put", "kv", b"x", b""]], []))
     assert run(gcs_commands.Get("kv", b"x")) is None
@@ -672,3 +695,10 @@ def test_a_job_record_of_schema_1_has_no_exit_code() -> None:
     stored = b"\x9a\x01\xc4\x01j\xc4\x01j\x07\xa4a.py\xa1n\x05\x09\xa6failed\xa3why"
     job = JobRecord.unpack(stored)
     assert (job.state, job.message, job.exit_code, job.parent_job) == ("failed", "why", None, "")
+
+
+@pytest.mark.reaches("brokers.gcs.commands._OPTIONS_BYTES_MAX", 10)
+def test_an_update_with_oversized_options_is_refused():
+    update = gcs_commands.ActorUpdate(ACTOR, {"options": {"name": "x" * 10}})
+    with pytest.raises(RemoteProtocolError, match="larger than 10 bytes"):
+        gcs_commands.decode_command(encode(update))

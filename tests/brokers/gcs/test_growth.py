@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.brokers.gcs import voters_world
-from zray.brokers.gcs import code_gc, gc, leader, raft_node
+from tests.knobs import shrunk
+from zray.brokers.gcs import code_gc, leader
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply_deaths import job_key
 from zray.brokers.gcs.records import code_hash
-from zray.brokers.lineage import local_tables as catalog_module
 from zray.brokers.lineage.local_tables import LocalTables
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
@@ -19,9 +19,9 @@ KEPT = 20
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    for table, (kind, ends, _keep) in list(gc.RETENTION.items()):
-        monkeypatch.setitem(gc.RETENTION, table, (kind, ends, KEPT))
     monkeypatch.setattr(leader, "_PRUNE_CHANGES", KEPT)
+    with shrunk({"brokers.gcs.gc.ENDED_ROWS_MAX": KEPT}):
+        yield
 
 
 def rows(world, table):
@@ -62,6 +62,7 @@ def test_a_dead_actor_is_not_pruned_while_it_keeps_its_name(world, small_limits)
     )
 
 
+@pytest.mark.reaches("brokers.gcs.leader.DEAD_SESSION_S")
 def test_remote_drivers_are_pruned_without_evicting_successor_records(world, small_limits):
     world.client(HEIR).join(HEIR)
     head = world.client(HEAD)
@@ -83,8 +84,8 @@ def test_remote_drivers_are_pruned_without_evicting_successor_records(world, sma
     assert len(world.replica.state_machine.sessions) == 1
 
 
-def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
-    monkeypatch.setattr(raft_node, "HISTORY_LEN", KEPT)
+@pytest.mark.reaches("brokers.gcs.raft_node.HISTORY_LEN", 20)
+def test_the_history_of_changes_is_trimmed_except_during_a_backup():
     world = voters_world.World(3)
     world.add(*world.voters[1:])
 
@@ -100,8 +101,8 @@ def test_the_history_of_changes_is_trimmed_except_during_a_backup(monkeypatch):
     assert write()[0] > 5 * KEPT
 
 
-def test_a_node_keeps_the_latest_ended_jobs_also_across_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr(catalog_module, "_ENDED_JOBS_MAX", KEPT)
+@pytest.mark.reaches("brokers.lineage.local_tables._ENDED_JOBS_MAX", 20)
+def test_a_node_keeps_the_latest_ended_jobs_also_across_a_restart(tmp_path):
     for restart in range(2):
         catalog = LocalTables(str(tmp_path), node=HEAD, durable=True, resources={})
         catalog.job_started(b"running%d" % restart, 1, {}, 0.0)
@@ -161,3 +162,16 @@ def test_a_node_deletes_stored_code_when_it_reaches_the_threshold(tmp_path, monk
     catalog.collect_code()
     assert not catalog.store.scan("functions").entries
     catalog.close(0.0)
+
+
+@pytest.mark.reaches("brokers.storage.wal_store.ENTRIES_BYTES_MAX", 100)
+def test_voters_catch_up_through_a_short_log():
+    world = voters_world.World(3)
+    for number in range(20):
+        world.leader.hear(gcs_commands.KvPut("n", b"%d" % number, bytes(50), True))
+        world.settle()
+    world.add(*world.voters[1:])
+    for number in range(20, 40):
+        world.leader.hear(gcs_commands.KvPut("n", b"%d" % number, bytes(50), True))
+    world.passes(1.0)
+    assert [len(one.store.scan("kv").entries) for one in world.voters] == [40] * 3

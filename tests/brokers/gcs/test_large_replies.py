@@ -14,9 +14,8 @@ from zray.brokers.gcs.heartbeat_thread import HeartbeatThread
 from zray.brokers.gcs.requests import BATCH_BYTES_MAX, RequestQueue
 from zray.brokers.gcs.snapshot import CHUNK_BYTES
 from zray.brokers.gcs.state_machine import READ_BYTES_MAX, Request
-from zray.brokers.storage.store import Entry
 from zray.net.gcs_stream import FRAME_BYTES_MAX, GcsEndpoint, GcsPeer
-from zray.protocol.limits import NODE_LEASE_S_MIN
+from zray.protocol.limits import KV_VALUE_BYTES_MAX, NODE_LEASE_S_MIN
 
 NODE = b"node" + bytes(4)
 MIB = 1 << 20
@@ -26,7 +25,7 @@ MIB = 1 << 20
     "question", [gcs_commands.KvGet("", b"large"), gcs_commands.Get("kv", b"\0large")]
 )
 def test_many_large_reads_in_one_request_are_split_over_several_replies(world, question):
-    assert READ_BYTES_MAX + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
+    assert READ_BYTES_MAX + KV_VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
     client.ask(gcs_commands.KvPut("", b"large", bytes(3 * MIB), True))
     longest = 0
@@ -53,7 +52,7 @@ def test_many_large_reads_in_one_request_are_split_over_several_replies(world, q
 
 def test_a_backup_part_contains_at_most_one_large_value(world):
     """An oversized frame closes the connection, which kills the requesting node."""
-    assert CHUNK_BYTES + Entry.VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
+    assert CHUNK_BYTES + KV_VALUE_BYTES_MAX + MIB < FRAME_BYTES_MAX
     client = world.client()
     for number in range(10):
         client.ask(gcs_commands.KvPut("", b"%d" % number, bytes(MIB), True))
@@ -89,6 +88,7 @@ def test_reads_are_deferred_while_a_client_is_at_its_high_water_mark(world, monk
     assert len(reads) == 10, "a retried read is executed again"
 
 
+@pytest.mark.reaches("brokers.gcs.requests.BATCH_BYTES_MAX")
 def test_the_requests_deferred_for_a_peer_are_bounded_and_dropped_with_the_peer():
     requests = RequestQueue()
     large = Request(b"one", b"s", 1, 1, [bytes(BATCH_BYTES_MAX)])

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import astuple
 
+from tests.brokers.gcs.gcs_world import Follower
 from tests.wire import forged
 from zray.brokers.gcs import commands as gcs_commands
-from zray.brokers.gcs import leader, state_machine, wire
+from zray.brokers.gcs import leader, wire
 from zray.brokers.gcs.apply import HANDLERS
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.leader import UPLOAD_TIMEOUT_S
@@ -170,8 +171,8 @@ def test_a_command_that_raises_gets_an_error_reply_and_the_next_command_runs(
     assert "a bug" in caplog.text
 
 
-def test_the_reply_cache_is_bounded_and_excess_commands_run_later(world, monkeypatch):
-    monkeypatch.setattr(state_machine, "REPLIES_LEN_MAX", 10)
+@pytest.mark.reaches("brokers.gcs.state_machine.REPLIES_LEN_MAX", 10)
+def test_the_reply_cache_is_bounded_and_excess_commands_run_later(world):
     client = world.client()
     answers = [client.start(gcs_commands.KvPut("n", b"%d" % n, b"", True)) for n in range(35)]
     client.session.flush()
@@ -212,6 +213,7 @@ def test_an_idle_session_detects_its_loss_through_the_heartbeat(world, tmp_path)
     assert isinstance(client.lost[0], GcsSessionLostError)
 
 
+@pytest.mark.reaches("brokers.gcs.leader.SESSION_IDLE_S")
 def test_idle_sessions_expire_except_those_of_live_nodes(world):
     node, idle = world.client(b"node"), world.client(b"idle")
     node.join(NODE)
@@ -235,6 +237,7 @@ def test_malformed_requests_are_rejected_before_they_are_sent(world):
         client.session.watch("answers", b"", lambda _: None)
 
 
+@pytest.mark.reaches("brokers.gcs_client.session.QUEUE_LEN_MAX")
 def test_the_request_queue_is_bounded(world):
     client = world.client()
     client.is_connected = False
@@ -359,3 +362,99 @@ def test_a_session_ignores_late_messages_from_an_earlier_gcs_incarnation(world):
     client.session.flush()
     assert client.session.last_received_at == heard_at
     assert client.sent == []
+
+
+# -- limits --------------------------------------------------------------------------------------
+
+
+@pytest.mark.reaches("brokers.gcs.leader.SESSIONS_MAX", 1)
+def test_a_full_table_forgets_neither_a_recent_session_nor_that_of_a_dead_node(world):
+    node, idle = world.client(b"node"), world.client(b"idle")
+    node.join(NODE)
+    idle.ask(gcs_commands.Noop())
+    node.is_connected = idle.is_connected = False
+    sessions = world.replica.state_machine.sessions
+    world.passes(leader.DEAD_SESSION_S - 2, step=0.5)
+    assert not world.replica.state_machine.alive
+    assert len(sessions) == 2
+    world.passes(3.5, step=0.5)
+    assert idle.session.session not in sessions
+    idle.is_connected = True
+    with pytest.raises(GcsSessionLostError):
+        idle.ask(gcs_commands.Noop())
+
+
+@pytest.mark.reaches("brokers.gcs.state_machine.REPLIES_BYTES_MAX", 1)
+@pytest.mark.reaches("brokers.gcs_client.session.WINDOW_LEN_MAX", 3)
+def test_commands_beyond_the_window_and_the_stored_replies_run_later_and_once(world):
+    client = world.client()
+    answers = [client.start(gcs_commands.KvPut("n", b"%d" % n, b"", False)) for n in range(8)]
+    world.passes(20.0)
+    assert answers == [[(True, None)]] * 8
+
+
+@pytest.mark.reaches("brokers.gcs_client.session.WINDOW_BYTES_MAX", 100)
+@pytest.mark.reaches("brokers.gcs_client.session.MESSAGE_BYTES_MAX", 50)
+def test_commands_beyond_the_bytes_of_the_window_wait_for_replies(world):
+    client = world.client()
+    client.ask(gcs_commands.Noop())
+    answers = [client.start(gcs_commands.KvPut("n", b"%d" % n, bytes(60), False)) for n in range(4)]
+    client.session.flush()
+    assert len(client.sent) == 1
+    world.settle()
+    assert answers == [[(True, None)]] * 4
+
+
+@pytest.mark.reaches("brokers.gcs_client.session.QUEUE_BYTES_MAX", 100)
+def test_the_size_of_the_request_queue_is_bounded(world):
+    client = world.client()
+    first = client.start(gcs_commands.KvPut("n", b"first", bytes(100), True))
+    with pytest.raises(GcsUnavailableError, match="nothing was sent"):
+        client.start(gcs_commands.KvPut("n", b"second", b"", True))
+    world.settle()
+    assert first == [(True, None)]
+    assert client.ask(gcs_commands.KvExists("n", b"second")) is False
+
+
+@pytest.mark.reaches("brokers.gcs.commands.FUNCTION_CHUNKS_MAX", 1)
+def test_code_of_too_many_chunks_is_refused_before_it_is_sent(world):
+    session = world.client().session
+    before = session.unanswered
+    with pytest.raises(LocalProtocolError, match="object store"):
+        session.put_function(bytes(gcs_commands.CHUNK_BYTES_MAX + 1), print)
+    assert session.unanswered == before
+
+
+@pytest.mark.reaches("brokers.gcs.commands.LOAD_BYTES_MAX")
+def test_a_node_with_an_oversized_load_report_keeps_its_lease(world):
+    client = world.client()
+    client.join(NODE)
+    is_sent = client.session.set_load(bytes(gcs_commands.LOAD_BYTES_MAX + 1))
+    world.passes(10.0)
+    assert NODE in world.replica.state_machine.alive
+    assert not is_sent
+
+
+@pytest.mark.reaches("brokers.gcs_client.watches.RANGES_MAX", 1)
+def test_a_watch_beyond_the_limit_of_a_session_is_refused(world):
+    session = world.client().session
+    session.watch("kv", b"a", print)
+    with pytest.raises(LocalProtocolError, match="shorter prefix"):
+        session.watch("kv", b"b", print)
+
+
+@pytest.mark.reaches("brokers.gcs.watches.WATCHES_MAX", 2)
+@pytest.mark.reaches("brokers.gcs.watches.EVENTS_BYTES_MAX", 1)
+def test_a_watch_that_the_gcs_has_replaced_is_renewed_and_misses_no_change(world):
+    client, followers = world.client(), {b"a": Follower(), b"b": Follower()}
+    client.session.watch("cluster", b"a", followers[b"a"])
+    client.session.watch("cluster", b"stale", Follower())
+    world.settle()
+    client.session.unwatch("cluster", b"stale")
+    client.sent.clear()  # The UNWATCH is lost, so the next watch replaces the first.
+    client.session.watch("cluster", b"b", followers[b"b"])
+    world.settle()
+    for key in (b"a1", b"a2", b"b1", b"b2"):
+        client.start(gcs_commands.Transact([], [["put", "cluster", key, b"v"]], []))
+    world.passes(2.0)
+    assert [sorted(each.state) for each in followers.values()] == [[b"a1", b"a2"], [b"b1", b"b2"]]

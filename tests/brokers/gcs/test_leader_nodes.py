@@ -548,12 +548,12 @@ def test_a_peer_resumes_its_watches_after_a_long_silence(world):
     assert follower.state == {b"n\0a": b"1"}
 
 
-def test_a_watch_reads_a_consistent_multi_page_range_during_concurrent_writes(world, monkeypatch):
+@pytest.mark.reaches("brokers.gcs.commands.PAGE_LEN_MAX", 4)
+def test_a_watch_reads_a_consistent_multi_page_range_during_concurrent_writes(world):
     writer, reader = world.client(b"w"), world.client(b"r")
     for number in range(30):
         writer.start(gcs_commands.KvPut("n", b"%02d" % number, b"old", True))
     world.settle()
-    monkeypatch.setattr("zray.brokers.gcs_client.watches.PAGE_LEN_MAX", 4)
     follower = Follower()
     reader.session.watch("kv", b"", follower)
     for number in range(30):

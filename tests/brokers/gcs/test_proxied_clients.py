@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from zray.brokers.gcs import proxied_clients, wire
+from zray.brokers.gcs import wire
 from zray.brokers.gcs.proxied_clients import (
     HEARTBEAT_REPLIES_MAX,
     WINDOW_BYTES,
@@ -83,6 +83,7 @@ def test_each_reply_takes_the_route_of_its_request(world: World) -> None:
     ]
 
 
+@pytest.mark.reaches("brokers.gcs.proxied_clients.WINDOW_FRAMES")
 def test_a_full_window_blocks_only_that_peer_until_it_gets_credit(
     world: World,
 ) -> None:
@@ -99,6 +100,7 @@ def test_a_full_window_blocks_only_that_peer_until_it_gets_credit(
     world.peers.check()
 
 
+@pytest.mark.reaches("brokers.gcs.proxied_clients.WINDOW_BYTES")
 def test_a_frame_larger_than_the_window_is_sent_and_the_next_frame_waits(world: World) -> None:
     assert world.peers.send(NODE, bytes(WINDOW_BYTES + 1))
     assert not world.peers.send(NODE, b"x")
@@ -106,6 +108,7 @@ def test_a_frame_larger_than_the_window_is_sent_and_the_next_frame_waits(world: 
     assert world.peers.send(NODE, b"x")
 
 
+@pytest.mark.reaches("brokers.gcs.proxied_clients.HEARTBEAT_REPLIES_MAX")
 def test_a_heartbeat_reply_bypasses_a_full_window(world: World) -> None:
     world.says(NODE, b"node", b"frame")
     renewed = encode(wire.Renewed(bytes(8), bytes(16), 1.5, 1, [], 2.5))
@@ -120,10 +123,8 @@ def test_a_heartbeat_reply_bypasses_a_full_window(world: World) -> None:
     assert not world.peers.send(NODE, renewed), "these replies are bounded too"
 
 
-def test_the_total_buffer_of_all_peers_on_one_connection_is_bounded(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(proxied_clients, "PROXY_BYTES_MAX", 100)
+@pytest.mark.reaches("brokers.gcs.proxied_clients.PROXY_BYTES_MAX", 100)
+def test_the_total_buffer_of_all_peers_on_one_connection_is_bounded(world: World) -> None:
     world.says(OTHER, b"node", b"x")
     assert world.peers.send(NODE, bytes(100))
     assert not world.peers.send(OTHER, b"x")
@@ -207,3 +208,11 @@ def test_a_malformed_frame_is_rejected_and_changes_nothing(
 def test_a_connection_cannot_report_on_peers_that_it_does_not_relay(world: World) -> None:
     with pytest.raises(RemoteProtocolError):
         world.says(b"", encode(Unlinked(NODE, True)), by=OTHER)
+
+
+@pytest.mark.reaches("brokers.gcs.proxied_clients.PEERS_MAX", 1)
+def test_a_peer_beyond_the_limit_is_refused_until_another_has_left(world: World) -> None:
+    with pytest.raises(RemoteProtocolError):
+        world.says(OTHER, b"node", b"x")
+    world.says(b"", encode(Unlinked(NODE, False)))
+    assert world.says(OTHER, b"node", b"x") == ClientMessage(OTHER, Role.NODE, OTHER, b"x")

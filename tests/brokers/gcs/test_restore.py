@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.brokers.gcs.voters_world import World as Voters
-from zray.brokers.gcs import backup, restore, snapshot
+from zray.brokers.gcs import backup, restore
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply import stored_config
 from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
@@ -66,8 +66,8 @@ def parts_of(store, between=lambda number: None):
     return parts
 
 
+@pytest.mark.reaches("brokers.gcs.snapshot.CHUNK_BYTES", 100)
 def test_a_backup_is_a_consistent_snapshot_despite_concurrent_writes(world, populated, monkeypatch):
-    monkeypatch.setattr(snapshot, "CHUNK_BYTES", 100)
     monkeypatch.setattr(backup, "_PART_BYTES", 50)
 
     def between(number):
@@ -82,8 +82,8 @@ def test_a_backup_is_a_consistent_snapshot_despite_concurrent_writes(world, popu
     assert rows == dict(world.store.scan("kv").entries)
 
 
-def test_a_backup_fails_if_the_history_that_it_needs_is_compacted(world, populated, monkeypatch):
-    monkeypatch.setattr(snapshot, "CHUNK_BYTES", 100)
+@pytest.mark.reaches("brokers.gcs.snapshot.CHUNK_BYTES", 100)
+def test_a_backup_fails_if_the_history_that_it_needs_is_compacted(world, populated):
     place, _part = backup.next_part(world.store, b"")
     put(populated, b"k", b"v")
     world.store.compact(world.store.revision)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from zray.brokers.gcs import apply
+from tests.knobs import shrunk
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply import function_commands
 from zray.brokers.gcs.records import ActorRecord, NodeRecord, code_hash
@@ -58,8 +58,8 @@ def test_the_caller_supplies_the_time_of_a_command(store: LmdbStore) -> None:
     assert NodeRecord.unpack(packed).started_at == 5.0
 
 
-def test_read_all_reads_every_page(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zray.brokers.gcs.apply.REPLY_BYTES_MAX", 1)
+@pytest.mark.reaches("brokers.gcs.apply.REPLY_BYTES_MAX", 1)
+def test_read_all_reads_every_page(store: LmdbStore) -> None:
     run(store, [registration(number, state="alive") for number in range(1, 6)])
     found = read_all(store, gcs_commands.ActorList("alive", None))
     assert [ActorRecord.unpack(packed).actor_id[-1] for packed in found] == [1, 2, 3, 4, 5]
@@ -70,15 +70,13 @@ def test_read_all_reads_every_page(store: LmdbStore, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("size", [0, 1, 1023, 1024, 1025, 5000])
-def test_code_of_any_length_round_trips(
-    store: LmdbStore, size: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 1024)
+def test_code_of_any_length_round_trips(store: LmdbStore, size: int) -> None:
     code = bytes(index % 251 for index in range(size))
     name = code_hash(code)
     assert read_function(store, name) is None
-    assert run(store, function_commands(name, code))[-1] is True
-    assert read_function(store, name) == code
+    with shrunk({"brokers.gcs.commands.CHUNK_BYTES_MAX": 1024}):
+        assert run(store, function_commands(name, code))[-1] is True
+        assert read_function(store, name) == code
 
 
 def test_code_is_stored_in_chunks_of_one_mebibyte(store: LmdbStore) -> None:
@@ -104,8 +102,8 @@ def test_code_under_a_wrong_hash_is_refused(store: LmdbStore) -> None:
     assert store.revision == 0
 
 
-def test_a_missing_chunk_is_detected(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(apply, "CHUNK_BYTES_MAX", 10)
+@pytest.mark.reaches("brokers.gcs.commands.CHUNK_BYTES_MAX", 10)
+def test_a_missing_chunk_is_detected(store: LmdbStore) -> None:
     code = bytes(range(50))
     name = code_hash(code)
     run(store, function_commands(name, code))

@@ -25,6 +25,7 @@ def test_a_frame_is_complete_with_its_last_fragment(frame: bytes) -> None:
         assert last == frame
 
 
+@pytest.mark.reaches("brokers.gcs_client.frames.FRAGMENT_BYTES")
 def test_an_abandoned_frame_leaves_no_fragments_behind() -> None:
     assembly, frame = Reassembler(), LARGE
     begun = list(split_frame(frame))[:2]
@@ -68,3 +69,10 @@ def test_an_invalid_fragment_is_rejected(offset: int, nbytes: int, piece: bytes)
     with pytest.raises(RemoteProtocolError):
         assembly.add(offset, nbytes, piece)
     assert joined(assembly, LARGE)[-1] == LARGE
+
+
+@pytest.mark.reaches("brokers.gcs_client.frames.FRAME_BYTES_MAX", 10)
+def test_an_oversized_frame_is_refused_at_its_first_fragment() -> None:
+    assert Reassembler().add(0, 10, b"x") is None
+    with pytest.raises(RemoteProtocolError):
+        Reassembler().add(0, 11, b"x")

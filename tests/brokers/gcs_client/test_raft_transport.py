@@ -115,6 +115,7 @@ def test_messages_to_another_voter_take_the_fast_path_of_the_event_loop() -> Non
     assert len(said) == 2000, "the transport yields to the rest of the event loop"
 
 
+@pytest.mark.reaches("brokers.gcs_client.raft_transport._UNCONNECTED_FRAMES_MAX")
 def test_the_queue_for_an_unreachable_voter_is_small(world: SimpleNamespace) -> None:
     for _ in range(100):
         world.voters.send(THERE, b"beat")
@@ -129,3 +130,26 @@ def test_the_gcs_process_is_notified_when_the_link_to_a_voter_breaks(
     world.voters._on_readable()
     world.voters.serve()
     assert world.brought == [(THERE.encode(), b"voter", b"")]
+
+
+@pytest.mark.reaches("brokers.gcs_client.raft_transport._FRAMES_MAX", 2)
+@pytest.mark.reaches("brokers.gcs_client.raft_transport._BYTES_MAX", 10)
+def test_frames_are_dropped_only_while_the_queue_of_a_voter_is_full(world: SimpleNamespace) -> None:
+    world.links.up[THERE.encode()] = True
+    for frames in ([b"a", b"b", b"dropped"], [bytes(10), b"dropped"]):
+        for frame in frames:
+            world.voters.send(THERE, frame)
+        assert [each[-1] for each in world.links.sent] == frames[:-1]
+        world.links.sent.clear()
+
+
+@pytest.mark.reaches("brokers.gcs_client.raft_transport._LARGE_BYTES_MAX", 1)
+def test_a_large_frame_is_dropped_whole_while_another_waits(world: SimpleNamespace) -> None:
+    world.links.up[THERE.encode()] = True
+    for fill in (b"a", b"b"):
+        world.voters.send(THERE, fill * 3 * FRAGMENT_BYTES)
+    sent = b""
+    while world.links.sent:
+        sent += world.links.sent.popleft()[-1][:1]
+        world.voters.serve()
+    assert sent == b"aaa"

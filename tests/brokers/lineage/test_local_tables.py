@@ -28,6 +28,7 @@ def opened(folder: Path, *, durable: bool = True) -> LocalTables:
     return LocalTables(str(folder), node=NODE, durable=durable, resources={"CPU": 10_000})
 
 
+@pytest.mark.reaches("brokers.lineage.local_tables._LOGGED_FAILURES_MAX")
 def test_a_failed_lineage_flush_is_retried_and_does_not_stop_the_node(
     tmp_path, monkeypatch, caplog
 ):
@@ -96,8 +97,8 @@ def test_non_durable_tables_are_not_written_at_close(tmp_path, durable, monkeypa
         again.close(time.time())
 
 
+@pytest.mark.reaches("brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
 def test_only_the_latest_dead_actors_are_kept_even_across_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
     monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_IDS_PER_GROUP", 2)
 
     def lives(catalog: LocalTables, numbers: range) -> list[int]:
@@ -152,8 +153,8 @@ def test_namespaces_are_isolated(kv):
         kv("put", "a\0b", b"key", b"", True)
 
 
-def test_keys_are_listed_by_prefix_in_order(kv, monkeypatch):
-    monkeypatch.setattr("zray.brokers.gcs.apply.REPLY_BYTES_MAX", 1)
+@pytest.mark.reaches("brokers.gcs.apply.REPLY_BYTES_MAX", 1)
+def test_keys_are_listed_by_prefix_in_order(kv):
     for key in (b"b", b"a2", b"a1", b"\0", b""):
         kv("put", "", key, b"", True)
     assert kv("keys", "", b"") == [b"", b"\0", b"a1", b"a2", b"b"]
@@ -173,6 +174,7 @@ def test_a_malformed_field_is_rejected_by_name_as_in_the_gcs(kv):
     assert kv("keys", "", b"") == []
 
 
+@pytest.mark.reaches("brokers.storage.store.KEY_BYTES_MAX")
 def test_an_oversized_key_is_rejected_with_the_limit(kv):
     kv("put", "", b"k" * 499, b"", True)
     with pytest.raises(GcsError, match="500 bytes"):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import astuple
 
-from zray.brokers.raft.configuration import Configuration, RaftMember
+from zray.brokers.raft.configuration import Configuration, RaftMember, descends_from
 from zray.brokers.raft.log import HardState, LogEntry, RaftLog
 from zray.brokers.raft.messages import (
     AppendEntries,
@@ -277,3 +277,20 @@ def test_a_sole_voter_leads_immediately_and_commits_its_whole_log() -> None:
     assert one.unstable() == ([], HardState(4, ME))
     assert one.may_serve
     assert one.commit_index == 1
+
+
+@pytest.mark.reaches("brokers.raft.raft.APPEND_BYTES_MAX", 1)
+def test_a_follower_gets_a_long_backlog_in_consecutive_messages() -> None:
+    one = leading(1, 1, 1, term=1)
+    one.step(ONE, 2, AppendEntriesResponse(False, 0, 0), 1.0)
+    one.tick(1.05)
+    words = [each for each in (*one.take_messages(), *saved(one)) if each.to == ONE]
+    batches = [[row[2] for row in fields[-1]] for fields in said(words, AppendEntries)]
+    assert batches[-4:-1] == [[b"1"], [b"2"], [b"3"]]
+
+
+@pytest.mark.reaches("brokers.raft.configuration._CLUSTERS_MAX", 2)
+def test_a_cluster_descends_only_from_its_latest_ancestors() -> None:
+    config = GROUP.as_new_cluster(ME).as_new_cluster(ONE).as_new_cluster(TWO)
+    assert descends_from(config.cluster_ids, (ONE, ME))
+    assert not descends_from(config.cluster_ids, (ME,))

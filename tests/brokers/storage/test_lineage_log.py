@@ -7,10 +7,11 @@ import subprocess
 import sys
 import textwrap
 import threading
+from contextlib import closing
 
 import pytest
 
-from zray.brokers.storage.lineage_log import LineageLog
+from zray.brokers.storage.lineage_log import LineageLog, unpack_blob
 from zray.errors import ForkedProcessError, GcsError, GcsUnavailableError
 
 
@@ -287,10 +288,19 @@ def test_inconsistent_size_options_are_rejected(tmp_path, options):
         LineageLog(tmp_path, **{"max_bytes": 1 << 20, **options})
 
 
-def test_an_oversized_record_is_rejected(tmp_path, monkeypatch):
-    monkeypatch.setattr(LineageLog, "RECORD_BYTES_MAX", 100)
+@pytest.mark.reaches("brokers.storage.lineage_log.RECORD_BYTES_MAX", 100)
+def test_an_oversized_record_is_rejected(tmp_path):
     with LineageLog(tmp_path) as ledger:
         assert ledger.append([bytes(100)] * 3) == 0
         with pytest.raises(GcsError, match="object store"):
             ledger.append([bytes(101)])
         assert ledger.append([b""]) == 3
+
+
+@pytest.mark.reaches("brokers.storage.lineage_log._BLOB_RECORDS_MAX", 2)
+def test_many_small_records_are_stored_in_several_blobs(tmp_path):
+    with closing(LineageLog(tmp_path)) as log:
+        log.append([b"a", b"b", b"c"])
+        log.flush()
+        blobs = [(first, unpack_blob(blob)) for first, blob in log.blobs_from(0)]
+    assert blobs == [(0, [b"a", b"b"]), (2, [b"c"])]

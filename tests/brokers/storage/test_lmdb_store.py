@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.waiting import wait_until
+from zray.brokers.storage.lmdb_env import TABLES_MAX
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Change, Delete, Entry, Put
 from zray.brokers.storage.write_batch import WriteBatch, write
@@ -188,6 +189,7 @@ def test_history_from_before_the_store_was_opened_counts_as_compacted(tmp_path):
         assert [change.value for change in watch.events()] == [b"2"]
 
 
+@pytest.mark.reaches("brokers.storage.watch_history.HISTORY_LEN_MAX")
 def test_a_watch_that_falls_behind_the_history_raises(tmp_path):
     with LmdbStore(tmp_path, history_len_max=8) as store:
         watch = store.watch("kv")
@@ -197,6 +199,7 @@ def test_a_watch_that_falls_behind_the_history_raises(tmp_path):
             watch.events()
 
 
+@pytest.mark.reaches("brokers.storage.watch_history.HISTORY_BYTES_MAX")
 def test_the_memory_of_the_history_is_bounded(tmp_path):
     with LmdbStore(tmp_path, history_bytes_max=100_000) as store:
         for _ in range(50):
@@ -356,6 +359,7 @@ def test_a_closed_store_raises_and_close_is_idempotent(tmp_path):
         store.get("kv", b"a")
 
 
+@pytest.mark.reaches("brokers.storage.lmdb_env.MAP_BYTES")
 def test_a_full_map_rejects_the_whole_change_and_the_store_stays_usable(tmp_path):
     with LmdbStore(tmp_path, map_bytes=1 << 20) as store:
         put(store, b"small", b"1")
@@ -476,3 +480,12 @@ def test_statistics_count_entries_by_table(store):
     put(store, b"a", b"1", table="names")
     store.sync()
     assert store.statistics().entries == {"kv": 2, "names": 1}
+
+
+@pytest.mark.reaches("brokers.storage.lmdb_env.TABLES_MAX")
+def test_a_table_beyond_the_limit_is_refused_and_the_store_stays_usable(tmp_path):
+    with LmdbStore(tmp_path) as store:
+        with pytest.raises(GcsError, match="no room for another table"):
+            write(store, [Put(f"table {number}", b"k", b"v") for number in range(TABLES_MAX)])
+        write(store, [Put("table 0", b"k", b"again")])
+        assert store.get("table 0", b"k").value == b"again"

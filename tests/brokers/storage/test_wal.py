@@ -72,6 +72,7 @@ def test_entries_are_read_in_order_across_files_and_restarts(tmp_path: Path) -> 
     assert bodies_in(tmp_path / "log") == [*bodies, b"of the next life"]
 
 
+@pytest.mark.reaches("brokers.storage.wal._RETAINED_FILES")
 def test_compaction_keeps_every_entry_after_its_index(tmp_path: Path) -> None:
     """The later entries fill more files than the log retains in any case."""
     path, bodies = tmp_path / "log", [bytes([index]) * 1000 for index in range(1, 31)]
@@ -563,3 +564,13 @@ def test_opening_replays_the_log_only_from_near_the_last_checkpoint(
         "a watcher need not read everything again"
     )
     again.close()
+
+
+@pytest.mark.reaches("brokers.storage.wal_records._POSITION_MAX")
+def test_the_position_in_a_long_write_saturates_instead_of_wrapping():
+    def packed(position):
+        return wal_records.pack_record(
+            bytes(8), LogEntry(1, b""), previous_checksum=0, position=position
+        )
+
+    assert packed(0x10000) == packed(0xFFFF) != packed(0)

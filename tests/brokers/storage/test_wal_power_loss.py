@@ -122,11 +122,9 @@ class World:
         self.look()
 
 
+@pytest.mark.reaches("brokers.storage.wal_store.MEMTABLE_BYTES_MAX", 20_000)
 @pytest.mark.slow
-def test_committed_data_survives_a_power_loss_at_any_step(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(logged_module, "MEMTABLE_BYTES_MAX", 20_000)
+def test_committed_data_survives_a_power_loss_at_any_step() -> None:
     kept = 0
     for seed in range(SEEDS):
         world = World(seed)

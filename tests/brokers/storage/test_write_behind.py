@@ -66,6 +66,7 @@ def test_a_full_disk_does_not_change_any_reply(tmp_path: Path, seed: int) -> Non
         assert on_disk == [(key, entry.value) for key, entry in model.scan("kv").entries]
 
 
+@pytest.mark.reaches("brokers.storage.write_behind.BUFFER_BYTES_MAX")
 def test_a_write_beyond_the_buffer_limit_raises(tmp_path: Path) -> None:
     with FullNowAndThen(tmp_path) as behind:
         behind.is_full = True

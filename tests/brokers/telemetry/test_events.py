@@ -53,6 +53,7 @@ def test_a_query_filters_by_kind_time_and_limit(ring):
     assert ring.select(kind="unheard of") == []
 
 
+@pytest.mark.reaches("EVENTS_MAX")
 def test_a_full_ring_drops_and_counts_the_oldest_events(tmp_path):
     ring = EventRing(tmp_path, len_max=100, fields=FIELDS)
     for number in range(1000):
@@ -69,6 +70,7 @@ def test_a_full_ring_drops_and_counts_the_oldest_events(tmp_path):
     ring.close(1000.0)
 
 
+@pytest.mark.reaches("brokers.telemetry.events._PENDING_LEN_MAX")
 def test_an_unflushed_queue_is_bounded_and_counts_its_drops(tmp_path):
     ring = EventRing(tmp_path, pending_len_max=100, fields=FIELDS)
     for number in range(500):
@@ -194,3 +196,18 @@ def test_a_full_disk_loses_no_queued_events(tmp_path, pytestconfig):
         env={**os.environ, "PYTHONPATH": str(pytestconfig.rootpath)},
         check=True,
     )
+
+
+@pytest.mark.reaches("brokers.telemetry.events._RUN_LEN_MAX", 2)
+def test_a_long_run_of_events_is_stored_in_several_batches(tmp_path):
+    ring = EventRing(tmp_path)
+    for number in range(5):
+        ring.record("object_spilled", 1.0, b"object", number)
+    ring.flush(2.0)
+    batches = [ring.parse_batch(first, packed) for first, _at, packed in ring.packed()]
+    ring.close(2.0)
+    assert [[each.fields["size_bytes"] for each in batch] for batch in batches] == [
+        [4],
+        [2, 3],
+        [0, 1],
+    ]

@@ -90,6 +90,7 @@ def test_a_node_adds_up_counters_and_keeps_the_last_value_of_a_gauge():
     assert [row[5] for row in metrics.rows()] == [[3.0], [5.0]], "counters are kept"
 
 
+@pytest.mark.reaches("METRIC_SERIES_MAX")
 def test_series_beyond_the_bound_are_counted():
     metrics = of_node.Metrics()
     metrics.update(ONE, [counted(1.0, str(tag)) for tag in range(METRIC_SERIES_MAX + 3)], 1.0)

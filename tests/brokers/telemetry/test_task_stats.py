@@ -20,6 +20,7 @@ def test_the_runs_of_a_function_are_summed_over_all_reporters():
     assert call.ran == 1
 
 
+@pytest.mark.reaches("FUNCTIONS_COUNTED_MAX")
 def test_functions_beyond_the_bound_are_counted_together():
     functions = FunctionStats()
     for number in range(FUNCTIONS_COUNTED_MAX + 50):
@@ -43,6 +44,7 @@ def test_similar_errors_share_one_row_with_the_latest_message():
     assert (second.message, second.pid) == ("other", 8)
 
 
+@pytest.mark.reaches("ERRORS_KEPT_MAX")
 def test_the_oldest_error_kinds_are_evicted_and_counted():
     failures = Failures()
     for line in range(ERRORS_KEPT_MAX + 3):

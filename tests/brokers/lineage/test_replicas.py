@@ -1,0 +1,53 @@
+"""Tests the sending and the retention of lineage replicas, with real logs."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from zray.brokers.lineage.replicas import LineageReplicas
+from zray.brokers.lineage.replication import SendLineage
+from zray.brokers.storage.lineage_log import LineageLog, pack_blob
+from zray.protocol.peer_messages import Lineage
+
+JOB = "job"
+ONE, TWO = b"one_" + bytes(4), b"two_" + bytes(4)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    made = Mock()
+    made.node.directory, made.node.settings, made.node.loop.now = str(tmp_path), {}, 0.0
+    made.membership.dead_incarnations = {}
+    made.node.local_tables.open_replica_log = LineageLog
+    return made
+
+
+@pytest.fixture
+def replicas(cluster):
+    made = LineageReplicas(cluster)
+    yield made
+    for by_job in made.replicas.values():
+        by_job[JOB].log.close()
+
+
+@pytest.mark.reaches("LINEAGE_MESSAGE_BYTES_MAX", 1)
+def test_a_message_ends_at_the_position_where_the_next_must_begin(cluster, replicas):
+    blobs = [pack_blob([b"a", b"b"]), pack_blob([b"c"])]
+    cluster.node.local_tables.lineage.read.return_value = zip((0, 2), blobs, strict=True)
+    replicas.replication = Mock()
+    replicas._send(SendLineage(ONE, JOB, 0))
+    (_node, message), options = cluster.members.send.call_args
+    assert (message.positions, options["payloads"]) == ([0, 2], (blobs[0],))
+
+
+@pytest.mark.reaches("brokers.lineage.replicas.SEALED_MAX", 1)
+def test_only_the_lineage_of_the_latest_dead_nodes_is_kept(cluster, replicas):
+    for node in (ONE, TWO):
+        replicas.handle_lineage(node, Lineage(1, JOB, [0, 1]), pack_blob([b"record"]))
+    cluster.membership.dead_incarnations = {ONE: 1}
+    replicas._seal()
+    assert list(replicas.replicas) == [(ONE, 1), (TWO, 1)]
+    cluster.membership.dead_incarnations[TWO] = 1
+    replicas._seal()
+    assert list(replicas.replicas) == [(TWO, 1)]
+    assert replicas.indexes_of(ONE) == {}
