@@ -50,7 +50,7 @@ from zray.host.resources import has_spare_cpus
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.poller import READABLE
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.buffers import Buffer
 from zray.protocol.codec import Decoder, encode
 from zray.protocol.end_reasons import NODE_STOPS
@@ -119,7 +119,7 @@ _TICK_MIN_S = 0.002
 tick in every iteration would take a sixth of the iteration's time."""
 _MESSAGES = Decoder(MESSAGE_HANDLERS)
 _RPCS = Decoder(RPC_HANDLERS)
-_BATCH_MESSAGES = 1000
+_BATCH_MESSAGES = knobs.waits(1000, tiny=2)
 """The limit on inbox messages per iteration, so that the unix streams get their turn."""
 _FORK_WARNING_S = 10.0
 _READY_S = 1.0
@@ -396,6 +396,7 @@ class Node:
         while (message := self.inbox.receive()) is not None:
             received.append(message)
             if len(received) >= _BATCH_MESSAGES:
+                knobs.reached("_BATCH_MESSAGES")
                 return received, True
         return received, False
 
@@ -474,6 +475,7 @@ class Node:
         self.handshakes.tick(now)
         self._sweep_jobs()
         self.actor_terminations.tick(now)
+        self.actor_manager.forget_old_deaths()
         self.log_forwarder.flush_repeats()
         if self.workers.zygote_died and self.loop.stopping is None:
             self.loop.stop("the zygote died")
@@ -609,6 +611,7 @@ class Node:
         for packed in self.filter_forwards(process, received):
             self.handle_rpc(process, packed)
             if calls.outbound_bytes > REPLY_BACKLOG_BYTES_MAX:
+                knobs.reached("REPLY_BACKLOG_BYTES_MAX")
                 fault = errors.RemoteProtocolError("it asks and does not read the answers")
                 self.refuse(process, fault)
                 alive = False

@@ -48,6 +48,7 @@ class JournalCollector:
     async def _collect(self, actor: ActorId) -> None:
         if await self._is_dead(actor):
             self._cluster.journals.on_actor_died(actor)
+            self._node.restart_pins.release(actor)  # The journal made its worker keep them.
 
     async def _is_dead(self, actor: ActorId) -> bool:
         cluster, membership = self._cluster, self._cluster.membership

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from zray.errors import PendingCallsLimitError
+from zray.protocol import knobs
 from zray.protocol.ids import ActorId, ObjectId, ProcessId
 from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX, KEPT_CALLS_BYTES_MAX
 from zray.protocol.method_names import name_of
@@ -106,6 +107,7 @@ class KeptCalls:
             PendingCallsLimitError: the node keeps too much. The caller tries again.
         """
         if self.nbytes > KEPT_CALLS_BYTES_MAX:
+            knobs.reached("KEPT_CALLS_BYTES_MAX")
             raise PendingCallsLimitError(
                 f"the node already keeps {self.nbytes} bytes of calls for exited programs",
                 limit=KEPT_CALLS_BYTES_MAX,

@@ -28,9 +28,9 @@ _log = logging.getLogger(__name__)
 _TICK_S = 0.1
 _UNGUARDED = 0
 """The slot of the lease table that never expires."""
-_BUFFERED_MESSAGES_MAX = 64
-"""The number of messages to buffer for a worker that has no lease yet. A worker gets few messages
-before it starts."""
+_BUFFERED_MESSAGES_MAX = knobs.raises(64)
+"""The messages that a node buffers for an actor's worker that has no lease yet. One more kills the
+worker, and the actor restarts or fails as after a crash."""
 
 
 class LeaseEnforcement:
@@ -177,6 +177,7 @@ class LeaseEnforcement:
         held = self._buffered.setdefault(worker, [])
         held.append((header, payloads))
         if len(held) > _BUFFERED_MESSAGES_MAX:
+            knobs.reached("_BUFFERED_MESSAGES_MAX")
             _log.warning(
                 f"worker {worker.hex()} ends: its actor's owner node does not renew its lease"
             )

@@ -49,7 +49,7 @@ from dataclasses import replace
 
 from msgspec import Struct
 
-from zray.protocol import end_reasons, messages
+from zray.protocol import end_reasons, knobs, messages
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndReason
 from zray.protocol.ids import CODE_VARIABLE, ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import NEW, ROLLBACK, ActorSpec, CodeChange, RestartSpec, UpgradeSpec
@@ -67,7 +67,11 @@ PENDING, STARTING, ALIVE, RESTARTING, DEAD = "PENDING", "STARTING", "ALIVE", "RE
 
 Cause = bytes | str
 """The reason why an incarnation ended: a serialized error outcome, or a short text."""
-_CLASSES_MAX = 1000
+_DEATHS_MAX = knobs.raises(10_000)
+"""The dead actors whose cause of death a node remembers. A call to an older one raises
+ActorDiedError without the cause."""
+_CLASSES_MAX = knobs.rebuilds(1000, tiny=1)
+"""The classes whose latest spec is interned. Beyond it the table starts empty."""
 
 
 class PublishActorState(Struct):
@@ -454,6 +458,7 @@ class ActorManager:
         if latest is not None and latest == details:
             return latest
         if len(self._latest_details) > _CLASSES_MAX:
+            knobs.reached("_CLASSES_MAX")
             self._latest_details.clear()
         self._latest_details[class_id] = details
         return details
@@ -963,7 +968,11 @@ class ActorManager:
             history=() if actor.restarts is None else tuple(actor.restarts.history),
             exceeded_policy=exceeded_policy,
         )
-        if len(self.dead) > 10_000:
+
+    def forget_old_deaths(self) -> None:
+        """Apply _DEATHS_MAX, unless commands are pending: those read the deaths of their actors."""
+        while len(self.dead) > _DEATHS_MAX and not self.commands:
+            knobs.reached("_DEATHS_MAX")
             self.dead.popitem(last=False)
 
     def may_restart(self, worker: ProcessId) -> bool:

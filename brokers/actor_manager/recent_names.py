@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 
+from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 
-_NAMES_MAX = 1000
-_NAMESPACES_MAX = 8
+_NAMES_MAX = knobs.counts(1000)
+"""The actor names that are remembered. get_actor() gives no reason why an older one is gone."""
+_NAMESPACES_MAX = knobs.counts(8)
+"""The namespaces that are remembered for each name."""
 
 
 class RecentNames:
@@ -23,8 +26,10 @@ class RecentNames:
         holders.pop(namespace, None)
         holders[namespace] = actor
         if len(holders) > _NAMESPACES_MAX:
+            knobs.reached("_NAMESPACES_MAX")
             holders.popitem(last=False)
         if len(self._names) > _NAMES_MAX:
+            knobs.reached("_NAMES_MAX")
             self._names.popitem(last=False)
 
     def holders(self, name: str) -> Mapping[str, ActorId]:

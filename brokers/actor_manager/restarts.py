@@ -16,6 +16,7 @@ from collections import deque
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED, EndReason
 from zray.protocol.ids import ActorId, ProcessId
 from zray.protocol.specs import RestartSpec
@@ -24,10 +25,13 @@ DEFAULT_POLICY = RestartSpec(-1, None, 0.1, 10.0, b"")
 """The policy of an actor that has only max_restarts."""
 STABLE_S, DEFAULT_STABLE_S = 10.0, 1.0
 """The uptime that ends a series of restarts, with and without a restart_policy."""
-HISTORY_MAX = 20
+HISTORY_MAX = knobs.counts(20)
+"""The latest restarts that an actor's history shows. Its count of restarts includes the older
+ones."""
 _JITTER = 1.25
 """The ratio between the longest and the shortest pause of one step."""
-_DOUBLINGS_MAX = 64
+_DOUBLINGS_MAX = knobs.tunes(64)
+"""The cap on the backoff's exponent, which keeps a float from overflowing."""
 
 
 class IncarnationEnd(Struct, frozen=True):
@@ -89,6 +93,8 @@ class RestartTracker:
             self._series += 1
             self._started_calls = end.calls or self._started_calls
         restart = Restart(now, end.reason, end.message, delay_s, end.worker)
+        if len(self.history) == HISTORY_MAX:
+            knobs.reached("HISTORY_MAX")
         self.history.append(restart)
         return restart
 

@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from zray import errors
 from zray.host.journal_store import JournalStore
+from zray.protocol import knobs
 from zray.protocol.ids import JOB_VARIABLE, ActorId, NodeId, external_process_id, object_id
 from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest, key_of
 from zray.protocol.packing import unpackb
@@ -44,7 +45,11 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _RETRY_S = 0.5
-_RETRY_MAX_S = 16.0
+_RETRY_MAX_S = knobs.tunes(16.0)
+"""The longest backoff between two attempts to revive an actor."""
+_LOGGED_MAX = knobs.rebuilds(10_000, tiny=1)
+"""The warnings that are remembered so that each is logged once. Beyond it they may be logged
+again."""
 _NO_ARGUMENTS = pickle.dumps((), 5)
 
 
@@ -512,7 +517,8 @@ class Revival:
 
     def _log_once(self, line: str) -> None:
         if line not in self._logged:
-            if len(self._logged) > 10_000:
+            if len(self._logged) > _LOGGED_MAX:
+                knobs.reached("_LOGGED_MAX")
                 self._logged.clear()
             self._logged.add(line)
             _log.warning(line)

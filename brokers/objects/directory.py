@@ -42,7 +42,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of, owner_of
 from zray.protocol.purposes import Purpose
 
@@ -73,8 +73,8 @@ from .types import (
     Unreferenced,
 )
 
-_PULLS_MAX = 3
-"""The number of consecutive failed pulls after which the waiters get an error."""
+_PULLS_MAX = knobs.raises(3)
+"""After this many failed transfers of an object in a row, it is reconstructed, or get() raises."""
 
 
 class ObjectDirectory:
@@ -501,6 +501,8 @@ class ObjectDirectory:
         self.evacuation.dropped(object_id)
         entry.pull_failures = 0 if store_full else entry.pull_failures + 1
         retry = 0 < entry.pull_failures < _PULLS_MAX and bool(entry.waiters)
+        if entry.pull_failures >= _PULLS_MAX:
+            knobs.reached("_PULLS_MAX")
         keep_waiting = False
         if self.is_foreign(object_id):
             keep_waiting = self.ownership.pull_failed(

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from zray.net.peer_router import Payload
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.arguments import copied_inputs
 from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
@@ -30,11 +30,12 @@ from .directory import ObjectDirectory
 from .store import Store
 from .types import Pull
 
-INLINE_TRANSFER_BYTES_MAX = (1 << 20) + 4096
+INLINE_TRANSFER_BYTES_MAX = knobs.tunes((1 << 20) + 4096)
 """The largest value that is sent inline: 1 MiB of data plus its serialization overhead."""
-_PUSHED_BYTES_MAX = 32 << 20
+_PUSHED_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=1)
+"""The size of the cache of pushed values. A value that does not fit is pulled when it is needed."""
 _PUSHED_S = 5.0
-"""The size of the cache of pushed values, and the time for which it keeps an unused one."""
+"""The time for which the cache keeps an unused value."""
 
 
 class _Pushed(NamedTuple):
@@ -165,6 +166,8 @@ class InlineTransfer:
         cached_bytes = sum(len(each.value) for each in self.pushed.values())
         if INLINE_BYTES_MAX < len(value) <= _PUSHED_BYTES_MAX - cached_bytes:
             self.pushed[object_id] = _Pushed(source, bytes(value), now + _PUSHED_S)
+        elif len(value) > INLINE_BYTES_MAX:
+            knobs.reached("_PUSHED_BYTES_MAX")
 
     def expire_pushed(self, now: float) -> None:
         self.pushed = {key: each for key, each in self.pushed.items() if now < each.expires_at}

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.roles import Role
 
@@ -32,8 +32,10 @@ REPORT_TIMEOUT_S = 5.0
 """The time that a successor waits for the reports."""
 FAILOVER_TIMEOUT_S = 10.0
 """The time that requests wait for a lost owner node to reconnect or to get a successor."""
-_ROWS_MAX = 500
-_BYTES_MAX = 1 << 20
+_ROWS_MAX = knobs.waits(500, tiny=1)
+"""The objects in one FAILOVER_REPORT or REPLICATE. Further messages take the rest."""
+_BYTES_MAX = knobs.waits(1 << 20, tiny=1)
+"""A FAILOVER_REPORT also ends once its inline values exceed this size."""
 
 
 class _LostNode(Struct):
@@ -146,6 +148,10 @@ class OwnershipTransfer:
             _object_id, _is_held, _length, result = row
             nbytes += len(result or b"")
             if len(part) == _ROWS_MAX or nbytes > _BYTES_MAX:
+                if len(part) == _ROWS_MAX:
+                    knobs.reached("_ROWS_MAX")
+                if nbytes > _BYTES_MAX:
+                    knobs.reached("_BYTES_MAX")
                 self._members.send(
                     successor, peer_messages.FailoverReport(dead_nodes, part, is_last=False)
                 )

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.net.peer_router import Payload
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
@@ -47,9 +47,9 @@ whose ADD_REF messages are in flight."""
 _NOTICE_DELAY_S = 0.01
 """STORED_AT and REMOVE_REF wait this long for another message to their node, and share its packet.
 A result follows its STORED_AT, and no process waits for a release."""
-_REPLY_BYTES = 1 << 20
+_REPLY_BYTES = knobs.waits(1 << 20, tiny=1)
 """A LOCATE_REPLY is full once its inline values have this size."""
-_ROWS_MAX = 500
+_ROWS_MAX = knobs.waits(500, tiny=1)
 """The maximum number of objects in one EVACUATE."""
 _CONNECT_TIMEOUT_S = 10.0
 """The time that messages wait for a node that other nodes know but that is not connected yet."""
@@ -371,6 +371,8 @@ class RemoteObjects:
         for end, location in enumerate(locations, 1):
             nbytes += len(location.outcome or b"")
             if nbytes >= _REPLY_BYTES or end == len(locations):
+                if end < len(locations):
+                    knobs.reached("_REPLY_BYTES")
                 part, start, nbytes = locations[start:end], end, 0
                 values = self.inline.value_for_reply(node, part)
                 self._members.send(node, peer_messages.LocateReply(part), values)
@@ -432,6 +434,8 @@ class RemoteObjects:
         self.ownership_transfer.replicate_to_successor()
         stored = self._directory.evacuation.stored_for(set(self._members))
         for owner_node, rows in stored.items():
+            if len(rows) > _ROWS_MAX:
+                knobs.reached("_ROWS_MAX")
             for low in range(0, len(rows), _ROWS_MAX):
                 part = rows[low : low + _ROWS_MAX]
                 self._members.send(owner_node, peer_messages.Evacuate(part))

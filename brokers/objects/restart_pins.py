@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, owner_of
 from zray.protocol.specs import ActorSpec
 
 from .directory import ObjectDirectory
 from .types import RESTART_HOLDER
 
-_ENDED_MAX = 10_000
+_ENDED_MAX = knobs.rebuilds(10_000, tiny=1)
+"""The ended actors of other nodes that are remembered. If the worker of an older one has left a
+journal, journal_gc.py deletes it and releases the pins."""
 
 
 class RestartPins:
@@ -47,6 +49,7 @@ class RestartPins:
         self.remote_durable.discard(actor)
         self.remote_ended[actor] = None
         if len(self.remote_ended) > _ENDED_MAX:
+            knobs.reached("_ENDED_MAX")
             del self.remote_ended[next(iter(self.remote_ended))]
         self.release(actor)
 

@@ -26,6 +26,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import ObjectLostError, ObjectStoreFullError, OutOfDiskError
+from zray.protocol import knobs
 from zray.protocol.limits import STORE_FULL_WAIT_S
 from zray.protocol.outcome import ON_DISK
 from zray.store.memfd import PAGE_BYTES
@@ -39,12 +40,13 @@ from .spill import SpillStore
 from .spill_thread import SpillThread
 from .types import FreeExtent, ObjectEntry
 
-_SPARES_MAX = 63
+_SPARES_MAX = knobs.tunes(63, tiny=1)
+"""The most spare extents that an allocation returns in advance."""
 _SPARES_BYTES = 4 << 20
 """The total size of the spare extents for one process. Requesting an extent takes 150 us and
 writing 1 MB takes 50 us, so most writes should need no request. But each process pays 400 us at its
 first touch of an extent, so few extents should be in circulation."""
-_SPARE_BYTES_MAX = 8 << 20
+_SPARE_BYTES_MAX = knobs.tunes(8 << 20)
 """Extents between _SPARES_BYTES and this size get a single spare."""
 _PREFAULT_BYTES = 64 << 20
 _DISK_RETRY_S = 0.2
@@ -54,7 +56,7 @@ _EVICTION_SHARE = 8
 _SPILL_SHARE = 16
 """One byte of old objects is spilled for every 16 bytes of fallback allocation. Spilling and
 restoring an object costs about three times as much as allocating it on disk."""
-_RETAINED_POLL_S = 0.02
+_RETAINED_POLL_S = knobs.tunes(0.02)
 """The locks of disconnected clients are checked at most this often."""
 _RECLAIM_WAIT_S = 0.05
 """The time that an allocation waits for clients to release memory."""

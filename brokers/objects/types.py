@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from zray.protocol import outcome
+from zray.protocol import knobs, outcome
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 
 LINEAGE: ProcessId = b"lineage\0"
@@ -20,7 +20,7 @@ KEPT_CALLS_HOLDER: ProcessId = b"handover"
 REPLICATION_WAITER: ProcessId = b"copies\0\0"
 """The internal waiter for the replicas that this node is pulling."""
 
-_SOURCES_MAX = 8
+_SOURCES_MAX = knobs.tunes(8)
 """The maximum number of sources in a reply: enough to share the load. If all have died, the
 requester pays one more round trip."""
 

@@ -22,6 +22,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import OptionError
+from zray.protocol import knobs
 from zray.protocol.device_packing import Budget
 from zray.protocol.peer_messages import GroupOperation
 
@@ -38,8 +39,10 @@ _SEEDS = 8
 """The number of node orders to try. PACK and SPREAD are heuristics, which may fail for one order
 and succeed for another."""
 
-_RETRY_S, _RETRY_MAX_S = 0.02, 1.0
-"""The first and the longest backoff before a new plan after a node has refused."""
+_RETRY_S = 0.02
+"""The first backoff before a new plan after a node has refused."""
+_RETRY_MAX_S = knobs.tunes(1.0)
+"""The longest such backoff."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, NodeId, node_of
 
 from ..peers.members import Members
@@ -45,10 +45,11 @@ _EVICTING_S = 0.005
 _INFEASIBLE_WARNING_S = 2.0
 """The driver is warned after a group has been infeasible for this long. Suitable nodes may be about
 to join."""
-_KINDS_MAX = 8
+_KINDS_MAX = knobs.counts(8)
 """Warnings consider this many kinds of waiting groups per job, which bounds the cost of a check."""
-_REMOVALS_MAX = 1000
-"""The limit on concurrent removals of one owner's groups. The GCS session's queue is bounded."""
+_REMOVALS_MAX = knobs.waits(1000, tiny=1)
+"""The concurrent removals of one dead owner's groups, because the GCS session's queue is bounded.
+Later ticks remove the rest."""
 
 
 class WaitingGroup(NamedTuple):
@@ -466,7 +467,10 @@ class PlacementGroupManager:
         self.wake()
 
     def _remove_groups_of(self, owner: bytes, why: str) -> None:
-        for group in list(islice(self.table.by_owner.get(owner, ()), _REMOVALS_MAX)):
+        groups = self.table.by_owner.get(owner, ())
+        if len(groups) > _REMOVALS_MAX:
+            knobs.reached("_REMOVALS_MAX")
+        for group in list(islice(groups, _REMOVALS_MAX)):
             self._remove_ownerless(group, why)
 
     def _remove_ownerless(self, group: bytes, why: str) -> None:
@@ -489,7 +493,10 @@ class PlacementGroupManager:
 
     def waiting(self, job: bytes) -> Iterator[WaitingGroup]:
         """Yield the oldest kinds of groups that a job waits for."""
-        for groups in islice(self.table.waiting.get(job, {}).values(), _KINDS_MAX):
+        kinds = self.table.waiting.get(job, {})
+        if len(kinds) > _KINDS_MAX:
+            knobs.reached("_KINDS_MAX")
+        for groups in islice(kinds.values(), _KINDS_MAX):
             first = next(iter(groups))
             yield WaitingGroup(
                 self.table.specs[first], self._why_infeasible(first), len(groups) - 1

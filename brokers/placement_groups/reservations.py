@@ -16,6 +16,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.ids import NodeId
 
 from ..resources.bundles import ResourcePools
@@ -25,8 +26,9 @@ _INQUIRE_AFTER_S = 2.0
 """The interval at which the node asks the coordinator about a bundle that is still only prepared.
 """
 
-_SETTLED_MAX = 10_000
-"""The number of groups whose last settled attempt is remembered, to reject a late PREPARE."""
+_SETTLED_MAX = knobs.rebuilds(10_000, tiny=1)
+"""The number of groups whose last settled attempt is remembered, to reject a late PREPARE. A
+PREPARE for an older group reserves its bundles until the node has asked the coordinator."""
 
 
 class Bundle(Struct):
@@ -239,6 +241,7 @@ class Reservations:
         last = self._settled.pop(group, -1)
         self._settled[group] = max(last, attempt)
         if len(self._settled) > _SETTLED_MAX:
+            knobs.reached("_SETTLED_MAX")
             self._settled.popitem(last=False)
 
     def check(self) -> None:

@@ -35,7 +35,9 @@ from .strategies import STRATEGIES
 TERM, SPEC, RECORD, REMOVAL, _NAME = b"e", b"g", b"r", b"x", b"n"
 """The key prefixes. All but TERM are followed by a group id or a name."""
 
-_NAME_BYTES_MAX = 400
+_NAME_BYTES_MAX = knobs.raises(400)
+"""The size of a placement group's name together with its namespace. A longer one raises
+OptionError."""
 
 
 class Term(Struct, frozen=True):
@@ -116,6 +118,7 @@ def read_spec(group: bytes, fields: object, job: bytes, owner: bytes) -> GroupSp
     if type(name) is not str or type(namespace) is not str or type(detached) is not bool:
         raise RemoteProtocolError("a placement group with a malformed name")
     if len(name_key(name, namespace)) > _NAME_BYTES_MAX:
+        knobs.reached("_NAME_BYTES_MAX")
         raise OptionError(f"a name is at most {_NAME_BYTES_MAX} bytes long", option="name")
     if strategy not in STRATEGIES:
         message = f"a strategy is one of {', '.join(STRATEGIES)}, not {strategy!r}"

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.device_packing import lacking_devices
 from zray.protocol.peer_messages import LoadReport, NodeState
 from zray.protocol.units import CPU, RESOURCE_UNITS
@@ -28,7 +29,7 @@ DEAD: NodeState = "DEAD"
 _REPORTS_UNTIL_COUNTED = 2
 """The first report after a send may predate the work's arrival. The second one includes the work.
 """
-_UNREPORTED_TTL_S = 1.0
+_UNREPORTED_TTL_S = knobs.tunes(1.0)
 """The time after which sent work stops counting even without a new report. A node sends no report
 if its load is unchanged or the GCS is down."""
 

@@ -16,6 +16,7 @@ from typing import Any
 from zlib import crc32
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.labels import LabelCondition, parse_selector
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
@@ -33,14 +34,14 @@ _BUSY_RESOURCE_US = 10_000.0
 _BYTES_PER_US = 500.0
 """The assumed bandwidth between nodes for fetching inputs: 500 MB/s."""
 
-SAMPLE_MAX = 64
+SAMPLE_MAX = knobs.tunes(64)
 """The number of nodes that one decision compares. A sample of this size is as good as comparing all
 nodes, and its cost does not grow with the cluster."""
 
-_SCAN_MAX = 4 * SAMPLE_MAX
+_SCAN_MAX = knobs.tunes(4 * SAMPLE_MAX)
 """The number of nodes to scan in search of free resources."""
 
-_BEST_MAX = 8
+_BEST_MAX = knobs.tunes(8, tiny=1)
 """A request goes to a random one of this many best nodes, because many nodes decide from the same
 table at the same time."""
 

@@ -12,10 +12,11 @@ from typing import Any
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.limits import FUNCTION_NAME_CHARACTERS_MAX, FUNCTIONS_COUNTED_MAX
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
-_SAMPLES_MAX = 32
+_SAMPLES_MAX = knobs.tunes(32)
 """The number of recent samples that are kept for each function or class."""
 _SIZING_QUANTILE = 0.95
 """The quantile used for sizing: the second highest of 32 samples, or the highest of a few."""
@@ -27,7 +28,8 @@ _CPU_TOLERANCE = 0.1
 """Allows for clock differences and for a thread that ends late, which needs no second CPU."""
 _ADVICE_MEMORY_DIVISOR = 32
 """A peak below 1/32 of the node's memory does not need a memory request, so it gets no advice."""
-_ADVICE_MAX = 20
+_ADVICE_MAX = knobs.counts(20)
+"""`status` gives advice about this many of the most recently used functions and classes."""
 
 
 class Usage(Struct):
@@ -118,6 +120,7 @@ class UsageEstimates:
             if parts:
                 advice.append({"name": name, "text": ", and ".join(parts)})
             if len(advice) == _ADVICE_MAX:
+                knobs.reached("_ADVICE_MAX")
                 break
         return advice
 

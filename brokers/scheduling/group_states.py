@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-_REMOVED_MAX = 10_000
+from zray.protocol import knobs
+
+_REMOVED_MAX = knobs.rebuilds(10_000, tiny=1)
 """The number of removed groups to remember. An older one is looked up again."""
 
 
@@ -49,6 +51,7 @@ class GroupStates:
         self.unknown.discard(group)
         self.removed[group] = reason
         if len(self.removed) > _REMOVED_MAX:
+            knobs.reached("_REMOVED_MAX")
             self.removed.popitem(last=False)
 
     def check(self) -> None:

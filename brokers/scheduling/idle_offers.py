@@ -11,6 +11,7 @@ counter, so runs are reproducible.
 
 from __future__ import annotations
 
+from zray.protocol import knobs
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..resources.load_table import LoadTable
@@ -20,9 +21,11 @@ from .types import Offer
 
 _LONG_QUEUE_US = 2_000.0
 """A shorter queue empties before an offer could help."""
-_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.01, 0.5
-"""The first and the longest delay between offers. The delay doubles while no offer is taken."""
-_REFUSAL_TTL_S = 0.25
+_BACKOFF_MIN_S = 0.01
+"""The first delay between offers. It doubles while no offer is taken."""
+_BACKOFF_MAX_S = knobs.tunes(0.5)
+"""The longest such delay."""
+_REFUSAL_TTL_S = knobs.tunes(0.25)
 """A node that was refused longer ago has found another worker, or will ask again."""
 _RECHECK_S = 0.05
 """The delay before the next check if no node needs help, or if other nodes are to offer it."""

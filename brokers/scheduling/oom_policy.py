@@ -16,14 +16,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 
 from ..resources.usage_estimates import UsageEstimates
 from .feasibility import Feasibility
 from .state import SchedulerState
 from .types import ALONE, LEASED, TRIAL, Kill, SchedulingKey, WorkerState
 
-_RESERVE_DIVISOR, _RESERVE_BYTES_MAX = 16, 512 << 20
+_RESERVE_DIVISOR = 16
+_RESERVE_BYTES_MAX = knobs.tunes(512 << 20)
 """The reserve is 1/16 of the memory limit, and at most 512 MiB."""
 _VICTIM_DIVISOR = 4
 """Killing a worker that uses less than 1/4 of the reserve would not help."""
@@ -34,10 +35,12 @@ _MEASURE_DIVISOR = 4
 """Workers are not measured while more than 1/4 of the limit is free."""
 _FILL_BYTES_PER_S = 2e9
 """The highest rate at which one worker can fill memory."""
-_SAMPLE_MIN_S, _SAMPLE_MAX_S = 0.02, 0.5
+_SAMPLE_MIN_S = 0.02
+_SAMPLE_MAX_S = knobs.tunes(0.5)
+"""The longest interval between two samples of the memory in use."""
 _SAMPLE_WAITING_S = 0.05
 """The longest sampling interval while tasks wait for memory."""
-_LOOKAHEAD_MAX = 64
+_LOOKAHEAD_MAX = knobs.tunes(64, tiny=1)
 """The number of ranges at the front of a queue to search for one that fits into memory."""
 _DRAIN_S = 10.0
 """Other tasks yield to an isolated task for this long, and then get a turn of the same length."""

@@ -20,6 +20,7 @@ from __future__ import annotations
 from itertools import islice
 from math import inf
 
+from zray.protocol import knobs
 from zray.protocol.limits import (
     REFILL_US_MAX,
     REPORT_DELAY_MAX_US,
@@ -138,6 +139,8 @@ class Pipelining:
             low_us = _LOW_WATER_US + estimate_us + _ROUND_TRIPS * worker.round_trip_us
             refill_us = min(max(_REFILL_TASKS * estimate_us, _LOW_WATER_US), REFILL_US_MAX)
             room = min(int((low_us + refill_us - worker.backlog_us) / estimate_us), queued - 1)
+        if wanted > WORKER_BACKLOG_TASKS_MAX and room > WORKER_BACKLOG_TASKS_MAX:
+            knobs.reached("WORKER_BACKLOG_TASKS_MAX")
         return max(1, min(wanted, room, WORKER_BACKLOG_TASKS_MAX))
 
     def send_by(self, worker: WorkerState) -> float:

@@ -10,21 +10,23 @@ still be in transit, or may be stolen back from a worker.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
+
+from zray.protocol import knobs
 
 from .types import Range, SchedulingKey
 
-_CANCELS_MAX = 10_000
-"""The number of batches whose cancellations are remembered. Tasks of older batches run after all.
-"""
+_CANCELS_MAX = knobs.rebuilds(10_000, tiny=1)
+"""Beyond this many batches with cancellations, those that can't be queued again are forgotten."""
+_IN_TRANSIT_S = 60.0
+"""A batch is assumed to arrive within this time after its cancellation, which can overtake it."""
 
-
-_NESTED_SCAN_MAX = 16
+_NESTED_SCAN_MAX = knobs.tunes(16)
 """The number of nested ranges at the front to search for an insertion point. A task that submits
 more gets no priority for the rest."""
-_NESTED_TURNS_MAX = 16
+_NESTED_TURNS_MAX = knobs.tunes(16)
 """The number of nested ranges that are dispatched before other work gets a turn."""
 
 
@@ -37,7 +39,8 @@ class TaskQueues:
         """The number of tasks in each queue."""
         self.parked: dict[bytes, list[Range]] = {}
         """The tasks of each pending placement group. Scheduling passes skip them."""
-        self.cancelled: OrderedDict[tuple[bytes, int], set[int]] = OrderedDict()
+        self.cancelled: dict[tuple[bytes, int], set[int]] = {}
+        self._cancelled_at: dict[tuple[bytes, int], float] = {}
         self.start_count = 0
         """Counts how often an idle worker has been given queued work."""
         self._has_recovery_key = False
@@ -161,11 +164,20 @@ class TaskQueues:
                     return True
         return False
 
-    def remember_cancel(self, client: bytes, first: int, item: int) -> None:
+    def remember_cancel(self, client: bytes, first: int, item: int, now: float) -> None:
         """Make sure that a task that is cancelled while outside the queues is never queued."""
         self.cancelled.setdefault((client, first), set()).add(item)
-        if len(self.cancelled) > _CANCELS_MAX:
-            self.cancelled.popitem(last=False)
+        self._cancelled_at[client, first] = now
+
+    def prune_cancels(self, dispatched: Iterable[Range], now: float) -> None:
+        """Forget the cancellations of batches that are neither in transit nor at a worker."""
+        if len(self.cancelled) <= _CANCELS_MAX:
+            return
+        knobs.reached("_CANCELS_MAX")
+        may_return = {(work.task_class.client, work.first) for work in dispatched}
+        for key, cancelled_at in list(self._cancelled_at.items()):
+            if now - cancelled_at > _IN_TRANSIT_S and key not in may_return:
+                del self.cancelled[key], self._cancelled_at[key]
 
     def was_cancelled(self, client: bytes, first: int, item: int) -> bool:
         return item in self.cancelled.get((client, first), ())
@@ -182,7 +194,7 @@ class TaskQueues:
     def forget_cancels(self, client: bytes) -> None:
         """Forget the cancellations of a dead client."""
         for key in [key for key in self.cancelled if key[0] == client]:
-            del self.cancelled[key]
+            del self.cancelled[key], self._cancelled_at[key]
 
     def drop_keys(self, predicate: Callable[[SchedulingKey], bool]) -> None:
         """Delete the empty queues whose keys match the predicate."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from zray.protocol import knobs
 from zray.protocol.messages import Results
 
 from ..processes.outbox import Outbox
@@ -24,7 +25,7 @@ from .types import ALONE, Command, Fail, Range, Withdrawn, WorkerState
 if TYPE_CHECKING:
     from zray.protocol.at_most_once import AtMostOnceRecord
 
-CRASHES_BEFORE_START_MAX = 5
+CRASHES_BEFORE_START_MAX = knobs.raises(5)
 """A task with max_retries=0 fails once this many workers have died before they could start it."""
 
 
@@ -85,6 +86,7 @@ class TaskRetries:
                 if work.crashes < CRASHES_BEFORE_START_MAX:
                     self._queue(work)
                 else:
+                    knobs.reached("CRASHES_BEFORE_START_MAX")
                     self._fail(work, range(work.low, work.high), reason, out_of_memory)
             elif (
                 is_blamed

@@ -43,7 +43,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import is_external_process, node_of
 from zray.protocol.limits import (
@@ -291,6 +291,8 @@ class Scheduler:
         if self.state.now < self.next_fork_at or not self.state.runs_work:
             return
         have = len(self.workers) - len(self.spillback.remote_workers) + sum(self.forking.values())
+        if count > WORKERS_MAX - have:
+            knobs.reached("WORKERS_MAX")
         count = min(count, WORKERS_MAX - have)
         if count > 0:
             self.forking[env] = self.forking.get(env, 0) + count
@@ -373,6 +375,8 @@ class Scheduler:
         """
         self.state.now = now
         self.slow_workers.resume()
+        dispatched = (work for worker in self.workers.values() for work in worker.outstanding)
+        self.queues.prune_cancels(dispatched, now)
         self.auto_resources.resize_all()
         if self.failed_starts and now >= self.next_fork_at:
             self._refill_pool()
@@ -861,7 +865,7 @@ class Scheduler:
         self.speculation.task_cancelled((client, first, item), force=force)
         if self.queues.remove(client, first, item):
             return True, None
-        self.queues.remember_cancel(client, first, item)
+        self.queues.remember_cancel(client, first, item, self.state.now)
         running = (each for each in self.workers.values() if each.runs((client, first, item)))
         return False, next((worker.process for worker in running), None)
 

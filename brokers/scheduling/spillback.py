@@ -20,6 +20,7 @@ from dataclasses import replace
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.limits import BATCH_TASKS
 from zray.protocol.link_streams import WINDOW_BYTES
 from zray.protocol.runtime_env import preload_of
@@ -81,20 +82,22 @@ _TINY_TASK_US = 50.0
 """A task shorter than this stays local, because its messages would cost more than the task."""
 _MESSAGE_BYTES = 12_000
 """Each this many bytes of arguments add _TINY_TASK_US to the cost of sending a task away."""
-_COST_FACTOR_MAX = 8
+_COST_FACTOR_MAX = knobs.tunes(8)
 """The limit on that cost factor. It bounds how long an unexpectedly long task keeps other tasks on
 this node."""
 _STALLED_S = 0.01
 """A worker that has not reported for this long is running a long task."""
 _STREAM_S = 0.02
 """Batches that follow each other within this time form a stream."""
-_SEARCH_MIN_S, _SEARCH_MAX_S = 0.001, 0.05
-"""The bounds of the pause between two searches for workers. It grows while nothing changes."""
+_SEARCH_MIN_S = 0.001
+_SEARCH_MAX_S = knobs.tunes(0.05)
+"""The longest pause between two searches for workers. It grows while nothing changes."""
 _IN_FLIGHT_BYTES = 2 * WINDOW_BYTES
 """The inline arguments in the windows of one node's workers. More would only wait for the link,
 and a link whose backlog overflows is ended."""
-_REQUESTS_MAX = 64
-"""The limit on outstanding worker requests for one scheduling key."""
+_REQUESTS_MAX = knobs.waits(64, tiny=1)
+"""The limit on outstanding worker requests for one scheduling key. The node asks for more as those
+are answered."""
 
 
 class _RemoteRequest(Struct):
@@ -498,6 +501,8 @@ class Spillback:
                 may_run_here = False
             count = state.queues.counts[key]
             useful_count = -int(-count * task_us // _WORK_PER_WORKER_US)
+            if min(count, useful_count) > _REQUESTS_MAX:
+                knobs.reached("_REQUESTS_MAX")
             count = max(1, min(count, useful_count, _REQUESTS_MAX))
             must_leave = key.is_recovery or not cpu_frees_soon or now - since > _STARVED_S
             demands.append(_Demand(key, key.amounts, count, may_run_here, must_leave=must_leave))

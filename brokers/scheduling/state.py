@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.rows import Report
 
 from ..processes.jobs import Environment, is_plain
@@ -14,6 +15,7 @@ from ..processes.outbox import Outbox
 from ..resources.node_resources import ResourceSet
 from .queues import TaskQueues
 from .types import (
+    FINISHED_MAX,
     IDLE,
     LEASED,
     RUNNING,
@@ -209,6 +211,8 @@ class SchedulerState:
             for work in chain(self.queues.all_ranges(), *(worker.ranges() for worker in workers))
             if work.task_class.client == client and not work.is_reconstruction
         ]
+        if any(len(worker.finished) == FINISHED_MAX for worker in workers):
+            knobs.reached("FINISHED_MAX")
         ended = chain.from_iterable(worker.finished for worker in workers)
         return known + [
             (first, low, high) for submitter, first, low, high in ended if submitter == client

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.arguments import calls_in, only_calls, task_name
 from zray.protocol.limits import (
     DIRECT_BACKLOG_BYTES_MAX,
@@ -28,9 +29,9 @@ from ..resources.bundles import needs_devices
 from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import ANYWHERE, NodeConstraints, read_where
 
-_FINISHED_MAX = DIRECT_BACKLOG_BYTES_MAX // INLINE_BYTES_MAX
-"""The number of finished ranges to remember for each worker. It matches the number of results that
-a worker can buffer."""
+FINISHED_MAX = knobs.raises(DIRECT_BACKLOG_BYTES_MAX // INLINE_BYTES_MAX)
+"""The finished ranges of tasks that a node remembers for each worker. If some worker dies while a
+caller has not read an older result, that task is retried, or fails with WorkerCrashedError."""
 SHORT_US = 1_000.0
 """If the mean duration exceeds this, all tasks of the class count as long, however short some are.
 """
@@ -42,8 +43,9 @@ the caller. They are dispatched in larger ranges, because waking a second worker
 than it saves."""
 _REMOTE_RUN_MIN_US = WORKER_BACKLOG_US / 2
 """The least work for a RUN to a remote worker, which costs all processes together 1 ms."""
-_UNUSED_BYTES_MAX, _UNUSED_BYTES_PER_TASK = 2048, 64
+_UNUSED_BYTES_MAX = knobs.tunes(2048)
 """A RUN carries this many bytes of other tasks' arguments, because removing them costs more."""
+_UNUSED_BYTES_PER_TASK = 64
 STARTING, IDLE, RUNNING, LEASED = "STARTING", "IDLE", "RUNNING", "LEASED"
 TRIAL, ALONE = "TRIAL", "ALONE"
 """The throttles of a scheduling key: one task of the function at a time, or no other task on the
@@ -423,7 +425,7 @@ class WorkerState:
         self.scheduling_key: SchedulingKey | None = None
         self.grant: Grant | None = None
         self.outstanding: deque[Range] = deque()
-        self.finished: deque[list[Any]] = deque(maxlen=_FINISHED_MAX)
+        self.finished: deque[list[Any]] = deque(maxlen=FINISHED_MAX)
         """[client, first, low, high] of the recently finished ranges. While the worker is alive,
         their results will reach the client, which may not have read them yet."""
         self.backlog_us = 0.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.limits import (
     REFILL_US_MAX,
     STEAL_TIMEOUT_S,
@@ -29,7 +29,7 @@ LONG_STUCK_S = 4 * _STUCK_S
 """After this long the worker gets no new tasks, and its tasks may be stolen for other nodes."""
 _ABANDONED_S = REFILL_US_MAX / 1e6
 """After this long its tasks return to the queue even if no other worker is idle."""
-_BACKOFF_MAX_S = 1.0
+_BACKOFF_MAX_S = knobs.tunes(1.0)
 """The longest backoff after an attempt to steal that found no task."""
 
 

@@ -15,6 +15,7 @@ from math import gcd
 from typing import TYPE_CHECKING
 from zlib import crc32
 
+from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, Drop, chunk_count, chunk_span
@@ -32,18 +33,19 @@ request again if the source dies."""
 CREDIT_STEP_BYTES = 2 * CHUNK_BYTES
 """Credit is used only once this much is free, which halves the number of requests."""
 
-SHARED_CHUNKS_MAX = 2
+SHARED_CHUNKS_MAX = knobs.tunes(2, tiny=1)
 """The limit on outstanding chunks at a complete source while other nodes pull the same object. The
 source would send a chunk twice that two pullers could have exchanged."""
 
-PULLS_MAX = 64
-"""The maximum number of pulls that have an extent or have requested one."""
+PULLS_MAX = knobs.waits(64, tiny=1)
+"""The maximum number of pulls that have an extent or have requested one. Further ones wait."""
 
 RETRY_S = 2.0
 """After this much silence, a source is asked again, and its chunks are offered to other sources."""
 
-RETRIES_MAX = 5
-"""A source that is still silent after this many retries is dropped."""
+RETRIES_MAX = knobs.raises(5)
+"""A transfer drops a source that is still silent after this many retries, and fails if it has no
+other."""
 
 STALL_S = 5.0
 """A pull that has only partial sources fails after this time without a new chunk."""
@@ -51,7 +53,7 @@ STALL_S = 5.0
 LOCATING_S = 30.0
 """The same timeout if a source is complete but may first have to locate or restore the object."""
 
-SOURCES_MAX = 16
+SOURCES_MAX = knobs.tunes(16, tiny=1)
 """A pull with this many sources adds no peers by itself, because each is notified of every
 chunk."""
 
@@ -246,6 +248,7 @@ class PullManager:
         if self._active_count - spare_count == 0:
             return True  # A pull that exceeds the budget may run alone.
         if self._active_count - spare_count >= PULLS_MAX:
+            knobs.reached("PULLS_MAX")
             return False
         return self._active_bytes - spare_bytes + pull.nbytes <= self._budget_bytes
 
@@ -625,6 +628,7 @@ class PullManager:
             return  # No request is outstanding.
         link.timeouts += 1
         if link.timeouts > RETRIES_MAX:
+            knobs.reached("RETRIES_MAX")
             self._drop_source(pull, link.peer, "it does not answer on its bulk port", notify=True)
             return
         requested = list(link.requested)

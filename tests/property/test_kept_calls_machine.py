@@ -139,8 +139,8 @@ class Keeper(RuleBasedStateMachine):
 TestKeeper = Keeper.TestCase
 
 
-def test_a_full_keeper_refuses_calls_until_some_are_answered(monkeypatch):
-    monkeypatch.setattr(kept_calls, "KEPT_CALLS_BYTES_MAX", 1000)
+@pytest.mark.reaches("KEPT_CALLS_BYTES_MAX", 1000)
+def test_a_full_keeper_refuses_calls_until_some_are_answered():
     kept = KeptCalls()
     kept.add(CALLERS[0], batch_of(CALLERS[0], range(1, 4)))
     with pytest.raises(PendingCallsLimitError):

@@ -5,12 +5,17 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.actor_manager.journal_gc import ROUND_S, JournalCollector
+from zray.brokers.objects.directory import ObjectDirectory
+from zray.brokers.objects.restart_pins import RestartPins
 from zray.brokers.peers.membership import Membership, NodeRow
 from zray.brokers.peers.successors import Successors
 from zray.brokers.processes.futures import Future
 from zray.errors import ActorUnavailableError
+from zray.protocol.ids import object_id
 
 OWN, HOME, HEIR = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
 ACTOR = HOME[:4] + bytes(11) + b"a"
@@ -32,6 +37,8 @@ class World:
         cluster.journals.stored = self.journals.copy
         cluster.journals.on_actor_died = self.journals.remove
         cluster.remote_actors.incarnations = self.ask
+        self.objects = ObjectDirectory()
+        self.pins = cluster.node.restart_pins = RestartPins(self.objects)
         JournalCollector(cluster)
 
     def ask(self, _owner_node, _actor):
@@ -79,3 +86,18 @@ def test_a_successor_collects_journals_only_after_the_failover() -> None:
     assert world.sweep() == [ACTOR]
     world.own.clear()
     assert world.sweep() == []
+
+
+@pytest.mark.reaches("brokers.objects.restart_pins._ENDED_MAX", 1)
+def test_the_pins_of_a_forgotten_actor_are_released_with_its_journal() -> None:
+    world, worker = World(), OWN[:4] + b"work"
+    world.objects.process_joined(worker)
+    world.objects.share(worker, object_id(worker, 1), b"\x80value", [], first=True)
+    for actor in (ACTOR, ACTOR[:-1] + b"b"):
+        world.pins.remote_actor_ended(actor)
+    assert ACTOR not in world.pins.remote_ended
+    world.pins.worker_died(worker, [ACTOR])  # Its last checkpoint has written the journal again.
+    world.sweep()
+    assert world.objects.entries
+    world.asked.pop()(0, None)
+    assert (world.journals, world.objects.entries) == ([], {})

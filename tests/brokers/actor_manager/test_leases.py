@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 
 from tests.brokers.lease_world import EXECUTING_NODE, Span, World
 from tests.slow import sweep
+from zray.brokers.actor_manager.lease_enforcement import LeaseEnforcement
 from zray.brokers.actor_manager.leases import LEASE_S, RENEW_INTERVAL_S, ActorLeases
 from zray.brokers.peers.membership import LEASE_MARGIN_S
 from zray.brokers.processes.outbox import Notify, Send
@@ -171,3 +173,12 @@ def test_an_actor_resumes_after_a_short_partition_from_its_owner_node() -> None:
     world.run(6.0)
     assert world.runs()
     assert world.owner_node.leases.stopped_by(EXECUTING_NODE) > 7.0
+
+
+@pytest.mark.reaches("brokers.actor_manager.lease_enforcement._BUFFERED_MESSAGES_MAX", 2)
+def test_a_worker_without_a_lease_is_killed_when_its_buffer_overflows() -> None:
+    enforcement = Mock(_buffered={})
+    enforcement.may_run.return_value = False
+    for is_killed in (False, False, True):
+        assert LeaseEnforcement.buffer_message(enforcement, b"worker", b"header", [])
+        assert enforcement._workers.kill.called == is_killed

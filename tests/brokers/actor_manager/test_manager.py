@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from zray.brokers.actor_manager.death_notices import death_outcome
 from zray.brokers.actor_manager.manager import (
     ALIVE,
     PENDING,
@@ -25,6 +26,7 @@ from zray.brokers.actor_manager.manager import (
     ReleaseGrant,
     Start,
 )
+from zray.brokers.actor_manager.recent_names import RecentNames
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
@@ -520,6 +522,7 @@ def test_a_restart_needs_the_journal_once_replies_may_depend_on_it(
     assert not second.has_journal
 
 
+@pytest.mark.reaches("brokers.actor_manager.manager._CLASSES_MAX")
 def test_the_cache_of_class_specs_is_bounded() -> None:
     dispatcher = ActorManager(shared_workers_max=1)
     for number in range(3000):
@@ -545,3 +548,27 @@ def test_a_reload_and_its_rollback_use_no_restart_but_a_further_crash_does(actor
     actors.place(A, W1, alive=False)
     manager.worker_died(W1, "the old code has crashed")
     assert A in manager.dead
+
+
+@pytest.mark.reaches("brokers.actor_manager.manager._DEATHS_MAX", 1)
+def test_a_death_is_forgotten_only_after_its_commands_have_been_performed(actors: Actors) -> None:
+    """Without its death, a killed actor would count as lost, and its journal would revive it."""
+    manager = actors.dispatcher
+    for actor in (A, B):
+        actors.create(actor)
+        manager.kill(actor, "its driver has ended", no_restart=True)
+    manager.forget_old_deaths()
+    assert list(manager.dead) == [A, B]
+    actors.commands()
+    manager.forget_old_deaths()
+    assert list(manager.dead) == [B]
+    assert b"ActorDiedError" in death_outcome(A, manager.dead.get(A))
+
+
+@pytest.mark.reaches("brokers.actor_manager.recent_names._NAMES_MAX", 2)
+@pytest.mark.reaches("brokers.actor_manager.recent_names._NAMESPACES_MAX", 1)
+def test_only_the_latest_names_and_namespaces_are_remembered() -> None:
+    names = RecentNames()
+    for row in (("a", "x", A), ("b", "x", B), ("a", "y", C), ("c", "x", A)):
+        names.add(*row)
+    assert [names.holders(name) for name in "abc"] == [{"y": C}, {}, {"x": A}]

@@ -22,6 +22,7 @@ def delays(tracker: RestartTracker, ends: list[IncarnationEnd], step_s: float = 
     return [restart and restart.delay_s for restart in restarts]
 
 
+@pytest.mark.reaches("brokers.actor_manager.restarts.HISTORY_MAX")
 def test_the_first_restart_is_immediate_and_the_pause_doubles_up_to_its_limit() -> None:
     tracker = RestartTracker(ACTOR, RestartSpec(-1, 60, 1, 6, b""))
     first, *later = delays(tracker, [end()] * 2000)

@@ -23,7 +23,7 @@ from tests.brokers.nodes_world import (
 )
 from zray.brokers.objects.borrow_barrier import BorrowBarrier
 from zray.brokers.objects.directory import ObjectDirectory
-from zray.brokers.objects.types import AddRemoteRef, NotifyOrphaned
+from zray.brokers.objects.types import AddRemoteRef, Locate, NotifyOrphaned
 from zray.protocol import outcome
 from zray.protocol.ids import node_of
 
@@ -354,6 +354,7 @@ def test_the_barrier_waits_only_for_earlier_references() -> None:
     assert fence.is_open
 
 
+@pytest.mark.reaches("brokers.objects.remote_objects._ROWS_MAX", 1)
 def test_a_draining_node_moves_objects_and_their_nested_references_to_the_owner_node(
     trio: Trio,
 ) -> None:
@@ -592,3 +593,30 @@ def test_a_small_value_is_inlined_in_the_location_reply(trio: Trio) -> None:
     world.settle()
     assert world.process(trio.b).locations[made] == PLAIN
     world.finish()
+
+
+@pytest.mark.reaches("brokers.objects.remote_objects._REPLY_BYTES", 1)
+def test_a_long_location_reply_is_sent_in_parts(trio: Trio) -> None:
+    world = trio.world
+    made = [world.put(trio.a, [], large=False) for _ in range(3)]
+    for each in made:
+        world.send_ref(trio.a, trio.b, each)
+    world.settle()
+    reader = trio.nodes[1]
+    reader.objects.locate(trio.b, made)
+    reader.perform()
+    world.settle()
+    assert all(has_value(world.process(trio.b).locations[each]) for each in made)
+
+
+@pytest.mark.reaches("brokers.objects.directory._PULLS_MAX", 2)
+def test_a_reader_gets_an_error_after_repeated_failures_of_a_pull(trio: Trio) -> None:
+    world, reader = trio.world, trio.nodes[0]
+    made = world.compute(trio.b, trio.a, [], large=True)
+    world.settle()
+    reader.objects.locate(trio.a, [made])
+    for _ in range(2):
+        assert trio.a in reader.objects.entries[made].waiters
+        reader.objects.pull_failed(made, b"\x02failed", store_full=False)
+    answers = [each for each in reader.objects.commands if isinstance(each, Locate)]
+    assert answers == [Locate(trio.a, made, b"\x02failed")]

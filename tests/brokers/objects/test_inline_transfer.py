@@ -5,6 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
+
+import pytest
 
 from tests.brokers.objects.test_store import MB, OTHER, OWN, READER, Memory
 from zray.brokers.objects.inline_transfer import InlineTransfer
@@ -88,3 +91,11 @@ def test_the_node_that_stores_an_owned_object_gets_only_one_value_request(tmp_pa
     assert here.node_lost(OTHER) == [made]
     assert not here.cancel(made.object)
     memory.store.close()
+
+
+@pytest.mark.reaches("brokers.objects.inline_transfer._PUSHED_BYTES_MAX", 150_000)
+def test_a_pushed_value_that_does_not_fit_is_not_cached() -> None:
+    inline = InlineTransfer(OWN, Mock(), directory=Mock(), store=Mock())
+    for name in (b"first", b"second"):
+        inline.on_push(OTHER, name, bytes(100_000), 0.0)
+    assert list(inline.pushed) == [b"first"]

@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import astuple
 
 from zray.brokers.objects.ownership_transfer import OwnershipTransfer
 from zray.protocol.ids import NodeId, node_id, object_id, worker_id
@@ -55,3 +56,13 @@ def test_objects_are_at_risk_again_when_the_successor_changes(world: World) -> N
 def test_a_node_without_a_possible_successor_does_not_wait(world: World) -> None:
     world.successor = None
     assert world.takeovers.at_risk == 0
+
+
+@pytest.mark.reaches("brokers.objects.ownership_transfer._ROWS_MAX", 2)
+@pytest.mark.reaches("brokers.objects.ownership_transfer._BYTES_MAX", 10)
+def test_a_long_report_is_sent_in_parts_and_only_the_last_says_so(world: World) -> None:
+    rows = [(OBJECT, True, 0, value) for value in (None, None, bytes(11), None)]
+    world.takeovers._ownership.report_to_successor.return_value = rows
+    world.takeovers._send_report(HEIR, [OTHER])
+    parts = [astuple(message)[1:] for _node, message in world.sent]
+    assert parts == [(rows[:2], False), (rows[2:3], False), (rows[3:], True)]

@@ -299,6 +299,7 @@ def test_needed_lineage_records_survive_log_truncation(world: World, tmp_path: A
         catalog.close(0.0)
 
 
+@pytest.mark.reaches("LINEAGE_BYTES_MAX")
 def test_the_oldest_lineage_is_dropped_if_the_needed_records_exceed_the_cap(
     world: World, tmp_path: Any
 ) -> None:

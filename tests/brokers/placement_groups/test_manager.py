@@ -16,6 +16,7 @@ from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.placement_groups import coordinator, strategies
 from zray.brokers.placement_groups.coordinator import BundleLocation, GroupRecord
 from zray.brokers.placement_groups.manager import PlacementGroupManager
+from zray.brokers.placement_groups.reservations import Inquire, Reservations
 from zray.brokers.placement_groups.store import LocalStore
 from zray.brokers.placement_groups.table import (
     RECORD,
@@ -33,6 +34,7 @@ from zray.brokers.resources.node_selection import NodeConstraints, PlacementRequ
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.brokers.scheduling.types import Run, WorkerRequest
 from zray.brokers.state_api.autoscaler_status import AutoscalerStatus
+from zray.errors import OptionError
 from zray.protocol import peer_messages
 from zray.protocol.ids import GROUP_ID_BYTES, node_id, process_id
 from zray.protocol.packing import packb
@@ -339,3 +341,53 @@ def test_a_waiting_task_starts_when_a_reservation_is_released(
     else:
         world.passes(3.0)
     assert _begun(world) == 1
+
+
+@pytest.mark.reaches("brokers.placement_groups.manager._KINDS_MAX", 2)
+def test_warnings_consider_the_oldest_kinds_of_waiting_groups(world: World) -> None:
+    groups = [world.create(cpus) for cpus in (3, 4, 5)]
+    world.passes(0.5)
+    assert [each[0].group for each in world.groups.waiting(DRIVER)] == groups[:2]
+
+
+@pytest.mark.reaches("brokers.placement_groups.manager._REMOVALS_MAX", 1)
+def test_all_groups_of_a_driver_end_although_they_are_removed_in_rounds(world: World) -> None:
+    groups = [world.create(1) for _ in range(4)]
+    world.passes(1.0)
+    world.processes.leave(DRIVER)
+    world.groups.owner_died(DRIVER, "its driver has ended")
+    world.passes(5.0)
+    assert {world.state_of(group) for group in groups} == {"gone"}
+    assert world.accounts.available["CPU"] == 2 * ONE
+
+
+@pytest.mark.reaches("brokers.placement_groups.table._NAME_BYTES_MAX")
+def test_too_long_a_name_is_refused(world: World) -> None:
+    with pytest.raises(OptionError, match="400 bytes"):
+        world.ask("create", "n" * 400, "space", "PACK", [[{"CPU": ONE}, {}]], False)
+
+
+@pytest.mark.reaches("brokers.placement_groups.reservations._SETTLED_MAX", 1)
+def test_a_late_prepare_of_a_forgotten_attempt_is_settled_by_an_inquiry(world: World) -> None:
+    reservations = Reservations(world.accounts)
+    for group in (GROUP, b"another"):
+        reservations.cancel(group, 1)
+    reservations.prepare(GROUP, 1, {0: {"CPU": ONE}}, 0.0, coordinator=OTHER)
+    reservations.tick(5.0)
+    assert reservations.commands[-1] == Inquire(GROUP, 1, OTHER)
+    reservations.cancel(GROUP, 1)
+    assert world.accounts.available["CPU"] == 2 * ONE
+
+
+@pytest.mark.reaches("brokers.scheduling.group_states._REMOVED_MAX", 1)
+def test_work_for_a_forgotten_group_fails_after_a_lookup(world: World) -> None:
+    groups = [world.create(1), world.create(1)]
+    world.passes(1.0)
+    for group in groups:
+        world.ask("remove", group)
+        world.passes(1.0)
+    states = world.scheduler.spillback.groups
+    assert not states.removal_reason(groups[0])
+    world.groups.wake()
+    world.passes(1.0)
+    assert states.removal_reason(groups[0])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from zray.brokers.resources.usage_estimates import UsageEstimates
 from zray.protocol.units import CPU, MEMORY, RESOURCE_UNITS
 
@@ -58,3 +60,12 @@ def test_the_estimate_is_one_cpu_if_cpu_time_is_unknown() -> None:
     uses = UsageEstimates()
     uses.record_usage("f", [1_000_000, -1, 0])
     assert uses.estimate("f") == {CPU: ONE, MEMORY: 0}
+
+
+@pytest.mark.reaches("brokers.resources.usage_estimates._ADVICE_MAX", 1)
+def test_advice_is_about_the_most_recently_used_functions():
+    estimates = UsageEstimates()
+    for name in ("old", "new"):
+        usage = estimates._usage_of(name, is_class=False)
+        usage.cpus.extend([8.0] * 8)
+    assert [row["name"] for row in estimates.advice(GIB)] == ["new"]

@@ -207,3 +207,12 @@ def test_tasks_fail_if_workers_keep_dying_without_progress(
         start(scheduler, worker)
     failed = [(e.reason, e.items) for e in scheduler.commands if isinstance(e, Fail)]
     assert failed == ([] if makes_progress else [("OSError", list(range(8)))])
+
+
+@pytest.mark.reaches("brokers.scheduling.retries.CRASHES_BEFORE_START_MAX", 1)
+def test_tasks_fail_when_too_many_workers_have_died_before_them(scheduler: Scheduler) -> None:
+    submit(scheduler, 1, 2)
+    scheduler.worker_died(WORKER, "OSError", notes(1, 0, runs=False))
+    assert [
+        item for each in scheduler.commands if isinstance(each, Fail) for item in each.items
+    ] == [0, 1]

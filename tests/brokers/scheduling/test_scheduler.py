@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -550,3 +551,47 @@ def test_a_task_without_cpu_needs_runs_while_many_scheduling_keys_wait_for_a_cpu
     node.declare(CLIENT, 100, {})
     node.submit(100, 1, number=100)
     assert [run[1:] for run in node.runs()] == [(100, 0, 1)]
+
+
+@pytest.mark.reaches("brokers.scheduling.queues._CANCELS_MAX", 1)
+def test_a_cancellation_is_kept_while_its_task_is_in_transit_or_at_a_worker(node: Node) -> None:
+    scheduler = node.scheduler
+    node.start(W1)
+    node.submit(1, 1)
+    for first in (1, 2, 3):
+        scheduler.cancel(CLIENT, first, 0)
+    scheduler.sweep(1.0, 1000.0)
+    node.submit(2, 1)
+    assert not scheduler.queues.task_count, "the late batch is cancelled"
+    scheduler.sweep(100.0, 1000.0)
+    assert list(scheduler.queues.cancelled) == [(CLIENT, 1)]
+    scheduler.worker_died(W1, "killed")
+    assert not scheduler.queues.task_count, "the cancelled task is not retried"
+
+
+@pytest.mark.reaches("brokers.scheduling.types.FINISHED_MAX", 1)
+def test_a_finished_range_that_was_forgotten_is_reported_to_its_caller(node: Node) -> None:
+    node.start(W1)
+    worker = node.scheduler.workers[W1]
+    for first in (1, 2):
+        worker.record_finished(Mock(first=first, task_class=Mock(client=CLIENT)), 0, 1)
+    node.scheduler.reconcile(CLIENT, [[1, 0, 1], [2, 0, 1]])
+    assert node.commands() == [Send(CLIENT, messages.Reconciled([(1, 0, 1)]))]
+
+
+@pytest.mark.reaches("WORKERS_MAX", 1)
+def test_tasks_wait_for_a_worker_at_the_limit_of_workers(node: Node) -> None:
+    node.scheduler.start_pool()
+    node.submit(1, 4)
+    assert [each for each in node.commands() if isinstance(each, Fork | Fail)] == [Fork((), 1)]
+    assert node.scheduler.queues.task_count == 4
+
+
+@pytest.mark.reaches("WORKER_BACKLOG_TASKS_MAX", 2)
+def test_one_dispatch_takes_a_bounded_number_of_tasks(node: Node) -> None:
+    node.start(W1)
+    node.scheduler.classes[CLIENT, 0].estimate_us = 1.0
+    node.submit(1, 100)
+    runs = node.runs()
+    assert max(high - low for _worker, _first, low, high in runs) == 2
+    assert len(node.items(W1)) + node.scheduler.queues.task_count == 100

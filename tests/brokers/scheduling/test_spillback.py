@@ -712,3 +712,12 @@ def test_a_worker_leased_to_another_node_has_a_local_resource_grant() -> None:
     assert lent(home).worker == b"NODE0000"
     grant = home.scheduler.workers[b"NODE0000"].grant
     assert isinstance(grant, Grant)
+
+
+@pytest.mark.reaches("brokers.scheduling.spillback._REQUESTS_MAX", 1)
+def test_the_next_request_for_a_worker_waits_for_an_answer() -> None:
+    home = Home()
+    (asked,) = home.waits(30)
+    assert home.seek(0.1) == []
+    home.borrowing.on_grant(OTHER, asked.request, LENT, (), home.now)
+    assert len(home.seek(0.1)) == 1

@@ -143,3 +143,12 @@ def test_a_change_of_drain_state_is_published_even_if_the_load_is_unchanged() ->
         loop.now += 1.0
         told = loans._changed_load(loop.now)
         assert told == (encode(each.report()) if is_news else None)
+
+
+@pytest.mark.reaches("brokers.handlers.spillback._PUBLISHED_MAX", 2)
+def test_the_report_of_a_living_node_outlasts_those_of_dead_nodes() -> None:
+    handlers = Mock(_published={}, _members={})
+    handlers._membership.living = {b"quiet": None}
+    for node in (b"quiet", b"dead", b"new"):
+        SpillbackHandlers.on_loads_published(handlers, {node: b"report"})
+    assert list(handlers._published) == [b"quiet", b"new"]

@@ -102,6 +102,7 @@ def test_the_budget_limits_concurrent_pulls_but_admits_one_oversized_object():
     assert [type(ended) for ended in world[1].ended] == [Arrived] * 3
 
 
+@pytest.mark.reaches("brokers.transfer.pull_manager.PULLS_MAX")
 def test_the_number_of_concurrent_pulls_is_bounded():
     world = World()
     for number in range(PULLS_MAX + 10):
@@ -329,6 +330,7 @@ def test_a_pull_without_sources_fails_immediately():
     assert isinstance(world[1].ended[0], Failed)
 
 
+@pytest.mark.reaches("brokers.transfer.pull_manager.RETRIES_MAX")
 def test_a_silent_source_is_retried_and_eventually_dropped():
     world = World()
     world[0].store(OBJECT, 5 * MIB)
