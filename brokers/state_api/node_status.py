@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.ids import node_of
 from zray.protocol.roles import Role
 from zray.protocol.units import MEMORY, RESOURCE_UNITS
@@ -79,6 +80,7 @@ def _status(node: Node, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
         "malformed_messages": node.malformed(),
         "problems": list(problems(node, not_repeatable=objects["not_repeatable"])),
         "losses": _losses(node),
+        "limits_reached": [[*mark, count] for mark, count in knobs.marks.copy().items()],
         "autoscaler": [
             each._asdict() | {"resources": amounts(each.resources)}
             for each in node.autoscaler.types(node.loop.now)

@@ -155,8 +155,21 @@ def _built_in(results: dict[str, Any]) -> Iterator[Metric]:
     for status in islice(results["status"]["status_of"].values(), 1):
         yield from autoscaler_families([TypeStatus(**row) for row in status.get("autoscaler", ())])
     yield from _stalls(results["status"]["stalled_actors"])
+    yield _limits_reached(results["status"]["status_of"].values())
     problems = len(results["status"]["problems"])
     yield _gauge("problems", "Problems that need attention", (), {(): problems})
+
+
+def _limits_reached(statuses: Iterable[dict[str, Any]]) -> Metric:
+    text = "Times that a node process has reached a limit"
+    family = CounterMetricFamily("zray_limit_reached", text, labels=["Module", "Limit"])
+    sums: dict[tuple[str, str], int] = {}
+    for status in statuses:
+        for module, limit, count in status["limits_reached"]:
+            sums[module, limit] = sums.get((module, limit), 0) + count
+    for labels, count in sums.items():
+        family.add_metric(labels, count)
+    return family
 
 
 def _stalls(rows: list[dict[str, Any]]) -> Iterator[Metric]:
