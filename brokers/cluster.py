@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.net.peer_dealers import LinkState
 from zray.net.peer_links import LINK_TIMEOUT_S_MIN
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import node_of
@@ -70,7 +70,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_BATCH_BYTES = 4 << 20
+_BATCH_BYTES = knobs.waits(4 << 20, tiny=1)
+"""The size of the peer messages that one iteration handles. The next one handles the rest."""
 _MESSAGE_BYTES = 4096
 """The fixed share of a batch that each message is charged, for the cost of handling it."""
 _ALL_LINKS_S = 3.0
@@ -82,9 +83,11 @@ _NO_DESCRIPTORS = (
     "it has reached its limit of open files; raise the hard limit there (ulimit -Hn, or LimitNOFILE"
     " under systemd) and start that node again"
 )
-_LOST_NODES_MAX = 16
-_ENDED_JOBS_MAX = 256
-"""The number of this node's ended jobs that are announced to a joining node."""
+_LOST_NODES_MAX = knobs.counts(16)
+"""The lost nodes that `status` lists. The log names the older ones."""
+_ENDED_JOBS_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of this node's ended jobs that are announced to a joining node. Older ones are
+forgotten only while every living node has a link, and so has been told."""
 _PAUSED_POLL_S = 0.002
 """The polling interval while a sender is paused. No event signals that a link has drained."""
 _BACKLOG_POLL_S = 0.02  # The polling interval while a local process is behind.
@@ -115,11 +118,13 @@ class Cluster:
         self.membership = Membership(node.node_id)
         self.gcs_proxy: GcsProxy | None = None
         """Set if this node runs a GCS process: on the head and on other voters."""
-        self._ended_jobs: deque[str] = deque(maxlen=_ENDED_JOBS_MAX)
+        self._ended_jobs: deque[str] = deque()
         self.losses: Counter[bytes] = Counter()
         """The number of times that the link to each node was lost. It is sent in LINK_HELLO."""
         self.lost_nodes: deque[LostNode] = deque(maxlen=_LOST_NODES_MAX)
         """The most recently lost nodes, for diagnostics."""
+        self._has_warned = False
+        """Whether the log has reported a load report that was too large."""
         self._io = io
         self._unjoined_at = node.loop.now
         """The last tick at which the GCS had not admitted this node."""
@@ -246,6 +251,8 @@ class Cluster:
                 self.has_more = False
                 break
             nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
+        else:
+            knobs.reached("_BATCH_BYTES")
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
 
@@ -266,6 +273,8 @@ class Cluster:
             if node.loop.is_dirty or not self.has_more:
                 break
             nbytes += _MESSAGE_BYTES + sum(map(len, payloads))
+        else:
+            knobs.reached("_BATCH_BYTES")
         if self.has_more:
             node.loop.is_dirty = True  # The full iteration delivers these envelopes with its own.
         else:
@@ -274,8 +283,12 @@ class Cluster:
     def after_iteration(self) -> None:
         """Run spillback, report the load, and flush the messages that this iteration has queued."""
         load = self.spillback_handlers.after_iteration()
-        if load is not None:
-            self.gcs.session.set_load(load)
+        if load is not None and not self.gcs.session.set_load(load) and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                f"this node's load report has {len(load)} bytes, too many to publish, so other"
+                " nodes may not send it work: give it fewer or shorter resources and labels"
+            )
         self.gcs.flush()
         self.remote_objects.flush_acks()
         self.lineage.serve()
@@ -547,6 +560,8 @@ class Cluster:
         self.losses[peer] += 1
         if member.role is Role.NODE:  # The loss of a remote driver is routine.
             row = LostNode(node.clock(), peer, reason, member.address, member.details)
+            if len(self.lost_nodes) == _LOST_NODES_MAX:
+                knobs.reached("_LOST_NODES_MAX")
             self.lost_nodes.append(row)
         node.queries.node_lost(peer)
         if self.gcs_proxy is not None:
@@ -594,6 +609,13 @@ class Cluster:
         self._ended_jobs.append(job)
         for member in self.members.nodes:
             self.members.send(member.node, peer_messages.JobEnded(job))
+        if len(self._ended_jobs) > _ENDED_JOBS_MAX and not any(
+            row.role is Role.NODE and other != self.node.node_id and other not in self.members
+            for other, row in self.membership.living.items()
+        ):
+            knobs.reached("_ENDED_JOBS_MAX")
+            while len(self._ended_jobs) > _ENDED_JOBS_MAX:
+                self._ended_jobs.popleft()
 
     def _on_job_ended(self, _peer: bytes, message: peer_messages.JobEnded) -> None:
         process_death.end_job(self.node, message.job)

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from zray.net.peer_router import Sender
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import NodeId, node_of
 
 from .processes.loop import SWEEP_S
@@ -36,7 +36,8 @@ ANNOUNCE_S = 0.5
 """The interval at which the remaining blockers are announced to the other nodes."""
 MOVE_ACTORS_S = 2.0
 """The time that actors get to move after SIGTERM."""
-_STOPPED_MAX = 256
+_STOPPED_MAX = knobs.counts(256)
+"""The nodes whose requested stop is remembered. `status` may call an older stop a loss."""
 
 
 class Draining:
@@ -213,6 +214,8 @@ class Draining:
 
     def on_stopping(self, sender: Sender, _message: peer_messages.Stopping) -> None:
         """Record a requested stop. The GCS's notice of the departure may have overtaken it."""
+        if len(self.stopped) == _STOPPED_MAX:
+            knobs.reached("_STOPPED_MAX")
         self.stopped.append(sender.peer)
 
     def node_lost(self, node: NodeId) -> None:

@@ -14,14 +14,17 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from zray.protocol import knobs
+
 if TYPE_CHECKING:
     pass
 
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 """The signals that ask a node to stop."""
 
-_ADDRESSES_MAX = 16
-"""The number of former members that a restarted node dials. At least one should be alive."""
+_ADDRESSES_MAX = knobs.rebuilds(16)
+"""The former members that a restarted node dials. It learns of the others from any that is
+alive."""
 
 
 def settings_for_restart(
@@ -35,12 +38,16 @@ def settings_for_restart(
         known: the addresses of the nodes that it knew.
     """
     former = settings["cluster"]
-    join = list(dict.fromkeys((*former.get("join", ()), *known)))
+    # The addresses of earlier lives must leave room for those of the present members.
+    earlier, half = list(former.get("join", ())), _ADDRESSES_MAX // 2
+    join = [each for each in dict.fromkeys((*earlier[:half], *known, *earlier)) if each != own]
+    if len(join) > _ADDRESSES_MAX:
+        knobs.reached("_ADDRESSES_MAX")
     cluster: dict[str, Any] = {
         # The cluster has stored the lease settings by now, and may have been given newer ones.
         **{name: value for name, value in former.items() if name != "leases"},
         "life": int(former.get("life", 1)) + 1,
-        "join": [address for address in join if address != own][:_ADDRESSES_MAX],
+        "join": join[:_ADDRESSES_MAX],
     }
     return {**settings, "cluster": cluster}
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.protocol import messages, outcome, peer_messages
+from zray.protocol import knobs, messages, outcome, peer_messages
 from zray.protocol.arguments import calls_in
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
@@ -31,8 +31,9 @@ if TYPE_CHECKING:
     from ..node import Node
     from .spillback import SpillbackHandlers
 
-_EVENTS_MAX = 1000
-"""The limit on events for tasks that fail together. A whole queue may fail when a node is lost."""
+_EVENTS_MAX = knobs.counts(1000)
+"""The limit on events for tasks that fail together. A whole queue may fail when a node is lost. The
+function's statistics count them all."""
 
 
 def perform_all(node: Node) -> None:
@@ -217,6 +218,8 @@ def _tasks_failed(
     error: Exception,
     failure: bytes = b"",
 ) -> None:
+    if len(items) > _EVENTS_MAX:
+        knobs.reached("_EVENTS_MAX")
     for item in items[:_EVENTS_MAX]:
         node.local_tables.task_failed(client, first + item, name, str(error))
     node.local_tables.function_stats.add(name, False, ran=len(items), failed=len(items), busy_s=0.0)

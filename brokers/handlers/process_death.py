@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.host import node_directory
 from zray.net.unix_stream import Channel
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.end_reasons import CRASHED, EXITED, NODE_LOST, NODE_STOPPED, EndReason
 from zray.protocol.ids import ActorId, node_of
@@ -99,6 +99,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
     if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not (
         worker and worker.fork_error
     ):
+        knobs.reached("WORKER_STARTS_FAILED_MAX")
         # A failed fork does not stop the node, because the resources may soon be available.
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"

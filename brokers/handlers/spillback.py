@@ -14,7 +14,7 @@ import msgspec
 from zray.errors import RemoteProtocolError
 from zray.net.peer_router import Payload
 from zray.net.unix_stream import Channel
-from zray.protocol import messages, peer_messages
+from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import Decoder, Message, encode
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
 
 _REPORT_INTERVAL_S = 0.1
-_PUBLISHED_MAX = 4096
+_PUBLISHED_MAX = knobs.rebuilds(4096)
+"""Beyond this many load reports, those of nodes that are not alive are dropped."""
 _EXACT_S = 1.0
 """The delay of a small change of the queue's length, which only the state API needs."""
 _URGENT_REPORT_INTERVAL_S = 0.01
@@ -191,10 +192,12 @@ class SpillbackHandlers:
                 if row.node == node and self._membership.admits(node, row.incarnation):
                     reports.append(row)
             if node != self._node.node_id:
-                self._published.pop(node, None)  # The oldest report is evicted first.
                 self._published[node] = packed
-        while len(self._published) > _PUBLISHED_MAX:
-            del self._published[next(iter(self._published))]
+        if len(self._published) > _PUBLISHED_MAX:
+            knobs.reached("_PUBLISHED_MAX")
+            # A new node's report may arrive before its row of the node table.
+            for node in self._published.keys() - self._membership.living.keys() - rows.keys():
+                del self._published[node]
         self._scheduler.spillback.table.apply_published(reports)
 
     def _unlinked_rows(self) -> list[NodeLoad]:

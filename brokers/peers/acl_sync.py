@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.net.peer_router import Sender
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.roles import Role
 
 from ..processes.loop import SWEEP_S
@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-_ADDRESSES_MAX = 10_000
+_ADDRESSES_MAX = knobs.rebuilds(10_000)
+"""Beyond this many addresses, the oldest that no living node has is forgotten. A node announces
+its key again when it joins."""
 
 
 class KeyListSharing:
@@ -44,6 +46,7 @@ class KeyListSharing:
         self._members, self._inbox, self._role = cluster.members, cluster.inbox, cluster.role
         self._keys = keys = cluster.keys
         self._key_role = key_role
+        self._membership = cluster.membership
         self._sent_version = 0 if keys is None else keys.acl.version
         self._key_at: OrderedDict[str, bytes] = OrderedDict()
         self.error = ""
@@ -124,7 +127,11 @@ class KeyListSharing:
             self._key_at.pop(address, None)
             self._key_at[address] = key
             if len(self._key_at) > _ADDRESSES_MAX:
-                self._key_at.popitem(last=False)
+                knobs.reached("_ADDRESSES_MAX")
+                in_use = {address, *(row.address for row in self._membership.living.values())}
+                oldest = next((each for each in self._key_at if each not in in_use), None)
+                if oldest is not None:
+                    del self._key_at[oldest]
 
     def expected_at(self, address: str) -> list[bytes]:
         """Return the key expected at an address. An empty list admits any node's key."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zray.errors import RemoteProtocolError
-from zray.protocol import messages, outcome
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.codec import Decoder
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
@@ -33,8 +33,12 @@ _SAFE_METHODS = ("__call__", "__ray_ready__", DISCONNECT_HOOK)
 """
 _SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS, CLIENT, PINNED, STAMP))
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
-_RETURNS_MAX = 1 << 16
-_DIGEST_BYTES_MAX = 32
+_RETURNS_MAX = knobs.raises(1 << 16)
+"""The return values of one call through a gateway. A node disconnects a gateway that asks for
+more."""
+_DIGEST_BYTES_MAX = knobs.raises(32)
+"""The size of the digest of an idempotency key. A node disconnects a gateway that sends a longer
+one."""
 _OF_GATEWAYS = Decoder[messages.ToWorker]([messages.Call, messages.Consumed])
 
 
@@ -97,6 +101,8 @@ def reason_to_refuse(call: MethodCall) -> str:
     """Return the reason to refuse one call, or ""."""
     is_in_range = 0 <= call.number <= TASK_NUMBER_MAX and -1 <= call.returns <= _RETURNS_MAX
     if not is_in_range or call.oldest is not None:
+        if call.returns > _RETURNS_MAX:
+            knobs.reached("_RETURNS_MAX")
         raise RoleError("a call of a gateway with malformed fields")
     name = _method_name(call.method)
     if name.startswith("__") and name not in _SAFE_METHODS:
@@ -125,6 +131,9 @@ def _method_name(method: Any) -> str:
         match options.get(STAMP, [b"", 0.0]):
             case [bytes() as digest, float()] if len(digest) <= _DIGEST_BYTES_MAX:
                 pass
+            case [bytes(), float()]:
+                knobs.reached("_DIGEST_BYTES_MAX")
+                raise RoleError("a method of a gateway's call with too long a stamp")
             case _:
                 raise RoleError("a method of a gateway's call with a malformed stamp")
     else:

@@ -10,17 +10,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from zray.protocol import codec, messages
+from zray.protocol import codec, knobs, messages
 from zray.protocol.ids import NODE_PREFIX_BYTES, ProcessId
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.relay import kind_of, source_of
 
-HIGH_WATER_BYTES = 32 * 1024 * 1024
+HIGH_WATER_BYTES = knobs.waits(32 * 1024 * 1024)
 """The backlog at which callers are told to pause."""
 _LOW_WATER_BYTES = 8 * 1024 * 1024
-_NODE_BYTES_MAX = 2 * ACTOR_BACKLOG_BYTES_MAX
-"""The most that one node may send to a process that is behind. A caller gets an error once half of
-this is unanswered, so more cannot be explained by a late pause message."""
+_NODE_BYTES_MAX = knobs.raises(2 * ACTOR_BACKLOG_BYTES_MAX)
+"""The most that one node may send to a process that is behind. The process is then killed, and its
+calls fail as after a crash. Correct callers get an error at half of this."""
 _OVERHEAD_BYTES = 256
 """The overhead charged for each message, to cover the state kept about its caller."""
 
@@ -64,11 +64,13 @@ class Backpressure:
         for envelope in sealed:
             source = source_of(envelope)
             if source not in backlog.paused and kind_of(envelope) == codec.kind_of(messages.Call):
+                knobs.reached("HIGH_WATER_BYTES")
                 backlog.paused[source] = None
                 self._notify(source, process, True)
             node = source[:NODE_PREFIX_BYTES]
             backlog.nbytes[node] += len(envelope) + _OVERHEAD_BYTES
             if backlog.nbytes[node] > _NODE_BYTES_MAX:
+                knobs.reached("_NODE_BYTES_MAX")
                 del self.behind[process]
                 self._end(process)
                 return

@@ -13,10 +13,12 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.ids import NodeId
 
-_BYTES_MAX = 64 << 20
-"""The most to buffer for one node. Beyond this its link is reset."""
+_BYTES_MAX = knobs.raises(64 << 20)
+"""The messages of a dead node's successor that a node buffers until the GCS confirms the failover.
+Beyond this size the link is reset, and calls on it fail as after any loss of a link."""
 
 
 class _Sender(Protocol):
@@ -91,7 +93,10 @@ class DeferredMessages:
     def overflows(self, node: NodeId) -> bool:
         """Return whether a node's buffer exceeds the limit."""
         buffer = self.waiting.get(node)
-        return buffer is not None and buffer.nbytes > _BYTES_MAX
+        if buffer is None or buffer.nbytes <= _BYTES_MAX:
+            return False
+        knobs.reached("_BYTES_MAX")
+        return True
 
     def node_lost(self, node: NodeId) -> None:
         """Discard the buffered messages of a lost node."""

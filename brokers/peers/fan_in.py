@@ -11,12 +11,14 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.ids import ProcessId
 
 _DELAY_SHARE = 1 / 8
 _DELAY_S_MIN = 0.001
 """The resolution of the poll's timeout. A reply that may not wait this long leaves at once."""
-_DELAY_S_MAX = 0.005
+_DELAY_S_MAX = knobs.tunes(0.005)
+"""The longest time that a reply waits for the others of its fan-out."""
 _FAN_OUT_S = 0.002
 """Calls that arrive within this time belong to one fan-out."""
 

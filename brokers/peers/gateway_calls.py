@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId
 from zray.protocol.relay import Reassembly, check_envelope, destination_of, source_of
 
 from .validation import RoleError
 
-INCOMPLETE_BYTES_MAX = 64 << 20
-"""The limit on the incomplete messages of one gateway."""
+INCOMPLETE_BYTES_MAX = knobs.raises(64 << 20)
+"""The size of one gateway's incomplete messages, beyond which a node disconnects it."""
 
 Refuse = Callable[[ProcessId, ProcessId, list[bytes]], bool]
 
@@ -78,6 +79,7 @@ class GatewayCalls:
         if message is None:
             gateway.held[source] = held
             if gateway.nbytes > INCOMPLETE_BYTES_MAX:
+                knobs.reached("INCOMPLETE_BYTES_MAX")
                 raise RoleError("a gateway has too many bytes of incomplete messages")
             return []
         _source, header, payloads = message

@@ -13,7 +13,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Any
 
 from zray.net.peer_router import Sender
-from zray.protocol import messages, peer_messages
+from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import encode
 from zray.protocol.link_packets import (
     is_outbound_only,
@@ -37,9 +37,11 @@ _log = logging.getLogger(__name__)
 
 _MISMATCH = "it runs {there}, and this is {here}: install the same release on both"
 _REJECTION_LINK_S = 2.0
-_REJECTION_LINKS_MAX = 16
+_REJECTION_LINKS_MAX = knobs.counts(16)
 """The number of rejections that are sent at a time. Further peers just time out."""
-_BANNED_MAX = 1000
+_BANNED_MAX = knobs.rebuilds(1000)
+"""The bans that are remembered. A peer with an older one is banned again at its next invalid
+message."""
 
 
 class Rejections:
@@ -126,6 +128,8 @@ class Rejections:
             return
         link = b"refusal of " + address.encode()
         if link in self._rejection_links or len(self._rejection_links) >= _REJECTION_LINKS_MAX:
+            if link not in self._rejection_links:
+                knobs.reached("_REJECTION_LINKS_MAX")
             return
         self._rejection_links.add(link)
         self._loop.spawn(self._close_later(link))
@@ -147,6 +151,7 @@ class Rejections:
             _log.warning(f"{sender.peer.hex()} at {sender.address} is shut out: {reason}")
             self._banned[peer] = reason
         while len(self._banned) > _BANNED_MAX:
+            knobs.reached("_BANNED_MAX")
             self._banned.popitem(last=False)
         self._cluster.node_lost(sender.peer, f"it was shut out: {reason}")
         self._inbox.refuse(sender, "shut out")

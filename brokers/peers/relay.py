@@ -17,7 +17,7 @@ from zray.errors import RemoteProtocolError
 from zray.net.peer_dealers import LINK_BACKLOG_BYTES_MAX
 from zray.net.peer_router import Payload
 from zray.net.poller import READABLE, WRITABLE
-from zray.protocol import messages, peer_messages, relay
+from zray.protocol import knobs, messages, peer_messages, relay
 from zray.protocol.buffers import LONG_BYTES
 from zray.protocol.codec import Decoder, encode, kind_of
 from zray.protocol.ids import NODE_PREFIX_BYTES, NodeId, ProcessId, node_of
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
 
 
-_ENVELOPES_MAX = 256
+_ENVELOPES_MAX = knobs.waits(256, tiny=1)
 """The limit per RELAY, so that the receiving node can serve others in between."""
 _PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
 _RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
@@ -308,6 +308,8 @@ def _grouped(sealed: Sequence[Payload]) -> Iterator[list[Payload]]:
     nbytes = 0
     for envelope in sealed:
         if group and (len(group) >= _ENVELOPES_MAX or nbytes > ENVELOPE_BYTES_MAX):
+            if len(group) >= _ENVELOPES_MAX:
+                knobs.reached("_ENVELOPES_MAX")
             yield group
             group, nbytes = [], 0
         group.append(envelope)

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 from zray import errors
 from zray.net import node_sockets, unix_stream
 from zray.net.retry import is_resource_error
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.codec import Decoder, convert
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import (
@@ -35,10 +35,10 @@ from .worker_pool import WorkerPool
 
 _log = logging.getLogger(__name__)
 
-_REPORTED_MAX = 5
-_REASONS_MAX = 20
-"""The limits on log lines between two ticks: the lines per reason above, and here the number of
-reasons."""
+_REPORTED_MAX = knobs.counts(5)
+"""The refusals with one reason that are logged between two ticks. Further ones are only counted."""
+_REASONS_MAX = knobs.counts(20)
+"""The same limit on the number of reasons."""
 
 
 _HELLO = Decoder([messages.Hello])
@@ -102,6 +102,7 @@ class Handshakes:
             self._waiting[stream] = self._loop.now + HELLO_TIMEOUT_S
             self._loop.watch(stream.fileno(), partial(self._read, stream))
             if len(self._waiting) > UNNAMED_CONNECTIONS_MAX:
+                knobs.reached("UNNAMED_CONNECTIONS_MAX")
                 oldest = next(iter(self._waiting))
                 self._refuse(oldest, "too many connections that say nothing")
             if stream in self._waiting:
@@ -209,6 +210,10 @@ class Handshakes:
         if reported < _REPORTED_MAX and len(self._reported) < _REASONS_MAX:
             self._reported[summary] = reported + 1
             _log.warning(f"refused {count} connections: {reason}")
+        elif reported >= _REPORTED_MAX:
+            knobs.reached("_REPORTED_MAX")
+        else:
+            knobs.reached("_REASONS_MAX")
 
     def tick(self, now: float) -> None:
         """Retry waiting HELLOs and reject connections that have timed out. Called twice a

@@ -12,7 +12,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from zray.protocol import messages, peer_messages
+from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import NodeId, ProcessId, node_of
 from zray.protocol.limits import OUTPUT_BACKLOG_BYTES_MAX
 from zray.protocol.log_lines import CONTROL_PREFIX, split
@@ -31,7 +31,12 @@ Line = tuple[str, bool, str]
 RecentLine = tuple[float, str, bool, str]
 """The Unix time, the name of the task or actor, whether the line went to stderr, and the text."""
 
-_RECENT_WORKERS_MAX, _RECENT_LINES_MAX, _RECENT_LINE_LEN_MAX = 256, 100, 400
+_RECENT_WORKERS_MAX = knobs.counts(256)
+"""The workers whose latest lines the dashboard can show."""
+_RECENT_LINES_MAX = knobs.counts(100)
+"""The latest lines that are kept for each of them."""
+_RECENT_LINE_LEN_MAX = knobs.counts(400)
+"""A longer one of those lines is cut, and ends with an ellipsis."""
 
 
 class RepeatedLines:
@@ -127,13 +132,16 @@ class LogForwarder:
         )
         recent = self._recent.setdefault(worker.process, deque(maxlen=_RECENT_LINES_MAX))
         now = time.time()
+        if len(recent) + len(lines) > _RECENT_LINES_MAX:
+            knobs.reached("_RECENT_LINES_MAX")
         recent.extend(
-            (now, name, is_stderr, text[:_RECENT_LINE_LEN_MAX])
+            (now, name, is_stderr, _shortened(text))
             for name, text in map(split, lines[-_RECENT_LINES_MAX:])
             if not text.startswith(CONTROL_PREFIX)
         )
         self._recent.move_to_end(worker.process)
         if len(self._recent) > _RECENT_WORKERS_MAX:
+            knobs.reached("_RECENT_WORKERS_MAX")
             self._recent.popitem(last=False)
 
     def warn(self, job: str, text: str) -> None:
@@ -178,6 +186,7 @@ class LogForwarder:
 
     def _send_to(self, driver: Process, lines: list[Line]) -> None:
         if driver.control_channel.outbound_bytes > OUTPUT_BACKLOG_BYTES_MAX:
+            knobs.reached("OUTPUT_BACKLOG_BYTES_MAX")
             driver.dropped_lines += len(lines)
             return
         if driver.dropped_lines:
@@ -187,3 +196,10 @@ class LogForwarder:
             lines = [("node", True, note), *lines]
             driver.dropped_lines = 0
         self._sender.notify(driver.process_id, messages.Log(lines))
+
+
+def _shortened(line: str) -> str:
+    if len(line) <= _RECENT_LINE_LEN_MAX:
+        return line
+    knobs.reached("_RECENT_LINE_LEN_MAX")
+    return line[: _RECENT_LINE_LEN_MAX - 1] + "…"

@@ -9,6 +9,7 @@ import shutil
 import time
 
 from zray.host.log_stream import TIME_FORMAT
+from zray.protocol import knobs
 from zray.protocol.limits import LOG_BYTES_MAX
 
 _log = logging.getLogger(__name__)
@@ -39,6 +40,7 @@ class OutputLog:
         try:
             self._file.write(text.encode(errors="replace"))
             if self._file.tell() > self._max_bytes:
+                knobs.reached("LOG_BYTES_MAX")
                 self._rotate()
         except OSError as error:
             _log.warning(f"workers.log: {len(lines)} lines lost: {error}")
@@ -65,6 +67,7 @@ def rotate_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
         size = os.stat(path).st_size
         if size <= max_bytes:
             return
+        knobs.reached("LOG_BYTES_MAX")
         last = b""
         try:
             shutil.copyfile(path, path + ".1")

@@ -6,8 +6,11 @@ from collections import deque
 from typing import Any
 
 from zray.net.unix_stream import Channel
+from zray.protocol import knobs
 
-_RECENTLY_DEAD_MAX = 1000
+_RECENTLY_DEAD_MAX = knobs.counts(1000)
+"""The dead processes that are remembered. A late message of an older one is dropped too, but is
+counted as malformed."""
 
 
 class Process:
@@ -125,6 +128,8 @@ class Processes:
         """Forget a dead process."""
         started = self.starting.pop(process_id, None) is not None
         if self.by_id.pop(process_id, None) is not None or started:
+            if len(self._recently_dead) == _RECENTLY_DEAD_MAX:
+                knobs.reached("_RECENTLY_DEAD_MAX")
             self._recently_dead.append(process_id)
         self.drivers.pop(process_id, None)
 

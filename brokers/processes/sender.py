@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.unix_stream import Channel
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.codec import Message, encode
 from zray.protocol.ids import ProcessId, node_of
 from zray.protocol.limits import CONTROL_BACKLOG_BYTES_MAX
@@ -73,7 +73,9 @@ class ProcessSender:
         """Send a notification that will be repeated. Skip it if the control channel has a
         backlog."""
         process = self._processes.by_id.get(process_id)
-        if process and process.control_channel.outbound_bytes <= CONTROL_BACKLOG_BYTES_MAX:
+        if process and process.control_channel.outbound_bytes > CONTROL_BACKLOG_BYTES_MAX:
+            knobs.reached("CONTROL_BACKLOG_BYTES_MAX")
+        elif process:
             self.notify(process_id, message)
 
     def reply(self, process: Process, value: Any, error: Exception | None = None) -> None:

@@ -19,7 +19,7 @@ from functools import partial
 from zray.host.descendants import subprocesses_of
 from zray.net.fds import FORK_RESERVE, WORKER_DESCRIPTORS, is_scarce
 from zray.net.poller import is_readable
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.codec import Decoder, encode, kinds_of
 from zray.protocol.ids import worker_id
@@ -30,9 +30,12 @@ from zray.store.started_calls import StartedCalls
 from .zygote_process import NoProcess, NoZygote, Zygote
 
 _FROM_ZYGOTE = Decoder(kinds_of(messages.FromZygote))
-_LINE_BYTES_MAX = 64 * 1024
-_LAST_LINE_MAX = 300
-_PIPE_READS_MAX = 16
+_LINE_BYTES_MAX = knobs.tunes(64 * 1024)
+"""The size of one read of a worker's output. A longer line is forwarded in parts."""
+_LAST_LINE_MAX = knobs.counts(300)
+"""An error quotes this many characters of a dead worker's last line, and then an ellipsis."""
+_PIPE_READS_MAX = knobs.waits(16)
+"""The reads that empty a worker's pipe at once. The event loop reads the rest."""
 _STATUS_S = 0.1
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _HINTS: dict[int, str] = {
@@ -279,6 +282,8 @@ class WorkerPool:
                 if not data:
                     break  # The poll will report the end of file.
                 self._emit_lines(worker, descriptor, worker.buffers[descriptor].feed(data))
+            else:
+                knobs.reached("_PIPE_READS_MAX")
         except BlockingIOError:
             pass  # The pipe is empty.
         self._emit_lines(worker, descriptor, worker.buffers[descriptor].flush())
@@ -482,7 +487,10 @@ def describe_exit(status: int | None, last_line: str = "") -> str:
     code = os.waitstatus_to_exitcode(status)
     # After a clean exit the last line is irrelevant, unless user code called exit().
     is_relevant = last_line and (code or last_line.startswith("SystemExit"))
-    last_output = f', and its last line was "{last_line[:_LAST_LINE_MAX]}"' if is_relevant else ""
+    if is_relevant and len(last_line) > _LAST_LINE_MAX:
+        knobs.reached("_LAST_LINE_MAX")
+        last_line = last_line[:_LAST_LINE_MAX] + "…"
+    last_output = f', and its last line was "{last_line}"' if is_relevant else ""
     return f"it exited with status {code}{last_output}"
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.codec import matches
 from zray.protocol.fields import ActorId, ProcessId
 
@@ -20,7 +21,10 @@ from .task_rows import EVENTS_SCANNED_MAX, ProcessStates, is_span
 if TYPE_CHECKING:
     from ..node import Node
 
-CALLS_MAX, RUNNING_MAX = 20, 20
+CALLS_MAX = knobs.counts(20)
+"""The latest calls that an actor's page shows."""
+RUNNING_MAX = knobs.counts(20)
+"""The running calls that it shows, beside the number of all."""
 Row = dict[str, Any]
 
 
@@ -55,6 +59,8 @@ def _pending_calls(actor: bytes, states: ProcessStates) -> Row:
         return counts
 
     running = rows_of("running")
+    if len(running) > RUNNING_MAX:
+        knobs.reached("RUNNING_MAX")
     return {
         "queued": counts_of("queued"),
         "unsent": counts_of("held", "unsent"),
@@ -98,4 +104,6 @@ def _recent_calls(node: Node, workers: set[str], class_name: str) -> Steps[list[
         if left <= 0 or len(calls) >= CALLS_MAX:
             break
         yield
+    if len(calls) >= CALLS_MAX:
+        knobs.reached("CALLS_MAX")
     return calls[:CALLS_MAX]

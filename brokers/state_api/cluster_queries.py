@@ -18,6 +18,7 @@ from msgpack import Packer
 from msgspec import Raw
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.limits import QUERY_ROWS_MAX, WHY_STEPS_MAX
 from zray.protocol.packing import packb
@@ -26,7 +27,7 @@ from zray.protocol.roles import Role
 from ..processes.futures import gather
 from . import device_rows, gcs_rows, node_status, state_rows
 from .filters import StateQuery, parse_query
-from .gcs_rows import read_detached_jobs
+from .gcs_rows import ROWS_MAX, read_detached_jobs
 from .incremental import Steps, in_steps
 from .local_handlers import MATCHES_MAX
 from .peer_queries import GCS
@@ -39,7 +40,8 @@ if TYPE_CHECKING:
 _NUMBERED = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 _HEX = re.compile(r"[0-9a-f]+")
 _ID_DIGITS, _PROCESS_DIGITS = 32, 16
-_SHARDS_EXPLAINED_MAX = 4
+_SHARDS_EXPLAINED_MAX = knobs.counts(4)
+"""`why` explains this many shards of KeyedActors, those with the oldest running calls."""
 _MERGE_STEP_ROWS = 500
 """The number of rows that are merged in one step."""
 _PACK_STEP_ROWS = 100
@@ -79,9 +81,13 @@ async def _query_all(
     """Query every node, and also the GCS if it has rows of the table."""
     is_shared = table == "jobs" or (node.cluster is not None and table in gcs_rows.GCS_TABLES)
     read_gcs = partial(_shared_rows, node, table) if is_shared else None
-    return await node.queries.query(
+    result = await node.queries.query(
         all_nodes(node), name, arguments, rows_max=rows_max, per_node=per_node, read_gcs=read_gcs
     )
+    if len(result.rows.get(GCS, ())) > ROWS_MAX:
+        knobs.reached("ROWS_MAX")
+        result.is_truncated = True
+    return result
 
 
 async def _shared_rows(node: Node, table: str) -> list[dict[str, Any]]:
@@ -135,7 +141,7 @@ async def _state(node: Node, arguments: dict[str, Any]) -> Any:
     if table == "events":
         rows_max = QUERY_ROWS_MAX
     elif table in gcs_rows.GCS_TABLES:
-        rows_max = QUERY_ROWS_MAX + gcs_rows.ROWS_MAX
+        rows_max = QUERY_ROWS_MAX + ROWS_MAX
     result = await _query_all(node, "rows", node_query.fields(), rows_max=rows_max, table=table)
     rows = await node.queries.slicer.run(_merged(node, query, result))
     metadata = {
@@ -353,6 +359,8 @@ async def _why(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
         walk = WaitGraphWalk(WaitTarget(node_of(target_id), target_id), steps_max=WHY_STEPS_MAX)
         await _advance(node, walk)
         assert walk.is_complete
+        if any(step["state"] == "CUT" for step in walk.result()):
+            knobs.reached("WHY_STEPS_MAX")
         steps += walk.result()
     return {"steps": steps}
 
@@ -362,6 +370,8 @@ async def _busiest_shards(node: Node, name: str) -> list[bytes]:
     rows = (await _shards(node, {}))["rows"]
     shards = [row for row in rows if row["name"].rpartition("/")[0] == name]
     busy = sorted((row for row in shards if row["running_s"]), key=lambda row: -row["running_s"])
+    if len(busy) > _SHARDS_EXPLAINED_MAX:
+        knobs.reached("_SHARDS_EXPLAINED_MAX")
     return [bytes.fromhex(row["actor_id"]) for row in busy[:_SHARDS_EXPLAINED_MAX] or shards[:1]]
 
 
@@ -403,6 +413,8 @@ def _no_unique_match(text: str, rows: list[list[str]]) -> errors.UserError:
             " whole id (ref.hex()), or PROCESS:NUMBER"
         )
     shown = "\n".join(f"  {hex_id}  {kind} {name}" for hex_id, kind, name in rows[:MATCHES_MAX])
+    if len(rows) > MATCHES_MAX:
+        knobs.reached("MATCHES_MAX")
     more = "\n  …" if len(rows) > MATCHES_MAX else ""
     return errors.UserError(f"{text!r} is ambiguous: give more of the id\n{shown}{more}")
 

@@ -9,11 +9,14 @@ from collections.abc import Hashable, Iterable, Mapping
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.units import CPU
 
 REPORT_DELAY_S = 2.0
 """The time before a deadlock is reported. The waiting program may be about to end an actor."""
-_KEYS_MAX = 1000
+_KEYS_MAX = knobs.rebuilds(1000)
+"""Beyond this many keys, the reported ones that no longer wait are forgotten, and may be reported
+again."""
 
 
 class ResourceHolder(Struct, frozen=True):
@@ -72,6 +75,7 @@ class DeadlockDebouncer:
             if since is not None and now - since >= REPORT_DELAY_S:
                 self._since[key] = None
                 due.append(key)
-        while len(self._since) > _KEYS_MAX:
-            del self._since[next(iter(self._since))]
+        if len(self._since) > _KEYS_MAX:
+            knobs.reached("_KEYS_MAX")
+            self._since = {key: since for key, since in self._since.items() if key in seen}
         return due

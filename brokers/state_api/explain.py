@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.ids import (
     OBJECT_ID_BYTES,
     PROCESS_ID_BYTES,
@@ -34,8 +35,11 @@ if TYPE_CHECKING:
     from ..objects.reconstruction import TaskLineage
     from ..objects.types import ObjectEntry
 
-_FOLLOWED_MAX = 4
-_RUNS_SHOWN_MAX = 4
+_FOLLOWED_MAX = knobs.counts(4)
+"""`why` follows this many of the objects that something waits for. Its text gives the number of
+all."""
+_RUNS_SHOWN_MAX = knobs.counts(4)
+"""`why` names this many of a worker's running calls, and counts the others."""
 
 
 async def explain(node: Node, arguments: dict[str, Any]) -> list[Any]:
@@ -68,6 +72,12 @@ def _needs(packed: bytes) -> dict[str, int]:
         return read_request(unpackb(packed))
     except (ValueError, TypeError) as error:
         raise RemoteProtocolError(f"the resource request is malformed: {error}") from None
+
+
+def _next_steps(objects: list[bytes]) -> list[list[bytes]]:
+    if len(objects) > _FOLLOWED_MAX:
+        knobs.reached("_FOLLOWED_MAX")
+    return [_next_step(each) for each in objects[:_FOLLOWED_MAX]]
 
 
 def _next_step(target_id: bytes, about: bytes = b"") -> list[bytes]:
@@ -114,7 +124,7 @@ def _reconstruction(node: Node, object_id: bytes, lineage: TaskLineage) -> Row:
     lost, number = "all its copies were lost", task_number_of(number_of(object_id))
     if missing := sorted(lineage.missing_inputs):
         text = f"{lost}, and its reconstruction waits for {_count(len(missing), 'argument')}"
-        next_steps = [_next_step(each) for each in missing[:_FOLLOWED_MAX]]
+        next_steps = _next_steps(missing)
         return row("task", "PENDING_ARGS_AVAIL", text, next=next_steps)
     if (task := pending_reasons.scheduled(node, owner_of(object_id), number)) is not None:
         return {**task, "text": f"{lost}, and its reconstruction is {task['text']}"}
@@ -185,7 +195,7 @@ def _waiting_for_arguments(_node: Node, _object_id: bytes, about: Mapping[str, A
         f"waits for {_count(len(awaited), 'argument')}, in the process that submitted it",
         name=about.get("name", ""),
         since_s=about.get("since_s"),
-        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=_next_steps(awaited),
     )
 
 
@@ -299,7 +309,7 @@ def _unready_actor(actor: Actor, about: Mapping[str, Any] | None) -> Row:
         f"its constructor waits for {_count(len(awaited), 'argument')}, in process"
         f" {actor.owner.hex()}, which created it",
         name=actor.details["class"],
-        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=_next_steps(awaited),
     )
 
 
@@ -393,7 +403,7 @@ def _driver(pid: int, state: Mapping[str, Any]) -> Row:
         f"pid {pid} waits for {_count(len(awaited), 'object')}" if awaited else f"pid {pid} runs",
         pid=pid,
         stack=[line for each in shown[:1] for line in each.get("stack", [])],
-        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=_next_steps(awaited),
     )
 
 
@@ -421,6 +431,9 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
     )
     first = relevant[0]
     runs_text = "; ".join(_run_text(run) for run in relevant[:_RUNS_SHOWN_MAX])
+    if len(relevant) > _RUNS_SHOWN_MAX:
+        knobs.reached("_RUNS_SHOWN_MAX")
+        runs_text += f"; and {len(relevant) - _RUNS_SHOWN_MAX} more"
     waits = f", which waits for {_count(len(awaited), 'object')}" if awaited else ""
     return row(
         "worker",
@@ -432,7 +445,7 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
         queue_position=position,
         queue_len=state.get("queued_count", 0),
         stack=first.get("stack", []),
-        next=[_next_step(each) for each in awaited[:_FOLLOWED_MAX]],
+        next=_next_steps(awaited),
     )
 
 

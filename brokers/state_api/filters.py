@@ -10,10 +10,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.limits import QUERY_ROWS_MAX
 from zray.protocol.state_schema import OPERATORS, STATE_TABLES, StateTable
 
-_FILTERS_MAX = 32
+_FILTERS_MAX = knobs.raises(32)
+"""The filters of one query of the state API. More are refused."""
 _VALUE_TYPES = (str, int, float, bool)
 
 
@@ -113,6 +115,7 @@ def parse_query(arguments: Mapping[str, Any]) -> StateQuery:
         raise RemoteProtocolError(f"limit {limit!r} must be from 0 to {QUERY_ROWS_MAX}")
     raw_filters = arguments.get("filters", [])
     if type(raw_filters) is not list or len(raw_filters) > _FILTERS_MAX:
+        knobs.reached("_FILTERS_MAX")
         raise RemoteProtocolError(f"filters must be a list of at most {_FILTERS_MAX}")
     filters = [_parse_filter(table, each) for each in raw_filters]
     largest = arguments.get("largest") is True

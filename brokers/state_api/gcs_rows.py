@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol import knobs
 from zray.protocol.detached_jobs import (
     NAMESPACE,
     RECORD_PREFIX,
@@ -23,7 +24,9 @@ from . import state_rows
 if TYPE_CHECKING:
     from ..gcs_client.connection import GcsConnection
 
-ROWS_MAX = 5000
+ROWS_MAX = knobs.counts(5000)
+"""The rows that a query reads from one table of the GCS. With more, its result is marked as
+truncated."""
 
 
 def _node(packed: bytes) -> dict[str, Any]:
@@ -63,11 +66,11 @@ GCS_TABLES: dict[str, tuple[type[gcs_commands.Paged], Callable[[bytes], dict[str
 
 
 async def read_table(gcs: GcsConnection, table: str) -> list[dict[str, Any]]:
-    """Read up to ROWS_MAX rows of a table, page by page."""
+    """Read a table page by page, and stop once there are more than ROWS_MAX rows."""
     command, row_of = GCS_TABLES[table]
     rows: list[dict[str, Any]] = []
     cursor: bytes | None = b""
-    while cursor is not None and len(rows) < ROWS_MAX:
+    while cursor is not None and len(rows) <= ROWS_MAX:
         records, cursor = await gcs.session.call(command(after=cursor), timeout_s=QUERY_REPLY_S)
         rows.extend(map(row_of, records))
     return rows

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol import knobs
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.roles import Role
 from zray.protocol.units import RESOURCE_UNITS
@@ -28,7 +29,8 @@ _LOSS_SHOWN_S = 600.0
 _CLOCK_AHEAD_S = 0.5
 _GCS_SILENT_S = 2.0
 _LINK_QUEUED_BYTES = 16 * 1024 * 1024
-_ACTORS_SHOWN = 5
+_ACTORS_SHOWN = knobs.counts(5)
+"""A problem names this many actors, and counts the others."""
 _STUCK_S = 1.0
 """If a busy worker has not reported for this long, the check tests whether it is stopped."""
 
@@ -114,6 +116,7 @@ def _crash_loops(node: Node) -> Iterator[str]:
             + (f": {actor.cause}" if isinstance(actor.cause, str) else "")
         )
     if len(actors) > _ACTORS_SHOWN:
+        knobs.reached("_ACTORS_SHOWN")
         yield f"{len(actors) - _ACTORS_SHOWN} more actors crash repeatedly and wait to restart"
 
 

@@ -13,6 +13,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.arguments import references_in_row
 from zray.protocol.ids import OBJECT_ID_BYTES, PROCESS_ID_BYTES, number_of, object_id, owner_of
 from zray.protocol.packing import unpackb
@@ -25,9 +26,11 @@ from .task_rows import EVENTS_SCANNED_MAX, is_span, newest_events
 if TYPE_CHECKING:
     from ..node import Node
 
-_PART_BYTES = 1 << 20
-_RUN_IDS_MAX = 1000
-_BEFORE_MAX = 3
+_PART_BYTES = knobs.waits(1 << 20, tiny=1)
+"""The size of one part of a lineage log in a reply. The client asks for the next."""
+_RUN_IDS_MAX = knobs.raises(1000)
+"""The tasks whose runs one query may ask a node for. More are refused."""
+_BEFORE_MAX = knobs.counts(3)
 """The number of an actor's preceding calls that are named. Earlier ones are only counted."""
 _STEP_EVENTS = 500
 
@@ -90,6 +93,7 @@ def _part(log: LineageLog, position: int) -> list[Any]:
         rows += filter(None, map(_without_arguments, unpack_blob(blob) or ()))
         nbytes += len(blob)
         if nbytes > _PART_BYTES:
+            knobs.reached("_PART_BYTES")
             break
     return [position if nbytes else -1, *rows]
 
@@ -116,6 +120,7 @@ async def runs(node: Node, arguments: dict[str, Any]) -> list[Any]:
     """Handle "runs" {"ids"}: return a row for each task or call that is in the local events."""
     task_ids = arguments.get("ids")
     if type(task_ids) is not list or len(task_ids) > _RUN_IDS_MAX:
+        knobs.reached("_RUN_IDS_MAX")
         raise RemoteProtocolError(f"ids must be a list of at most {_RUN_IDS_MAX} task ids")
     if not all(type(each) is bytes and len(each) == OBJECT_ID_BYTES for each in task_ids):
         raise RemoteProtocolError("a task id must have 16 bytes")
@@ -158,6 +163,8 @@ def _run(
 ) -> dict[str, Any]:
     before: list[list[Any]] = []
     if fields["count"] == 1:
+        if len(actor_calls) > 1 + _BEFORE_MAX:
+            knobs.reached("_BEFORE_MAX")
         for each in reversed(actor_calls[-1 - _BEFORE_MAX : -1]):
             if each["count"] > 1:
                 break  # A coalesced span has only the id of its first call.

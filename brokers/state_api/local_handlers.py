@@ -13,6 +13,7 @@ from string import hexdigits
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.ids import object_id
 from zray.protocol.limits import QUERY_ROWS_MAX
 
@@ -28,10 +29,15 @@ from .stalled_actors import stall_problems, stalled_actors
 if TYPE_CHECKING:
     from ..node import Node
 
-MATCHES_MAX = 20
-_STALLED_MAX = 500
-_LOG_BYTES_MAX = 256 * 1024
-_LOG_LINES_MAX = 10_000
+MATCHES_MAX = knobs.counts(20)
+"""The error for an ambiguous id lists this many matches, and then an ellipsis."""
+_STALLED_MAX = knobs.counts(500)
+"""The stalled actors that a node's status lists. Its problems give the number of all."""
+_LOG_BYTES_MAX = knobs.counts(256 * 1024)
+"""The size of a log's end in one reply. If the requested lines do not fit, it begins with an
+ellipsis."""
+_LOG_LINES_MAX = knobs.raises(10_000)
+"""The lines that one query may ask of a node's log. More are refused."""
 _DIGITS = 16
 """The number of hex digits of the number in an id."""
 _LOGS = ("node.log", "workers.log")
@@ -89,6 +95,8 @@ async def _status(node: Node, arguments: dict[str, Any]) -> list[Any]:
     stalled = await stalled_actors(node, stall_s) if stall_s else []
     status = await node.queries.slicer.run(node_status.inspect(node, "status", {}))
     status["problems"] += stall_problems(stalled, stall_s)
+    if len(stalled) > _STALLED_MAX:
+        knobs.reached("_STALLED_MAX")
     status["stalled_actors"] = [each._asdict() for each in stalled[:_STALLED_MAX]]
     return [{**status, "row": state_rows.own_node_row(node)}]
 
@@ -151,8 +159,10 @@ async def _log(node: Node, arguments: dict[str, Any]) -> list[Any]:
     name, lines = arguments.get("name"), arguments.get("lines", 50)
     after = arguments.get("after")
     if name not in _LOGS or type(lines) is not int or not 0 <= lines <= _LOG_LINES_MAX:
+        if type(lines) is int and lines > _LOG_LINES_MAX:
+            knobs.reached("_LOG_LINES_MAX")
         raise errors.RemoteProtocolError(
-            f"the log must be one of {_LOGS}, and lines must be at most 10 000"
+            f"the log must be one of {_LOGS}, and lines must be at most {_LOG_LINES_MAX}"
         )
     path = os.path.join(node.directory, name)
     try:
@@ -176,7 +186,9 @@ def _part(file: Any, inode: int, size: int, lines: int, after: Any) -> tuple[byt
     file.seek(begin)
     tail = file.read(size - begin).splitlines(keepends=True)
     if begin:
-        tail = tail[1:]  # The first line is incomplete.
+        tail[0] = "…\n".encode()  # The first line is incomplete.
+        if lines >= len(tail):
+            knobs.reached("_LOG_BYTES_MAX")
     return b"".join(tail[len(tail) - min(lines, len(tail)) :]), size
 
 

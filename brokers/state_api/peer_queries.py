@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.ids import NodeId
 from zray.protocol.limits import (
     QUERIES_MAX,
@@ -38,8 +39,9 @@ if TYPE_CHECKING:
 
 
 _PACK_STEP_ROWS = 100
-_BUFFERED_ROWS_MAX = 4 * QUERY_ROWS_MAX
-"""The limit on buffered reply rows, because a hostile node may query and never fetch."""
+_BUFFERED_ROWS_MAX = knobs.raises(4 * QUERY_ROWS_MAX)
+"""The rows of replies that a node keeps for other nodes to fetch. Beyond it, a query reports this
+node as missing."""
 
 _NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part", "demand"))
 """The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
@@ -119,7 +121,10 @@ class PeerQueries:
             result.add_page(source, await self._loop.wait_for(rows, QUERY_REPLY_S, late))
 
         sources = nodes if read_gcs is None else [*nodes, GCS]
-        return await self._scatter_gather.run(sources, read, rows_max=rows_max)
+        result = await self._scatter_gather.run(sources, read, rows_max=rows_max)
+        if result.is_truncated and rows_max >= QUERY_ROWS_MAX:
+            knobs.reached("QUERY_ROWS_MAX")
+        return result
 
     async def _read_pages(
         self, peer: NodeId, name: str, arguments: dict[str, Any], result: GatherResult
@@ -184,7 +189,13 @@ class PeerQueries:
     @property
     def _is_buffer_full(self) -> bool:
         rows = sum(len(page) for pages in self._buffered.values() for page in pages)
-        return len(self._buffered) >= QUERIES_MAX or rows > _BUFFERED_ROWS_MAX
+        if len(self._buffered) >= QUERIES_MAX:
+            knobs.reached("QUERIES_MAX")
+        elif rows > _BUFFERED_ROWS_MAX:
+            knobs.reached("_BUFFERED_ROWS_MAX")
+        else:
+            return False
+        return True
 
     def _next_page(self, peer: NodeId, pages: deque[list[Any]], received_at: float) -> QueryRows:
         """Return the first page, and keep the others for a while under a new cursor."""

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from zray.protocol import knobs
 from zray.protocol.autoscaling import Shape
 from zray.protocol.device_packing import lacking_devices
 from zray.protocol.ids import node_of, object_id
@@ -27,8 +28,12 @@ if TYPE_CHECKING:
     from ..resources.node_selection import NodeConstraints
 
 Row = dict[str, Any]
-_HOLDERS_FOLLOWED_MAX = 3
-_NODES_FOLLOWED_MAX = 2
+_HOLDERS_FOLLOWED_MAX = knobs.counts(3)
+"""`why` follows this many of the workers that hold a resource. Its text counts them all."""
+_LISTED_MAX = knobs.counts(5)
+"""A reason lists this many holders or nodes, and counts the others."""
+_NODES_FOLLOWED_MAX = knobs.counts(2)
+"""`why` asks this many of the nodes that could run a task. Its text counts them all."""
 
 
 def row(kind: str, state: str, text: str, **more: Any) -> Row:
@@ -254,8 +259,10 @@ def _remote_options(
         return "no other node could run it", []
     free = [each.hex() for each in able if table.fits_now(each, needs)]
     if free:
-        return f"a worker was requested from node {', '.join(free[:4])}, which has room", []
+        return f"a worker was requested from node {_listed(free)}, which has room", []
     more = f" and {len(able) - 1} more" if len(able) > 1 else ""
+    if len(able) > _NODES_FOLLOWED_MAX:
+        knobs.reached("_NODES_FOLLOWED_MAX")
     next_steps = [[each, each, packb(dict(needs))] for each in able[:_NODES_FOLLOWED_MAX]]
     return f"no room at node {able[0].hex()}{more}, which could run it", next_steps
 
@@ -301,10 +308,12 @@ def _holders(node: Node, short: list[str]) -> tuple[str, list[list[bytes]]]:
         names["a placement group"] = groups
     if not names:
         return "", []
-    described = ", ".join(
-        f"{name}" if n == 1 else f"{n} × {name}" for name, n in names.most_common(5)
+    described = _listed(
+        [f"{name}" if n == 1 else f"{n} × {name}" for name, n in names.most_common()]
     )
     more = f"; {len(blocked)} of these are blocked" if blocked else ""
+    if len(blocked) + len(others) > _HOLDERS_FOLLOWED_MAX:
+        knobs.reached("_HOLDERS_FOLLOWED_MAX")
     return f"held by {described}{more}", [*blocked, *others][:_HOLDERS_FOLLOWED_MAX]
 
 
@@ -323,3 +332,10 @@ def _holder_name(node: Node, worker_id: bytes, worker: WorkerState) -> str:
     if worker.state == LEASED:
         return f"a leased worker ({name})"
     return f"actor {name}" if not worker.pooled else name
+
+
+def _listed(names: list[str]) -> str:
+    if len(names) <= _LISTED_MAX:
+        return ", ".join(names)
+    knobs.reached("_LISTED_MAX")
+    return f"{', '.join(names[:_LISTED_MAX])} and {len(names) - _LISTED_MAX} more"

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from zray.protocol import knobs
 from zray.protocol.rows import QueueWait
 
 from ..actor_manager.death_notices import describe_actor
@@ -17,7 +18,8 @@ if TYPE_CHECKING:
 
 _CONFIRM_S = 0.2
 """A call that an idle actor is just receiving no longer waits after this time."""
-_ACTORS_SHOWN = 5
+_ACTORS_SHOWN = knobs.counts(5)
+"""The stalled actors that `status` names. It counts the others."""
 
 
 async def stalled_actors(node: Node, stall_s: float) -> list[QueueWait]:
@@ -54,4 +56,5 @@ def stall_problems(actors: list[QueueWait], stall_s: float) -> Iterator[str]:
             f" shows the stack. If that duration is normal, raise stall_s above {stall_s:g}"
         )
     if len(actors) > _ACTORS_SHOWN:
+        knobs.reached("_ACTORS_SHOWN")
         yield f"{len(actors) - _ACTORS_SHOWN} more actors are stalled: see `status --json`"

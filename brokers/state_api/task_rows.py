@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from zray.protocol import knobs
 from zray.protocol.ids import OBJECT_ID_BYTES, is_external_process, node_of, number_of, owner_of
 from zray.protocol.units import RESOURCE_UNITS
 
@@ -25,8 +26,8 @@ from .incremental import Steps
 if TYPE_CHECKING:
     from ..node import Node
 
-EVENTS_SCANNED_MAX = 20_000
-"""The number of events that a query for tasks scans. More would stall the node."""
+EVENTS_SCANNED_MAX = knobs.counts(20_000)
+"""The newest events in which a query looks for finished tasks. More would stall the node."""
 
 ProcessStates = Mapping[bytes, Mapping[str, Any]]
 """The state that each process has reported (zray/client/debug_state.py)."""
@@ -226,6 +227,7 @@ def _finished(node: Node) -> Iterator[Block | None]:
                 block.row["job_id"] = _job_of(node, bytes.fromhex(block.row["owner_id"]))
                 yield block
         if left <= 0:
+            knobs.reached("EVENTS_SCANNED_MAX")
             return
         yield None
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tests.brokers.peers.test_validation import HONEST
 from tests.wire import forged_peer
-from zray.brokers.peers.authorization import check_sources, refused_calls
+from zray.brokers.peers.authorization import STAMP, check_sources, refused_calls
 from zray.brokers.peers.validation import (
     BreachError,
     RoleError,
@@ -214,3 +214,15 @@ def test_a_malformed_gateway_message_is_a_protocol_error(payloads: list[bytes]) 
 
 def test_a_gateway_may_acknowledge_consumed_stream_items() -> None:
     assert refused_calls([encode(messages.Consumed(5, 2))]) is None
+
+
+@pytest.mark.reaches("brokers.peers.authorization._RETURNS_MAX", 2)
+@pytest.mark.reaches("brokers.peers.authorization._DIGEST_BYTES_MAX", 4)
+def test_the_returns_and_the_stamp_of_a_gateway_call_are_bounded() -> None:
+    def stamped(nbytes: int) -> bytes:
+        return packb(["add", "", {STAMP: [bytes(nbytes), 1.0]}])
+
+    assert not refused_calls(sent(call(FINE, returns=2, method=stamped(4))))
+    for row in (call(FINE, returns=3), call(FINE, method=stamped(5))):
+        with pytest.raises(RemoteProtocolError):
+            refused_calls(sent(row))

@@ -16,7 +16,7 @@ import pytest
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
 from tests.wire import forged_peer
 from zray.brokers.cluster import Cluster
-from zray.brokers.peers import deferred_messages, dispatch
+from zray.brokers.peers import dispatch
 from zray.brokers.peers.deferred_messages import DeferredMessages
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.membership import Membership, NodeRow
@@ -148,10 +148,8 @@ def test_a_disconnected_successor_is_not_banned_for_its_messages() -> None:
     assert world.cluster.refused == 1
 
 
-def test_the_buffer_limit_counts_header_bytes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(deferred_messages, "_BYTES_MAX", 1000)
+@pytest.mark.reaches("brokers.peers.deferred_messages._BYTES_MAX", 1000)
+def test_the_buffer_limit_counts_header_bytes() -> None:
     world = World()
     lost: list[bytes] = []
     world.cluster.node_lost = lambda node, _why: lost.append(node)

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zray.brokers.peers import gateway_calls
 from zray.brokers.peers.gateway_calls import GatewayCalls
 from zray.brokers.peers.validation import RoleError
 from zray.errors import RemoteProtocolError
@@ -69,8 +68,8 @@ def test_fragments_of_one_message_for_several_processes_are_rejected() -> None:
         door.bring(SECOND + second[8:])
 
 
-def test_an_endless_message_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_calls, "INCOMPLETE_BYTES_MAX", 200)
+@pytest.mark.reaches("brokers.peers.gateway_calls.INCOMPLETE_BYTES_MAX", 200)
+def test_an_endless_message_is_rejected() -> None:
     door = Door()
     sealed = seal(WORKER, DRIVER, [bytes(10_000)])
     with pytest.raises(RoleError, match="incomplete messages"):

@@ -11,7 +11,6 @@ import pytest
 from zray.brokers.handlers.process_death import process_died
 from zray.brokers.node import Node
 from zray.brokers.objects.borrow_barrier import BorrowBarrier
-from zray.brokers.peers import backpressure
 from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.brokers.peers.members import Members
 from zray.brokers.peers.relay import RELAY, Relays
@@ -136,6 +135,7 @@ def test_a_single_message_uses_the_constant_relay_header(world):
     assert world.sent == [(B, RELAY, [envelope])]
 
 
+@pytest.mark.reaches("brokers.peers.relay._ENVELOPES_MAX")
 def test_messages_are_batched_per_node_and_stay_in_order(world):
     to_b, to_c = say(ME, AT_B, *(b"%d" % n for n in range(600))), say(ME, AT_C, b"x", b"y")
     world.forward(ME, to_c[0], *to_b, to_c[1])
@@ -183,6 +183,7 @@ def call(size: int = 1) -> bytes:
     return encode(messages.Call([b"x" * size], 0))
 
 
+@pytest.mark.reaches("brokers.peers.backpressure.HIGH_WATER_BYTES")
 def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches_up(world):
     world.backlog_bytes = HIGH_WATER_BYTES
     world.deliver(B, say(AT_B, ME, call()))
@@ -200,8 +201,8 @@ def test_a_caller_is_notified_once_when_a_process_lags_and_again_when_it_catches
     assert (world.arrived(C), world.relays.backpressure.behind, world.ended) == ([], {}, [])
 
 
-def test_a_lagging_process_is_killed_if_a_sender_ignores_backpressure(world, monkeypatch):
-    monkeypatch.setattr(backpressure, "_NODE_BYTES_MAX", 1500)
+@pytest.mark.reaches("brokers.peers.backpressure._NODE_BYTES_MAX", 1500)
+def test_a_lagging_process_is_killed_if_a_sender_ignores_backpressure(world):
     world.backlog_bytes = HIGH_WATER_BYTES + 1
     for node, source in ((B, AT_B), (C, AT_C)):
         world.deliver(node, say(source, ME, call(800)))

@@ -6,6 +6,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock
 
+import pytest
+
 from zray.brokers.processes.log_forwarding import LogForwarder, RepeatedLines
 from zray.brokers.processes.sender import ProcessSender
 from zray.protocol import messages
@@ -23,6 +25,7 @@ def _driver(unread_bytes: int) -> Any:
     return SimpleNamespace(process_id=DRIVER, details={}, control_channel=lifeline, dropped_lines=0)
 
 
+@pytest.mark.reaches("OUTPUT_BACKLOG_BYTES_MAX")
 def test_lines_for_a_driver_that_does_not_read_are_bounded_and_counted() -> None:
     told: list[Any] = []
     post = SimpleNamespace(notify=lambda *said: told.append(said))
@@ -64,6 +67,7 @@ def test_a_thousand_equal_lines_fold_into_one_line_and_a_count() -> None:
     assert len(told) == 6
 
 
+@pytest.mark.reaches("CONTROL_BACKLOG_BYTES_MAX")
 def test_reminders_are_skipped_for_a_driver_that_does_not_read() -> None:
     queued: list[bytes] = []
     driver = _driver(CONTROL_BACKLOG_BYTES_MAX + 1)
@@ -82,3 +86,16 @@ def test_equal_progress_bar_states_are_not_folded() -> None:
     lines = RepeatedLines()
     assert lines.fold([state, state, state]) == [state, state, state]
     assert lines.flush() == []
+
+
+@pytest.mark.reaches("brokers.processes.log_forwarding._RECENT_WORKERS_MAX", 1)
+@pytest.mark.reaches("brokers.processes.log_forwarding._RECENT_LINES_MAX", 2)
+@pytest.mark.reaches("brokers.processes.log_forwarding._RECENT_LINE_LEN_MAX", 4)
+def test_only_the_recent_lines_are_cut_and_the_driver_gets_all_of_them() -> None:
+    printed = LogForwarder(NODE, Mock(), {}, job_of=lambda _worker: "job", log=None)
+    lines = ["one", "four", "seventeen"]
+    for worker in (b"first", b"second"):
+        printed.add(Mock(process=worker, label="f", pid=7), False, lines)
+    assert [*printed.recent(b"first")] == []
+    assert [line[-1] for line in printed.recent(b"second")] == ["four", "sev…"]
+    assert [text for _label, _is_stderr, text in printed.unsent["job"]] == 2 * lines

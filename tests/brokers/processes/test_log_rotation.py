@@ -33,6 +33,7 @@ def test_a_restarted_node_appends_to_its_log(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.reaches("LOG_BYTES_MAX")
 def test_rotation_keeps_only_two_files(tmp_path: Path) -> None:
     log = OutputLog(str(tmp_path), max_bytes=1000)
     for number in range(200):

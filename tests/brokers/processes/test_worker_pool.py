@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import subprocess
 from unittest.mock import Mock
 
 import pytest
 
-from zray.brokers.processes.worker_pool import WorkerPool, describe_exit
+from tests.knobs import shrunk
+from zray.brokers.processes.worker_pool import WorkerPool, WorkerProcess, describe_exit
 from zray.brokers.processes.zygote_process import NoZygote
 from zray.net.unix_stream import Channel
 from zray.protocol import messages
@@ -65,3 +67,25 @@ def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_for
 
         assert child.wait(5) == -signal.SIGKILL
         assert worker.killed
+
+
+@pytest.mark.reaches("brokers.processes.worker_pool._LAST_LINE_MAX", 5)
+def test_a_long_last_line_is_cut_with_an_ellipsis() -> None:
+    assert describe_exit(1 << 8, "Error: why").endswith('its last line was "Error…"')
+
+
+@pytest.mark.reaches("brokers.processes.worker_pool._PIPE_READS_MAX", 2)
+def test_output_beyond_the_reads_of_one_turn_stays_in_the_pipe() -> None:
+    pool, (reader, writer) = Mock(), os.pipe2(os.O_NONBLOCK)
+    try:
+        os.write(writer, b"a\nb\nc\n")
+        with shrunk({"brokers.processes.worker_pool._LINE_BYTES_MAX": 2}):
+            WorkerPool._read_available(pool, WorkerProcess(b"", (), (reader, writer)), reader)
+        assert [line for call in pool._emit_lines.call_args_list for line in call.args[2]] == [
+            "a",
+            "b",
+        ]
+        assert os.read(reader, 100) == b"c\n"
+    finally:
+        os.close(reader)
+        os.close(writer)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from zray.brokers.state_api.deadlock import (
     REPORT_DELAY_S,
     DeadlockDebouncer,
@@ -62,3 +64,12 @@ def test_the_delay_restarts_if_the_wait_ends_in_between():
     waits.update(REPORT_DELAY_S / 2, [])
     assert waits.update(REPORT_DELAY_S, ["a"]) == []
     assert waits.update(2 * REPORT_DELAY_S, ["a"]) == ["a"]
+
+
+@pytest.mark.reaches("brokers.state_api.deadlock._KEYS_MAX", 1)
+def test_more_deadlocks_than_the_limit_are_each_reported_once():
+    debouncer = DeadlockDebouncer()
+    due = [debouncer.update(now, "abc") for now in range(10)]
+    assert sorted(key for keys in due for key in keys) == [*"abc"]
+    debouncer.update(11, "d")
+    assert list(debouncer._since) == ["d"]

@@ -85,3 +85,11 @@ def test_every_class_has_its_key_and_grouping_fields_among_its_columns():
         assert not each.key or each.key in each.columns
         assert set(each.counted_by) <= set(each.columns)
         assert not set(each.columns) & set(each.detail)
+
+
+@pytest.mark.reaches("brokers.state_api.filters._FILTERS_MAX", 1)
+def test_too_many_filters_are_refused():
+    one = ["state", "=", "ALIVE"]
+    assert len(parse_query({"of": "actors", "filters": [one]}).filters) == 1
+    with pytest.raises(RemoteProtocolError, match="at most 1"):
+        parse_query({"of": "actors", "filters": [one, one]})

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.brokers.virtual_loop import VirtualLoop, outcome
+from tests.knobs import shrunk
 from zray.brokers.peers.members import Members
 from zray.brokers.state_api.local_handlers import LOCAL_HANDLERS
 from zray.brokers.state_api.peer_queries import PeerQueries
@@ -111,3 +112,28 @@ def test_the_number_of_open_queries_is_bounded(world):
     assert f"{QUERIES_MAX} queries" in str(world.ask("name", B)[0])
     world.settle()
     assert not world.ask("name", B)
+
+
+@pytest.mark.reaches("QUERIES_MAX", 1)
+@pytest.mark.reaches("brokers.state_api.peer_queries._BUFFERED_ROWS_MAX", 5)
+def test_a_node_with_too_many_unfetched_replies_is_reported_as_missing(world):
+    def ask_twice():
+        results = []
+        for _ in range(2):
+            asked = world.ask("large", B, rows_max=1)
+            world.settle()
+            results += asked
+        assert [B in each.missing for each in results] == [False, True]
+        assert "ask again" in results[1].missing[B]
+        world.loop.advance(QUERY_TIMEOUT_S)
+
+    ask_twice()
+    with shrunk({"QUERIES_MAX": 100}):
+        ask_twice()
+
+
+@pytest.mark.reaches("QUERY_ROWS_MAX", 3)
+def test_a_reply_with_too_many_rows_is_marked_as_truncated(world):
+    results = world.ask("large", B, rows_max=3)
+    world.settle()
+    assert (results[0].rows[B], results[0].is_truncated) == (LARGE[:3], True)
