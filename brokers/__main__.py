@@ -45,9 +45,12 @@ def main() -> int:
     retain_freed_memory()
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
+    gc.disable()  # Imports leave little garbage, and collections would slow them down.
     if arguments.what == "gcs":
         from .gcs.server import serve as serve_gcs
 
+        gc.freeze()
+        gc.enable()
         log_stream.log_to_stdout()
         return serve_gcs(
             arguments.dir,
@@ -60,7 +63,6 @@ def main() -> int:
             bootstrap=arguments.begin or not arguments.address,
         )
     unblock_signals()
-    gc.disable()  # Imports leave little garbage, and collections would slow them down.
     from .processes.hash_seed import zygote_environment
     from .processes.zygote_process import NoZygote, Zygote
 

@@ -8,9 +8,10 @@ command, and they use no randomness and keep no state between commands.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
+
+from msgspec.structs import replace
 
 from zray.errors import GcsError
 from zray.protocol import knobs

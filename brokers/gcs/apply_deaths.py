@@ -8,8 +8,10 @@ resume it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from typing import Any, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from zray.errors import GcsError
 from zray.protocol import knobs
@@ -101,8 +103,7 @@ def owned_prefixes(state: State, node_id: bytes) -> list[bytes]:
     return [*dict.fromkeys((node_id[:NODE_PREFIX_BYTES], *inherited))]
 
 
-@dataclass(frozen=True, slots=True)
-class _Cleanup:
+class _Cleanup(Struct, frozen=True):
     """The remaining cleanup after a node's death.
 
     `ranges` holds the (table, key prefix) pairs still to scan, and `after` is the last key that was

@@ -1,4 +1,4 @@
-"""The GCS records of actors, jobs and nodes: dataclasses that are stored as msgpack arrays.
+"""The GCS records of actors, jobs and nodes, which are stored as msgpack arrays.
 
 Times are in seconds on the clock of the process that wrote the record.
 """
@@ -6,11 +6,12 @@ Times are in seconds on the clock of the process that wrote the record.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields
 from hashlib import blake2b
 from typing import Any, ClassVar, Self, cast
 
 import msgpack
+from msgspec import Struct, field
+from msgspec.structs import astuple
 
 from zray.errors import GcsError
 from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S, NODE_LEASE_S_MIN
@@ -21,8 +22,8 @@ def code_hash(code: bytes) -> bytes:
     return blake2b(code, digest_size=16).digest()
 
 
-class Record:
-    """A dataclass that is stored as the msgpack array [SCHEMA, *fields in order].
+class Record(Struct, frozen=True):
+    """A record that is stored as the msgpack array [SCHEMA, *fields in order].
 
     A new schema only appends fields with defaults, so records of older schemas stay readable.
     """
@@ -30,13 +31,13 @@ class Record:
     SCHEMA: ClassVar[int] = 1
 
     def pack(self) -> bytes:
-        values = [getattr(self, name) for name in _field_names(type(self))]
+        values = astuple(self)
         return cast("bytes", msgpack.packb([self.SCHEMA, *values]))
 
     @classmethod
     def field_of(cls, packed: bytes, name: str) -> Any:
         """Return one field of a stored record, at half the cost of unpack()."""
-        return msgpack.unpackb(packed, strict_map_key=False)[1 + _field_names(cls).index(name)]
+        return msgpack.unpackb(packed, strict_map_key=False)[1 + cls.__struct_fields__.index(name)]
 
     @classmethod
     def unpack(cls, packed: bytes) -> Self:
@@ -54,21 +55,7 @@ class Record:
         return cls(*values)
 
 
-def _field_names(record_class: type[Any]) -> tuple[str, ...]:
-    """Return the names of a record's fields. They are cached because fields() costs 2 us."""
-    names = _field_names_cache.get(record_class)
-    if names is None:
-        names = _field_names_cache[record_class] = tuple(
-            field.name for field in fields(record_class)
-        )
-    return names
-
-
-_field_names_cache: dict[type[Any], tuple[str, ...]] = {}
-
-
-@dataclass(frozen=True, slots=True)
-class ActorRecord(Record):
+class ActorRecord(Record, frozen=True):
     """The record of one actor.
 
     `state` is one of STATES, and "dead" is final. `incarnation` counts the actor's starts, and
@@ -100,8 +87,7 @@ class ActorRecord(Record):
     because the owner node may rejoin and die again."""
 
 
-@dataclass(frozen=True, slots=True)
-class JobRecord(Record):
+class JobRecord(Record, frozen=True):
     """One driver's run. Times are seconds of the caller's clock; `ended_at` is 0 while it runs."""
 
     SCHEMA: ClassVar[int] = 2
@@ -127,8 +113,7 @@ def new_job(driver: bytes, pid: int, hello: Mapping[str, Any], now: float) -> di
     return {"job_id": driver, "driver_id": driver, "driver_pid": pid, "started_at": now, **texts}
 
 
-@dataclass(frozen=True, slots=True)
-class NodeRecord(Record):
+class NodeRecord(Record, frozen=True):
     """The record of one node. `incarnation` increases each time that the node joins."""
 
     SCHEMA: ClassVar[int] = 2
@@ -157,8 +142,7 @@ class NodeRecord(Record):
     grace_s: float = NODE_GRACE_S
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseSettings(Record):
+class LeaseSettings(Record, frozen=True):
     """The lease and the grace period that the cluster gives to each node that joins, in seconds."""
 
     lease_s: float = NODE_LEASE_S

@@ -18,10 +18,11 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+from msgspec.structs import replace
 
 from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts

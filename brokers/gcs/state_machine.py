@@ -35,8 +35,10 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
 from typing import Any
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol import knobs
@@ -84,8 +86,7 @@ def refuse_raft_command(command: Command) -> Any:
     raise GcsError(f"{name_of(type(command))} is refused: these tables have no voters")
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(Struct, frozen=True):
     """Consecutive commands of one session. Each item of `packed` is one serialized command.
 
     `first` is the sequence number of packed[0]. The client has received all replies below
@@ -100,8 +101,7 @@ class Request:
     node: bytes = b""
 
 
-@dataclass(slots=True)
-class Session:
+class Session(Struct):
     """The deduplication state of one session.
 
     `next` is the sequence number of the next command to execute. `replies` holds the unacknowledged
@@ -130,8 +130,7 @@ class Session:
             self.reply_bytes -= _size(self.replies.pop(first))
 
 
-@dataclass(slots=True)
-class BatchResult:
+class BatchResult(Struct):
     """The result of one batch: the replies as (peer, message), the changes and the revision.
 
     `deferred` holds the requests that the batch did not reach; they must run before any newer ones.

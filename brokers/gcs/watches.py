@@ -12,8 +12,9 @@ Each heartbeat reply repeats the watcher's positions, which reveals the loss of 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from zray.errors import GcsCompactedError
 from zray.protocol import knobs
@@ -32,8 +33,7 @@ still needs that one renews it after its next heartbeat."""
 Send = Callable[[bytes, bytes], bool]
 
 
-@dataclass(slots=True)
-class _Range:
+class _Range(Struct):
     """A watched range. `revision` is the revision of its last published change."""
 
     table: str

@@ -9,10 +9,9 @@ message with positions(). Each change is delivered once, in the GCS's order.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from zray.errors import GcsError
 from zray.protocol import knobs
@@ -41,8 +40,7 @@ OnRange = Callable[[RangeUpdate], None]
 SendRequest = Callable[[Command, Callable[[Any, GcsError | None], None]], None]
 
 
-@dataclass(slots=True)
-class _Range:
+class _Range(Struct):
     table: str
     prefix: bytes
     on_range: OnRange

@@ -27,7 +27,6 @@ from zray.protocol.rows import ActorStatus, CallsToKeep
 from ..actor_manager import kept_calls
 from ..actor_manager.kept_calls import KeptCalls
 from ..objects.types import KEPT_CALLS_HOLDER
-from ..peers.authorization import reason_to_refuse
 from ..processes.jobs import ends_with
 
 if TYPE_CHECKING:
@@ -121,6 +120,8 @@ class Handovers:
         node, batch = self._node, request.batch
         assert node.cluster is not None
         if node.cluster.members[peer].role is Role.GATEWAY:
+            from ..peers.authorization import reason_to_refuse  # Only a cluster needs it.
+
             for each in batch.calls:
                 each.refs = [batch.actor]
                 if reason := reason_to_refuse(each.call):

@@ -12,12 +12,12 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgpack
+from msgspec.structs import replace
 
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol import knobs

@@ -9,7 +9,7 @@ touch costs ten times as much as a reuse.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 _SEARCH_DEPTH = 64
 """The number of free-list entries that are searched for a block of the same process. The search
@@ -17,8 +17,7 @@ takes microseconds, and the first touch of another process's pages takes 100. Wi
 depth of 16 would miss twice as often."""
 
 
-@dataclass(frozen=True, slots=True)
-class Extent:
+class Extent(Struct, frozen=True):
     """A range of the segment.
 
     Attributes:

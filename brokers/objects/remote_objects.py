@@ -11,8 +11,9 @@ import logging
 import os
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from zray import errors
 from zray.net.peer_router import Payload
@@ -57,8 +58,7 @@ _CONNECT_TIMEOUT_S = 10.0
 Message = tuple[bytes, tuple[Payload, ...]]
 
 
-@dataclass(slots=True)
-class _PendingMessages:
+class _PendingMessages(Struct):
     """The messages for a node that is not connected yet."""
 
     since: float

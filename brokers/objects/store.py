@@ -18,12 +18,12 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zray.errors import ObjectLostError, ObjectStoreFullError, OutOfDiskError
 from zray.protocol import knobs

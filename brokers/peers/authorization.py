@@ -8,8 +8,9 @@ pickle is code. These checks never unpickle anything. See docs/explanation/threa
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import knobs, messages, outcome
@@ -42,8 +43,7 @@ one."""
 _OF_GATEWAYS = Decoder[messages.ToWorker]([messages.Call, messages.Consumed])
 
 
-@dataclass(slots=True)
-class RefusedCalls:
+class RefusedCalls(Struct):
     """The calls of a gateway that are not relayed.
 
     Args:

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
 from msgspec import Struct
 
 from zray.errors import ClusterError
-from zray.net.peer_router import Payload, Sender
 from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
@@ -24,6 +23,8 @@ from zray.protocol.roles import Role
 from ..processes.requests import PendingRequests
 
 if TYPE_CHECKING:
+    from zray.net.peer_router import Payload, Sender
+
     from ..cluster import Cluster
 
 

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from zray.errors import OptionError
 from zray.protocol import knobs
@@ -45,8 +45,7 @@ _RETRY_MAX_S = knobs.tunes(1.0)
 """The longest such backoff."""
 
 
-@dataclass(frozen=True, slots=True)
-class BundleLocation:
+class BundleLocation(Struct, frozen=True):
     """The location of a bundle: a node incarnation, and the attempt that placed it there."""
 
     node: bytes
@@ -54,8 +53,7 @@ class BundleLocation:
     attempt: int
 
 
-@dataclass(frozen=True, slots=True)
-class GroupRecord:
+class GroupRecord(Struct, frozen=True):
     """The durable state of a group, from which a new coordinator can continue.
 
     Args:
@@ -97,8 +95,7 @@ class DeleteRecord(Struct, frozen=True):
     group: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class NodeRequest:
+class NodeRequest(Struct, frozen=True):
     """Send a node PREPARE, COMMIT, CANCEL, UNDO or REMOVE for an attempt.
 
     Args:

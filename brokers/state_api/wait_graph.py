@@ -7,14 +7,14 @@ steps. The caller handles timeouts by calling failed().
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from zray.protocol.ids import NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class WaitTarget:
+class WaitTarget(Struct, frozen=True):
     """An item to explain.
 
     Args:
@@ -28,16 +28,14 @@ class WaitTarget:
     about: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
-class ExplainStep:
+class ExplainStep(Struct, frozen=True):
     """Ask a node for the explanation of a step."""
 
     step: int
     target: WaitTarget
 
 
-@dataclass(slots=True)
-class _Step:
+class _Step(Struct):
     target: WaitTarget
     parent: int
     depth: int

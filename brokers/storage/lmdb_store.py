@@ -11,7 +11,6 @@ import threading
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
@@ -59,8 +58,7 @@ def _write_rows(
         cursor.putmulti(puts)
 
 
-@dataclass(frozen=True, slots=True)
-class StoreStatistics:
+class StoreStatistics(Struct, frozen=True):
     """The counters of a store, for operators and metrics. Sizes are in bytes."""
 
     revision: int

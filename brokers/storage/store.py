@@ -10,7 +10,6 @@ The data model is that of etcd. Every implementation guarantees that:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self
 
 from msgspec import Struct
@@ -59,8 +58,7 @@ def _check_key(table: str, key: bytes) -> None:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class Put:
+class Put(Struct, frozen=True):
     """Write `value` under a key.
 
     Raises:
@@ -81,8 +79,7 @@ class Put:
             )
 
 
-@dataclass(frozen=True, slots=True)
-class Delete:
+class Delete(Struct, frozen=True):
     """Remove a key. Removing a missing key has no effect.
 
     Raises:

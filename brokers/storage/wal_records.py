@@ -16,8 +16,9 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from zray.errors import GcsError
 from zray.protocol import knobs
@@ -48,8 +49,7 @@ class BrokenLogError(GcsError):
     """A record that was once durable is missing. The message names it."""
 
 
-@dataclass(frozen=True, slots=True)
-class WalRecord:
+class WalRecord(Struct, frozen=True):
     """A record at offsets `start` to `end` of its file, and at `position` within its write."""
 
     entry: LogEntry

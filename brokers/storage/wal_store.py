@@ -41,13 +41,12 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
 from heapq import merge
 from itertools import islice
 from pathlib import Path
 from typing import Protocol, Self, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from zray.errors import GcsError, GcsUnavailableError, InternalError
 from zray.protocol import knobs
@@ -147,8 +146,7 @@ class _LogMetadata(Struct, frozen=True):
         return cls(term, HardState(vote_term, voter), first_file, LogPosition(*start))
 
 
-@dataclass(slots=True)
-class _Memtable:
+class _Memtable(Struct):
     """Applied changes that are not yet in LMDB: all in order, and the last one of each key."""
 
     index: int = 0

@@ -15,8 +15,9 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from zray.errors import InternalError, ObjectStoreFullError, RemoteProtocolError, SecurityError
 from zray.net.curve import ClusterKeys, Role
@@ -38,8 +39,7 @@ _CLOSE_TIMEOUT_S = 5.0
 _RELEASE_TIMEOUT_S = 1.0
 
 
-@dataclass(slots=True)
-class _PullRequest:
+class _PullRequest(Struct):
     """A requested pull whose result the node has not received yet."""
 
     cancelled: bool = False
@@ -47,8 +47,7 @@ class _PullRequest:
     """The arguments of a new request that was made after the cancellation."""
 
 
-@dataclass(slots=True)
-class _Queues:
+class _Queues(Struct):
     """The state that the two threads share. Appending to a deque is atomic under the GIL."""
 
     jobs: deque[Callable[[], object]] = field(default_factory=deque)

@@ -26,7 +26,7 @@ from zray.protocol.sizes import truncated
 from zray.serialization.exception_fields import link as set_origin
 from zray.serialization.exception_fields import one_line
 
-from . import blob, contained_refs
+from . import contained_refs
 
 _VERSION = 1
 _MESSAGE_LEN_MAX = knobs.counts(10_000)
@@ -189,6 +189,8 @@ def _encode_one(error: BaseException) -> bytes:
 
 def _decode_chain(chain: list[tuple[bool, bytes]]) -> BaseException | None:
     """Unpickle the exceptions and chain them; return None for an empty chain."""
+    from . import blob  # A node encodes errors and never decodes one, so it starts without this.
+
     first: BaseException | None = None
     last: BaseException | None = None
     for is_cause, data in chain:
