@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import ast
+import importlib
 import inspect
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -179,17 +180,45 @@ def readable(value: object) -> str:
     return str(value)
 
 
+_AT_THE_LIMIT = {
+    "waits": "The sender waits, or the rest of the work goes into the next batch.",
+    "raises": "The operation, or the connection that asked for it, fails with a typed error.",
+    "rebuilds": "zray drops only what it can compute or fetch again, or what nothing needs.",
+    "counts": "zray drops diagnostics or messages of a lossy topic, and counts or shows that.",
+    "tunes": "Nothing fills up. The value selects between equivalent paths, or sets a delay.",
+}
+
+
+def _limit_rows(module_name: str, kinds: Collection[str]) -> list[tuple[str, str, str, str]]:
+    """Return the name, value, kind and docstring of a module's constants of these kinds."""
+    from tests.knobs import name_of
+
+    module = importlib.import_module(module_name)
+    rows = []
+    for name, expression, text in constants(Path(inspect.getfile(module)).read_text("utf-8")):
+        kind = expression.removeprefix("knobs.").partition("(")[0]
+        kind = kind if kind in _AT_THE_LIMIT else ""
+        if kind in kinds:
+            value = getattr(module, name)
+            is_size = "BYTES" in name.split("_") and not name.endswith("_PER_S")
+            shown = readable(value) if is_size else f"{value:,}".replace(",", " ")
+            rows.append((f"`{name_of(module_name, name)}`", shown, kind, text))
+    return rows
+
+
 def limits_page() -> str:
-    """Return the page of all limits, with their values, reasons and invariants."""
+    """Return the page of the limits that users can meet, with their behaviour and invariants."""
+    from tests.knobs import limits as declared_limits
     from zray.protocol import limits
 
     source = Path(inspect.getfile(limits)).read_text(encoding="utf-8")
-    rows = []
-    for name, _, text in constants(source):
-        value = getattr(limits, name)
-        unit = name.rsplit("_", 2)[-2 if name.endswith(("_MAX", "_WARN")) else -1]
-        shown = readable(value) if unit == "BYTES" else f"{value:,}".replace(",", " ")
-        rows.append((f"`{name}`", shown, text))
+    rows = _limit_rows(limits.__name__, ("", *_AT_THE_LIMIT))
+    others = {each.module for each in declared_limits().values() if each.kind == "raises"}
+    errors = [
+        (name, value, text)
+        for module in sorted(others - {limits.__name__})
+        for name, value, _kind, text in _limit_rows(module, ("raises",))
+    ]
     checks = [
         (f"`{ast.unparse(node.test)}`", ast.literal_eval(node.msg) if node.msg else "")
         for node in ast.parse(source).body
@@ -197,13 +226,23 @@ def limits_page() -> str:
     ]
     return page(
         "Limits",
-        "zray/protocol/limits.py",
-        about(limits)[0],
+        "zray/protocol/limits.py and the other declarations of limits",
+        "zray bounds every queue, table and cache. A full one behaves in one of these ways, and a"
+        " test reaches each.",
         "",
+        *table(("at the limit", "meaning"), _AT_THE_LIMIT.items()),
         "The end of a name gives its unit or marks a bound: `_S` for seconds, `_US` for"
-        " microseconds, `_BYTES` and `_MAX`.",
+        " microseconds, `_BYTES` and `_MAX`. These values are not [options](options.md).",
         "",
-        *table(("limit", "value", "why"), rows),
+        "## Shared limits and timeouts",
+        "",
+        *table(("limit", "value", "at the limit", "why"), rows),
+        "## Other limits that raise an error",
+        "",
+        "Each name begins with the module that declares it. `python -m tests.knobs` in a clone"
+        " lists the remaining ones, which bound batches, caches and diagnostics.",
+        "",
+        *table(("limit", "value", "why"), errors),
         "## Invariants",
         "",
         "These relations are checked when the module is imported.",
