@@ -348,6 +348,14 @@ class Cluster:
         """Call back once the node table is up to date."""
         self.gcs.session.catch_up("nodes", b"", done)
 
+    def check(self) -> None:
+        """Assert the invariants of the state machines that only a cluster has."""
+        self.membership.check()
+        self.remote_objects.barrier.check()
+        self.lease_enforcement.leases.check()
+        self.lease_enforcement.fences.check()
+        self.gcs.session.check()
+
     @property
     def is_settled(self) -> bool:
         """Whether joining has finished, either successfully or with a rejection."""

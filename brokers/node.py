@@ -326,6 +326,20 @@ class Node:
             due_at = 0.0 if more else now + self._timeout_s(now)
         self._shut_down()
 
+    def check(self) -> None:
+        """Assert the invariants of every state machine."""
+        self.scheduler.check()
+        self.actor_manager.check()
+        self.actor_terminations.check()
+        self.objects.check()
+        self.store.allocator.check()
+        self.resources.check()
+        self.placement_groups.reservations.check()
+        if self.placement_groups.election.coordinator is not None:
+            self.placement_groups.election.coordinator.check()
+        if self.cluster is not None:
+            self.cluster.check()
+
     def _is_handing_over(self) -> bool:
         """Return whether a stopping node must keep running to hand over its part in the GCS."""
         cluster = self.cluster

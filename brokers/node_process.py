@@ -7,6 +7,7 @@ stops.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import json
 import logging
@@ -15,6 +16,8 @@ import re
 import shutil
 import signal
 import time
+import traceback
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +59,8 @@ _log = logging.getLogger(__name__)
 
 _GC_THRESHOLD = 20_000
 """The threshold of the youngest garbage collector generation, in net allocations."""
+_TESTS_VARIABLE = "_ZRAY_TEST_NODES"
+"""Names a file of tests/node_reports.py."""
 _OWN_LINE = re.compile(r"\S+ node [0-9a-f]+ (runs in|has ended)")
 
 
@@ -83,7 +88,8 @@ def serve(
     _tune_gc()
     crashed = True
     try:
-        node.run()
+        with _observed_by_tests(node):
+            node.run()
         crashed = False
         _log.info(f"node {node.node_id.hex()} has ended: {node.loop.stopping}")
         if node.on_ready is not None:
@@ -106,6 +112,26 @@ def serve(
         own, known = node.cluster.inbox.address, node.cluster.gcs_service.known_addresses
         return 0, settings_for_restart(settings, own, known)
     return 0, None
+
+
+@contextlib.contextmanager
+def _observed_by_tests(node: Node) -> Iterator[None]:
+    """Tell the test suite, if it has started this node, of the start and of a broken invariant."""
+    path = os.environ.get(_TESTS_VARIABLE)
+
+    def tell(text: str) -> None:
+        # A test may have filled the disk, or started the node as another user.
+        with contextlib.suppress(OSError), open(str(path), "a", encoding="utf-8") as file:
+            file.write(json.dumps(text) + "\n")
+
+    if path is not None:
+        tell("started")
+    yield
+    try:
+        if path is not None:
+            node.check()
+    except AssertionError:
+        tell(traceback.format_exc())
 
 
 def _open_node_io(directory: str, settings: dict[str, Any], zygote: Zygote | NoZygote) -> NodeIO:

@@ -27,8 +27,9 @@ Checks of the project:
     scripts/        the development scripts
     mutants/        known bugs that scripts/mutants injects, each with a test that catches it
 
-The modules in this directory are shared helpers. slow.py selects the tests of
-`scripts/test --slow`, and guarantees.toml lists the tests of each documented guarantee.
+The modules in this directory are shared helpers. tiers.py selects the tests of
+`scripts/test --slow`, knobs.py shrinks limits, and guarantees.toml lists the tests of each
+documented guarantee.
 Tests poll with waiting.wait_until() instead of sleeping for a fixed time. Benchmarks belong in
 scripts/bench.
 """

@@ -11,19 +11,24 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TextIO
+from typing import TYPE_CHECKING, TextIO
 
 import pytest
 
 from tests.knobs import Marks, marks_file, shrunk, tiny_choice
 from tests.leaks import Snapshot
-from tests.slow import is_long, is_slow
+from tests.node_reports import VARIABLE, NodeReports
+from tests.tiers import is_slow, is_state_machine
 from tests.watchdog import time_limit
 
+if TYPE_CHECKING:
+    from tests.shared_nodes import SharedNodes
+
 STDERR = pytest.StashKey[TextIO]()
+SHARED = pytest.StashKey["SharedNodes"]()
 MARKS = pytest.StashKey[Marks]()
 # Unix socket paths are limited to 107 bytes, and TMPDIR on macOS already takes 50.
 SHORT_TMP = Path("/tmp") if Path("/tmp").is_dir() else Path(tempfile.gettempdir())
@@ -52,8 +57,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # pytest reads the conftest of tests/cluster too late to register markers there.
-    config.addinivalue_line("markers", "node(**options): of init() for the fixtures of that name")
-    config.addinivalue_line("markers", "any_driver: `node` is embedded, then reached by zray://")
+    config.addinivalue_line("markers", "node(private, **options): of init(), for node and own_node")
+    config.addinivalue_line("markers", "any_driver: `node` is local, then reached by zray://")
     config.addinivalue_line("markers", "on_the_node(reason): left out for a zray:// driver")
 
 
@@ -63,16 +68,10 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the tests of slow files, and Hypothesis's state machines, which CI only samples."""
-    tests = Path(__file__).parent
-    is_machine = item.name == "runTest"
-    if item.path.is_relative_to(tests) and (
-        is_machine or is_slow(str(item.path.relative_to(tests)))
-    ):
+    """Mark the slow tests, and Hypothesis's state machines, which CI only samples."""
+    if is_slow(item):
         item.add_marker(pytest.mark.slow)
-    if is_long(item.nodeid):
-        item.add_marker(pytest.mark.long)
-    if is_machine:
+    if is_state_machine(item):
         item.add_marker(pytest.mark.sweep)
         if not item.config.getoption("--long"):
             whole = item.cls.settings
@@ -122,6 +121,57 @@ def run_folder() -> Iterator[Path]:
             else:
                 os.environ[name] = value
         shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def node_reports(
+    run_folder: Path, record_testsuite_property: Callable[[str, object], None]
+) -> Iterator[NodeReports]:
+    """Count the nodes that start, and make each check its invariants when it exits."""
+    reports = NodeReports(run_folder / "nodes")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(VARIABLE, str(run_folder / "nodes"))
+        yield reports
+    record_testsuite_property("node_starts", reports.starts())
+    reports.check()
+
+
+@pytest.fixture(scope="session")
+def own_nodes() -> None:
+    """Every fixture that lets a test start nodes depends on this one, which makes the test slow."""
+
+
+@pytest.fixture(scope="session")
+def shared_nodes(request: pytest.FixtureRequest) -> Iterator[SharedNodes]:
+    """Yield the nodes that the files of this process share."""
+    from tests.shared_nodes import SharedNodes
+
+    shared = request.config.stash[SHARED] = SharedNodes()
+    yield shared
+    shared.stop_idle()
+
+
+def _may_start_nodes(item: pytest.Item) -> bool:
+    return is_slow(item) or item.get_closest_marker("quick") is not None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Stop idle shared nodes before a test that may look for its own among all processes."""
+    is_alone = "shared_nodes" not in item.fixturenames and _may_start_nodes(item)
+    if is_alone and SHARED in item.config.stash:
+        item.config.stash[SHARED].stop_idle()
+
+
+@pytest.fixture(autouse=True)
+def _nodes_of_the_test(request: pytest.FixtureRequest, node_reports: NodeReports) -> Iterator[None]:
+    """Fail a fast test that starts a node, and any test whose node breaks an invariant."""
+    before = node_reports.starts()
+    yield
+    node_reports.check()
+    assert node_reports.starts() == before or _may_start_nodes(request.node), (
+        "this test starts a node: use a shared one, or a fixture such as own_node or own_nodes"
+    )
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -9,6 +9,7 @@ its module without `zray.`; a limit of zray/protocol/limits.py has no module.
 Such a test fails unless some process reaches the limit's mark. A node that was started before the
 test is neither changed nor heard. `--limits SEED` runs any tests with a seeded choice of tiny
 limits, `--limits all` with all of them, and `--marks` prints the limits that each test reaches.
+`python -m tests.knobs` lists all limits.
 """
 
 from __future__ import annotations
@@ -165,3 +166,9 @@ def marks_file() -> Iterator[str]:
     with tempfile.NamedTemporaryFile(prefix="marks") as file, pytest.MonkeyPatch.context() as patch:
         patch.setenv(knobs.MARKS_VARIABLE, file.name)
         yield file.name
+
+
+if __name__ == "__main__":
+    for limit in limits().values():
+        value = getattr(importlib.import_module(limit.module), limit.constant)
+        print(f"{limit.kind:8} {value:>14,} {limit.name}")

@@ -10,6 +10,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from zray.errors import ActorUnavailableError
+from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 
 from ..processes.futures import Future
@@ -18,7 +19,7 @@ from .manager import ActorManager
 KILLED = "zray.kill() ended it"
 TERMINATION_TIMEOUT_S = 30.0
 """The waiters get an error if a termination takes longer than this."""
-CONFIRM_TIMEOUT_S = 1.0
+CONFIRM_TIMEOUT_S = knobs.tunes(1.0)
 """The time that a program has to confirm the kill of an actor that it serves."""
 
 

@@ -10,7 +10,7 @@ forwarded, and this program waits for all processes to clean up.
 from __future__ import annotations
 
 import json
-import re
+import os
 import signal
 import subprocess
 import sys
@@ -24,8 +24,6 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from tests.slow import is_slow
-
 ROOT = Path(__file__).parents[2]
 COMPUTING = ("actors", "brokers", "property", "sim", "typing")
 """The directories of CPU-bound tests."""
@@ -34,6 +32,10 @@ _AT_ONCE = 3
 LONG = ("netns", "faults", "differential", "multinode", "whitebox", "cluster")
 """The directories of long tests. Their parts are small and run last, in this order, so that all
 processes finish together."""
+TINY = ("behaviour", "differential", "property", "whitebox/cluster/test_durable_model.py")
+"""These tests run a second time in the slow suite, with a seeded choice of tiny limits. The
+simulation makes such a choice for each of its own seeds."""
+_TINY_SEEDS, _TINY_SEEDS_OF_LONG = ("1",), ("2", "3", "4", "all")
 _FILES, _FILES_OF_LONG = 40, 6
 """The most files in a part. Each part costs a second to start."""
 _LIMIT_S = 600
@@ -41,8 +43,6 @@ _LIMIT_S = 600
 _POLL_S = 0.1
 _PROGRESS_S = 30
 _FAILED = "v/cache/lastfailed"
-_SLOW_TEST = re.compile(r"mark\.slow|\.TestCase\b")
-"""Finds the files with some slow tests; tests/conftest.py marks Hypothesis's state machines."""
 _INTERRUPTED, _BROKEN, _NO_TESTS = 2, 3, 5
 """Exit statuses of pytest."""
 
@@ -55,36 +55,41 @@ class Part:
         files: paths relative to the project's root.
         computes: whether the tests are CPU-bound, and therefore run at a low priority.
         slow: selects the slow or the fast tests of these files; None selects all.
+        limits: the seed of the tiny limits, or None for the real ones.
     """
 
     files: tuple[str, ...]
     computes: bool
     slow: bool | None
+    limits: str | None = None
 
     def __str__(self) -> str:
         more = f" … {Path(self.files[-1]).name}" if len(self.files) > 1 else ""
-        return self.files[0] + more
+        return self.files[0] + more + (f" --limits {self.limits}" if self.limits else "")
 
 
-def _is_in_suite(root: Path, path: Path, *, slow: bool | None) -> bool:
-    if slow is None:
-        return True
-    if is_slow(str(path.relative_to("tests"))):
-        return slow
-    return not slow or _SLOW_TEST.search((root / path).read_text(encoding="utf-8")) is not None
+def tiny_parts(root: Path, computing: Collection[str], seeds: Iterable[str]) -> list[Part]:
+    """Return the parts that run with tiny limits."""
+    return [
+        Part((f"tests/{name}",), name in computing, None, seed)
+        for seed in seeds
+        for name in TINY
+        if (root / "tests" / name).exists()
+    ]
 
 
 def parts_of(root: Path, computing: Collection[str], *, slow: bool | None) -> list[Part]:
     """Divide the files of the fast or the slow suite into parts."""
     paths = (path.relative_to(root) for path in (root / "tests").rglob("test_*.py"))
     files = sorted(path for path in paths if "node_modules" not in path.parts)
-    files = [path for path in files if _is_in_suite(root, path, slow=slow)]
     parts: list[Part] = []
     for folder, group in groupby(files, lambda path: path.parts[1]):
         names = [str(path) for path in group]
-        size = _FILES_OF_LONG if folder in LONG else _FILES
+        size = _FILES_OF_LONG if folder in LONG and slow is not False else _FILES
         for at in range(0, len(names), size):
             parts.append(Part(tuple(names[at : at + size]), folder in computing, slow))
+    if slow is not False:
+        parts += tiny_parts(root, computing, _TINY_SEEDS)
     rank = {folder: at for at, folder in enumerate(LONG)}
     return sorted(parts, key=lambda part: rank.get(part.files[0].split("/")[1], -1))
 
@@ -102,12 +107,18 @@ class Run:
 
     def __init__(self, root: Path, part: Part, kept: Path) -> None:
         self.part, self._kept = part, kept
+        self._began = time.monotonic()
+        self.wall_s = 0.0
+        self.cpu_s = 0.0
+        """The CPU time of pytest and of the processes that it has waited for."""
         kept.mkdir()
         python = ["nice", "-n", "10" if part.computes else "0", sys.executable, "-m"]
         command = ["pytest", "-qq", "--tb=short", "-rfE", f"--junit-xml={kept / 'cases.xml'}"]
         command += ["-o", f"cache_dir={kept}"]
         if part.slow is not None:
-            command += ["-m", "slow" if part.slow else "not slow"]
+            command += ["-m", "slow and not quick" if part.slow else "quick or not slow"]
+        if part.limits is not None:
+            command += ["--limits", part.limits]
         if part.computes:
             command.append(f"--timeout={_LIMIT_S}")
         command += part.files
@@ -145,6 +156,27 @@ class Run:
                 outcome = "failed" if tags & {"failure", "error"} else outcome
                 cases.append(Case(name, outcome, float(seconds)))
         return cases
+
+    def node_starts(self) -> int:
+        """Return the number of nodes that the tests have started."""
+        path = self._kept / "cases.xml"
+        found = ElementTree.parse(path).iter("property") if path.exists() else ()
+        return sum(int(each.attrib["value"]) for each in found if each.get("name") == "node_starts")
+
+    def has_ended(self) -> bool:
+        """Return whether the process has ended, and if so record its costs."""
+        before = os.times()
+        if self.process.poll() is None:
+            return False
+        after = os.times()
+        self.cpu_s = (
+            after.children_user
+            + after.children_system
+            - before.children_user
+            - before.children_system
+        )
+        self.wall_s = time.monotonic() - self._began
+        return True
 
     def tell(self) -> None:
         """Print the process's output."""
@@ -191,7 +223,7 @@ class Runs:
             if not self._running:
                 return
             time.sleep(_POLL_S)
-            for run in [run for run in self._running if run.process.poll() is not None]:
+            for run in [run for run in self._running if run.has_ended()]:
                 self._on_ended(run)
 
     def _on_ended(self, run: Run) -> None:
@@ -240,14 +272,29 @@ def note_failed(cache: Path, ended: Iterable[Run]) -> list[str]:
     return new_failures
 
 
-def run_all(root: Path, computing: Collection[str], *, slow: bool | None = False) -> int:
-    """Run the suite below root/tests. ``computing`` names the directories of CPU-bound tests."""
+def costs(ended: Iterable[Run]) -> str:
+    """Return a table of the time and the node starts of each directory."""
+    by_folder: dict[str, list[Run]] = {}
+    for run in ended:
+        by_folder.setdefault(run.part.files[0].split("/")[1], []).append(run)
+    lines = [f"{'':14}{'seconds':>8}{'CPU':>6}{'nodes':>7}"]
+    for folder, runs in sorted(by_folder.items()):
+        wall_s = sum(run.wall_s for run in runs)
+        cpu_s = sum(run.cpu_s for run in runs)
+        starts = sum(run.node_starts() for run in runs)
+        lines.append(f"{folder:14}{wall_s:8.0f}{cpu_s:6.0f}{starts:7}")
+    return "\n".join(lines)
+
+
+def run_all(root: Path, parts: Iterable[Part]) -> int:
+    """Run these parts of the tests below root/tests, and return the exit status."""
     with tempfile.TemporaryDirectory() as kept:
-        runs = Runs(root, parts_of(root, computing, slow=slow), Path(kept))
+        runs = Runs(root, parts, Path(kept))
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, runs.stop)
         runs.finish()
         failed = note_failed(root / ".pytest_cache", runs.ended)
+        print(costs(runs.ended))
         codes = [run.status() for run in runs.ended]
     code = verdict([*codes, _INTERRUPTED] if runs.left else codes)
     (root / "build").mkdir(exist_ok=True)
@@ -260,5 +307,8 @@ def run_all(root: Path, computing: Collection[str], *, slow: bool | None = False
 
 
 if __name__ == "__main__":
-    suites = {"": False, "--slow": True, "--all": None}
-    sys.exit(run_all(ROOT, COMPUTING, slow=suites["".join(sys.argv[1:])]))
+    suite = "".join(sys.argv[1:])
+    if suite == "--tiny":
+        sys.exit(run_all(ROOT, tiny_parts(ROOT, COMPUTING, _TINY_SEEDS_OF_LONG)))
+    is_slow = {"": False, "--slow": True, "--all": None}[suite]
+    sys.exit(run_all(ROOT, parts_of(ROOT, COMPUTING, slow=is_slow)))

@@ -8,6 +8,8 @@ import pytest
 import zray
 from tests.chaos.callers import Round
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 4.0
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.chaos import messages
 from tests.multinode.conftest import place  # noqa: F401
-from tests.slow import sweep
+from tests.tiers import sweep
 
 
 class OneNode(messages.Site):

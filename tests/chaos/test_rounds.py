@@ -7,6 +7,8 @@ import pytest
 
 from tests.chaos.rounds import Chaos
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 8
 
 

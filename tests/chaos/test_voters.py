@@ -13,6 +13,8 @@ import pytest
 from tests.chaos.voters import Voters
 from tests.leaks import Snapshot
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 2
 """With seed 1, the leader's machine loses power, and then the next leader's process is killed."""
 

@@ -173,6 +173,7 @@ def assert_prints_what_the_page_says(client: Client, folder: Path, before: str =
     assert right, f"the page shows\n{client.printed}\nbut the client prints\n{output}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", CLIENTS)
 def test_a_client_calls_an_actor_and_prints_the_documented_output(
     language: str, endpoint: str, tmp_path: Path
@@ -182,6 +183,7 @@ def test_a_client_calls_an_actor_and_prints_the_documented_output(
     assert_prints_what_the_page_says(client, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", CLIENTS)
 def test_a_client_authenticates_to_a_gateway_that_requires_keys(
     language: str, guarded_endpoint: str, place: Place, tmp_path: Path
@@ -192,6 +194,7 @@ def test_a_client_authenticates_to_a_gateway_that_requires_keys(
     assert_prints_what_the_page_says(client, tmp_path, f"set -a; . {variables}; set +a")
 
 
+@pytest.mark.slow
 def test_the_node_client_keeps_arrays_and_integers_and_fails_only_an_undecodable_call(
     place: Place, endpoint: str, tmp_path: Path
 ):
@@ -219,6 +222,7 @@ def test_a_client_is_short(language: str):
     assert len(CLIENTS[language].program.splitlines()) <= LINES_MAX[language]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", CLIENTS)
 def test_a_late_reply_is_not_mistaken_for_the_reply_to_the_next_call(language: str, tmp_path: Path):
     endpoint = f"tcp://127.0.0.1:{free_port()}"

@@ -1,9 +1,12 @@
 """Fixtures for tests with real processes.
 
-``node`` is shared by all tests of a module. ``own_node`` belongs to one test, which may kill it.
+``node`` connects a module, as one job, to the node with two CPUs that all modules share.
 ``pytest.mark.node(num_cpus=4)`` on the module (or, for own_node, on a test) sets the options of
-init(); the default is two CPUs. ``place`` is a directory for one test's persistent nodes and driver
-programs.
+init(). A module that needs other resources gets an embedded node, and so does one that passes
+``private=True`` because it counts or changes what a node has.
+
+``own_node`` belongs to one test, which may kill it. ``place`` is a directory for one test's
+persistent nodes and driver programs.
 
 A test marked ``any_driver`` runs twice, the second time from a remote (zray://) driver. With
 --elsewhere every module runs only from a remote driver. The marker ``on_the_node`` skips a test for
@@ -24,10 +27,10 @@ import zray
 from tests.cluster.nodes import Place
 from tests.cluster.observing import wait_for_empty_store
 from tests.leaks import Snapshot
-from zray.testing import Cluster
+from tests.shared_nodes import NUM_CPUS, SharedNodes
 
 HERE = Path(__file__).parent
-EMBEDDED, ELSEWHERE = "embedded", "elsewhere"
+LOCAL, ELSEWHERE = "local", "elsewhere"
 _OF_THE_NODE = ("num_cpus", "num_gpus", "memory", "resources", "labels", "object_store_memory")
 
 
@@ -46,7 +49,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if metafunc.config.getoption("--elsewhere"):
         roles = [ELSEWHERE]
     elif metafunc.definition.get_closest_marker("any_driver"):
-        roles = [EMBEDDED, ELSEWHERE]
+        roles = [LOCAL, ELSEWHERE]
     else:
         return
     metafunc.parametrize("node", roles, indirect=True, scope="module")
@@ -63,22 +66,25 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def _options(request: pytest.FixtureRequest) -> dict[str, Any]:
     """Return the init() options of the requesting module or test."""
     marker = request.node.get_closest_marker("node")
-    return {"num_cpus": 2} | (marker.kwargs if marker is not None else {})
+    return {"num_cpus": NUM_CPUS} | (marker.kwargs if marker is not None else {})
 
 
 @pytest.fixture(scope="module")
-def node(request: pytest.FixtureRequest) -> Iterator[Any]:
-    """Start a node that the tests of a module share, and yield the result of init()."""
+def node(request: pytest.FixtureRequest, shared_nodes: SharedNodes) -> Iterator[Any]:
+    """Connect the tests of a module to a node, and yield the result of init()."""
     options = _options(request)
-    if getattr(request, "param", EMBEDDED) == EMBEDDED:
-        with zray.init(**options) as context:
+    is_private = options.pop("private", False)
+    of_the_node = {name: options.pop(name) for name in _OF_THE_NODE if name in options}
+    if getattr(request, "param", LOCAL) == ELSEWHERE:
+        with shared_nodes.cluster(of_the_node) as cluster:
+            address = f"zray://{cluster.nodes[0].address}"
+            with zray.init(address, keys=cluster.keys, **options) as context:
+                yield context
+    elif is_private or of_the_node != {"num_cpus": NUM_CPUS}:
+        with zray.init(**of_the_node, **options) as context:
             yield context
-        return
-    with Cluster() as cluster:
-        head = cluster.add_node(
-            **{name: options.pop(name) for name in _OF_THE_NODE if name in options}
-        )
-        with zray.init(f"zray://{head.address}", keys=cluster.keys, **options) as context:
+    else:
+        with shared_nodes.standalone() as directory, zray.init(directory, **options) as context:
             yield context
 
 
@@ -90,14 +96,16 @@ def memory_comes_back(node: Any) -> Iterator[None]:
 
 
 @pytest.fixture
-def own_node(request: pytest.FixtureRequest, no_leaks: Snapshot) -> Iterator[Any]:
+def own_node(request: pytest.FixtureRequest, own_nodes: None, no_leaks: Snapshot) -> Iterator[Any]:
     """Start an embedded node for one test, and check for leaks afterwards."""
-    with zray.init(**_options(request)) as context:
+    options = _options(request)
+    options.pop("private", None)
+    with zray.init(**options) as context:
         yield context
 
 
 @pytest.fixture
-def place(run_folder: Path, no_leaks: Snapshot) -> Iterator[Place]:
+def place(run_folder: Path, own_nodes: None, no_leaks: Snapshot) -> Iterator[Place]:
     """Yield a new Place, and kill the processes that the test leaves in it."""
     made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)))
     yield made

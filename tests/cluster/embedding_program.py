@@ -22,7 +22,6 @@ import os
 import select
 import signal
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -207,12 +206,10 @@ def main() -> None:
         wait_until(lambda: surroundings() == before, GONE_S)
     after = surroundings()
     router.close()
-    began = time.monotonic()
-    context.term()
+    context.term()  # It would block for ever if zray had left a socket open.
     report = {
         "threads": threads - len(before["threads"]),
         "changed": {name: [was, after[name]] for name, was in before.items() if was != after[name]},
-        "term_s": time.monotonic() - began,
     }
     print(json.dumps(report))
 

@@ -15,6 +15,7 @@ from tests import probes
 from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.state import ask
+from zray.util import state
 
 
 def keep_printed(monkeypatch: pytest.MonkeyPatch) -> StringIO:
@@ -66,6 +67,12 @@ def node_pid() -> int:
     """Return the node's process id."""
     pid: int = ask("status")["pid"]
     return pid
+
+
+def last_death_cause() -> str:
+    """Return the cause that the GCS has recorded for the only dead actor."""
+    (row,) = wait_until(lambda: state.list_actors(filters=[("state", "=", "DEAD")]))
+    return str(row.death_cause)
 
 
 def is_initialized() -> bool:

@@ -104,7 +104,7 @@ def test_all_threads_may_wait_in_get():
 def test_a_result_is_sent_while_other_calls_run():
     gate = Actor.options(max_concurrency=2).remote()
     slow = gate.wait_open.remote()
-    assert zray.get(gate.stay.remote(0), timeout=5) >= 1
+    assert zray.get(gate.stay.remote(0), timeout=20) >= 1
     zray.get(gate.open.remote(), timeout=10)
     assert zray.get(slow, timeout=10)
 

@@ -164,6 +164,7 @@ def test_a_future_calls_back_once(tmp_path):
     assert called.wait(20)
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_a_loop_started_before_init_can_use_zray():
     zray.shutdown()
 

@@ -16,6 +16,8 @@ from tests.cluster.programs import Counter, double, wait_for
 from zray import errors
 from zray.job_config import JobConfig
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def nothing_before_or_after():

@@ -15,7 +15,7 @@ from tests.cluster.nodes import COMMAND
 from tests.printed import printed
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -45,6 +45,7 @@ def halves(number):
     return half
 
 
+@pytest.mark.quick
 def test_the_debugger_shows_variables_and_continues_the_task(node):
     with printed() as said:
         ref = halves.remote(42)

@@ -116,9 +116,7 @@ def test_recursive_cancel_reaches_all_descendants(tmp_path):
     with pytest.raises(TaskCancelledError):
         zray.get(ref, timeout=10)
     # Both CPUs are free again. The innermost task would otherwise hold one for a minute.
-    began = time.monotonic()
-    zray.get([touch_and_sleep.remote(str(tmp_path / f"x{i}"), 0.2) for i in range(2)], timeout=10)
-    assert time.monotonic() - began < 5
+    wait_until(lambda: zray.available_resources().get("CPU") == 2)
 
 
 def test_a_task_that_catches_the_interrupt_returns_its_value(tmp_path):

@@ -8,6 +8,8 @@ import pytest
 import zray
 from tests.cluster.test_recovery_exact import crash, get
 
+pytestmark = pytest.mark.usefixtures("own_nodes")
+
 TILL = """
 import {pricing}
 

@@ -116,6 +116,7 @@ def test_a_directory_open_to_others_is_refused(place: Place) -> None:
 # -- with a node ---------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_a_node_outlives_the_command_and_is_found_by_address_auto(place: Place) -> None:
     done = place.run(
         "start", "--dir", str(place.node), "--num-cpus", "1", "--resources", '{"license": 2}'
@@ -324,6 +325,7 @@ def test_run_forwards_signals(place: Place) -> None:
         assert child.wait(20) == 9
 
 
+@pytest.mark.quick
 def test_run_takes_a_module(place: Place) -> None:
     place.program("import sys; print(sys.argv[1:])", "main.py", "part")
     done = subprocess.run(

@@ -65,7 +65,7 @@ def test_a_running_closure_task_can_be_cancelled(node, tmp_path):
             zray.wait([ref], timeout=0.01)
         zray.cancel(ref)
         with pytest.raises(TaskCancelledError):
-            zray.get(ref, timeout=5)
+            zray.get(ref, timeout=20)
 
 
 def test_a_closure_task_sees_its_class_as_of_its_first_call(node):

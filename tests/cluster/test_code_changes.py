@@ -88,7 +88,7 @@ class Shop:
 
 
 @pytest.fixture(scope="module")
-def root(tmp_path_factory):
+def root(own_nodes, tmp_path_factory):
     path = tmp_path_factory.mktemp("modules")
     sys.path.insert(0, str(path))
     with zray.init(address="local", num_cpus=2):

@@ -37,6 +37,7 @@ pytestmark = [
     pytest.mark.node(num_cpus=3, resources={"license": 1}),
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
     pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not on PATH"),
+    pytest.mark.slow,
 ]
 FLAGS = [
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
@@ -186,6 +187,7 @@ def test_the_dashboard_shows_running_waiting_and_failed_tasks_and_escapes_markup
     assert parts.fragment not in tab.url
 
 
+@pytest.mark.quick
 def test_the_dashboard_counts_match_the_state_api(address: str, tab: Any) -> None:
     tab.goto(address)
     is_live(tab)
@@ -257,6 +259,7 @@ def fetch(address: str, path: str) -> tuple[int, str]:
     return found
 
 
+@pytest.mark.quick
 def test_prometheus_reads_builtin_and_user_metrics(address: str) -> None:
     from prometheus_client.parser import text_string_to_metric_families
 

@@ -101,6 +101,7 @@ def blocked(cls, gate, **options):
     return actor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "options"),
     [
@@ -192,6 +193,7 @@ def test_a_result_that_was_in_time_outlives_its_deadline():
     assert zray.get(refs) == [*range(5)]
 
 
+@pytest.mark.slow
 def test_nested_calls_inherit_the_deadline_unless_they_opt_out(tmp_path):
     log, relay = blocked(Log, tmp_path / "gate"), zray.remote(Log).remote()
     zray.get([relay.read.remote(), touch.remote(tmp_path / "warm")])
@@ -209,6 +211,7 @@ def test_nested_calls_inherit_the_deadline_unless_they_opt_out(tmp_path):
     assert zray.get(log.read.remote()) == ["opted out", "of the next call"]
 
 
+@pytest.mark.slow
 def test_background_work_and_calls_between_journaled_actors_inherit_nothing(tmp_path):
     gate = tmp_path / "gate"
     log, spawner = blocked(Log, gate, recovery="replay"), zray.remote(AsyncLog).remote()

@@ -49,6 +49,7 @@ def journal_in(directory):
     return path
 
 
+@pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("isolation", ["process", "shared"])
 def test_creating_a_killed_actor_again_resumes_it(node, tmp_path, recovery, isolation):
@@ -62,6 +63,7 @@ def test_creating_a_killed_actor_again_resumes_it(node, tmp_path, recovery, isol
         get(actor.add.remote())
 
 
+@pytest.mark.slow
 def test_an_old_handle_reaches_the_resumed_actor_in_any_process(node, tmp_path):
     old = counter(tmp_path)
     in_store = zray.put([old])
@@ -74,6 +76,7 @@ def test_an_old_handle_reaches_the_resumed_actor_in_any_process(node, tmp_path):
     zray.kill(new)
 
 
+@pytest.mark.slow
 def test_a_call_from_a_journaled_actor_waits_until_its_target_is_back(node, tmp_path):
     payer, payee = counter(tmp_path, "payer"), counter(tmp_path, "payee")
     get(payee.add.remote(0))
@@ -87,6 +90,7 @@ def test_a_call_from_a_journaled_actor_waits_until_its_target_is_back(node, tmp_
     zray.kill(payer), zray.kill(payee)
 
 
+@pytest.mark.slow
 def test_deleting_the_state_fails_the_calls_that_wait_for_it(node, tmp_path):
     @zray.remote(recovery="replay")
     class Asker:
@@ -137,6 +141,7 @@ def test_the_default_namespaces_of_init_and_embed_share_a_state(node, tmp_path, 
         zray.kill(actors[-1])
 
 
+@pytest.mark.slow
 def test_damage_is_an_error_and_leaves_the_file_untouched(node, tmp_path):
     actor = counter(tmp_path)
     for _ in range(20):
@@ -155,6 +160,7 @@ def test_damage_is_an_error_and_leaves_the_file_untouched(node, tmp_path):
     zray.kill(actor)
 
 
+@pytest.mark.slow
 @MODES
 def test_a_state_that_cannot_be_saved_is_not_acknowledged(node, tmp_path, recovery):
     actor = counter(tmp_path, recovery=recovery)
@@ -188,6 +194,7 @@ def test_delete_state_is_refused_for_an_actor_without_durable_state(node):
         zray.kill(Counter.remote(), delete_state=True)
 
 
+@pytest.mark.slow
 def test_a_large_state_is_compacted_and_resumed(node, tmp_path):
     @zray.remote(recovery="state", durable=tmp_path, name="buffer")
     class Buffer:
@@ -207,6 +214,7 @@ def test_a_large_state_is_compacted_and_resumed(node, tmp_path):
     zray.kill(buffer)
 
 
+@pytest.mark.slow
 def test_a_directory_of_format_2_opens(node, tmp_path):
     with tarfile.open(Path(__file__).with_name("durable_format_2.tar.xz")) as archive:
         for member in archive:

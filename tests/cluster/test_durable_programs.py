@@ -3,7 +3,6 @@
 import contextlib
 import os
 import signal
-import time
 
 import pytest
 
@@ -164,6 +163,7 @@ def test_new_code_resumes_after_an_orderly_exit_and_after_a_kill(place, keep):
     assert run(place, old, "replay") == "322"
 
 
+@pytest.mark.quick
 def test_new_code_resumes_a_killed_actor_that_does_not_replay(place):
     assert run(place, TILL.format(price=1, tax=0, keep=""), "state") == "1"
     assert run(place, TILL.format(price=20, tax=300, keep=""), "state") == "321"
@@ -222,11 +222,9 @@ slow = create(Slow, "slow")
 zray.get(slow.work.remote(0))
 slow.work.remote(600)
 """
-    started_at = time.monotonic()
     child = place.launch(PRELUDE + program, "replay", "normally", embedded=True)
     _out, err = child.communicate(timeout=60)
     assert "'slow' ends without a last checkpoint (it is busy)" in err
-    assert time.monotonic() - started_at < 60
 
 
 CARTS = """

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 KILLS = 10
 
 
+@pytest.mark.long  # CI kills the PPO example once, and compares its weights.
 def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
     torch = pytest.importorskip("torch")
     page = (ROOT / "docs" / "how-to" / "durable.md").read_text()

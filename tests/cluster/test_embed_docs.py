@@ -78,6 +78,7 @@ def test_the_cluster_and_the_service_call_each_other(place: Place, endpoint: str
     service.kill()
 
 
+@pytest.mark.quick
 def test_plain_zeromq_services_are_wrapped_in_ten_lines(own_node: Any, tmp_path: Path):
     for wrapper in (LEGACY, FEED):
         assert len([line for line in wrapper.splitlines() if line]) <= 10

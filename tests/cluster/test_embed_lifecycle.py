@@ -23,6 +23,8 @@ from tests.cluster.test_gateway import start_gateway
 from tests.leaks import Snapshot
 from zray import errors
 
+pytestmark = pytest.mark.usefixtures("own_nodes")
+
 NEVER = "/nowhere/to/be/found"
 REPLICA = """
 import asyncio, os, signal, sys, zray

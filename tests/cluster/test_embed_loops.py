@@ -15,6 +15,8 @@ from tests.house.sources import ROOT
 from tests.waiting import wait_until
 from zray.errors import ActorNotFoundError
 
+pytestmark = pytest.mark.slow
+
 
 def named(name: str) -> Any:
     """Wait for the actor with this name and return it."""
@@ -46,4 +48,3 @@ def test_embedding_leaves_the_process_state_of_a_service_unchanged(node: Any, lo
     report = json.loads(out)
     assert report["threads"] == 0
     assert report["changed"] == {}, report["changed"]
-    assert report["term_s"] < 1

@@ -4,8 +4,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 import zray
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 MAKES = """
 import sys, zray

@@ -148,6 +148,7 @@ def shop(place: Place) -> subprocess.Popen[str]:
     return child
 
 
+@pytest.mark.quick
 def test_clients_can_use_every_documented_feature(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):

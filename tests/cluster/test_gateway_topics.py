@@ -245,6 +245,7 @@ def test_raw_messages_of_any_length_pass_from_a_push_to_a_pull_socket_with_backp
     assert got < count <= got + lost
 
 
+@pytest.mark.quick
 def test_a_pull_bridge_waits_for_a_slow_subscriber_and_hands_everything_over_at_sigterm(
     place: Place, open_socket: Open
 ) -> None:

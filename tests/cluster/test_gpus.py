@@ -67,6 +67,7 @@ class Holder:
         return function(*arguments)
 
 
+@pytest.mark.slow
 def test_a_gpu_is_released_only_after_the_daemons_of_its_holder():
     def assert_ended(pid):
         probe = Holder.options(num_gpus=2).remote()
@@ -92,6 +93,7 @@ def test_a_gpu_is_released_only_after_the_daemons_of_its_holder():
     assert_ended(pid)
 
 
+@pytest.mark.slow
 def test_a_task_may_return_the_ref_of_a_task_that_needs_its_gpu():
     outer = zray.remote(num_gpus=2)(lambda: others.remote([start_daemon()]))
     _pid, still_there = zray.get(zray.get(outer.remote(), timeout=20), timeout=20)

@@ -125,6 +125,7 @@ def test_the_wait_of_an_exit_is_bounded(session):
     assert "1 calls to actor 'log' may be lost: an argument is still being computed" in err
 
 
+@pytest.mark.quick
 def test_references_inside_an_argument_outlive_their_sender(session):
     log, gate = Log.remote(), session.folder / "gate"
     log.wait_for.remote(gate)

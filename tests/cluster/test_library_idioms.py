@@ -49,6 +49,7 @@ def local_default(no_session, monkeypatch):
     monkeypatch.setenv("ZRAY_NUM_CPUS", "3")
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_queries_begin_no_session_and_init_applies_its_own_arguments(local_default):
     assert zray.util.get_node_ip_address() == "127.0.0.1"
     assert zray.cluster_resources()["CPU"] == 3
@@ -69,6 +70,7 @@ def test_queries_begin_no_session_and_init_applies_its_own_arguments(local_defau
     assert logging.getLogger("zray").level == logging.INFO
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_other_calls_adopt_the_node_of_a_query(local_default):
     (node,) = zray.nodes()
     assert zray.get(zray.put(1)) == 1
@@ -81,6 +83,7 @@ def test_an_unknown_logging_level_is_an_option_error(no_session):
         zray.init(logging_level="loud")
 
 
+@pytest.mark.usefixtures("own_nodes")
 @pytest.mark.parametrize(("level", "is_logged"), [(None, False), ("info", True)])
 def test_the_choice_of_node_is_logged_only_on_request(local_default, caplog, level, is_logged):
     logging.getLogger("zray").setLevel(logging.NOTSET)

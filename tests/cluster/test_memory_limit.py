@@ -14,6 +14,8 @@ import pytest
 
 from scripts.bench.memory import made_group
 
+pytestmark = pytest.mark.usefixtures("own_nodes")
+
 MB = 1 << 20
 LIMIT_BYTES = 512 * MB
 

@@ -9,7 +9,7 @@ import zray
 from tests import probes
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 LONG_S = 1.0
 
@@ -101,34 +101,44 @@ def test_quick_tasks_move_away_from_a_long_one_even_if_a_thread_leases_the_other
         thread.join()
 
 
-def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one():
+def test_quick_tasks_of_threads_do_not_wait_behind_a_long_one(tmp_path):
     """Tasks of several threads share a batch as long as all of them are quick."""
 
     @zray.remote
-    def work(seconds):
-        busy(seconds)
+    def work(path):
+        if path is not None:
+            path.touch()
+            while path.exists():
+                pass
 
     over = threading.Event()
-    waits_s: list[float] = []
+    results = [0] * 7
 
-    def works_synchronously():
+    def works_synchronously(index):
         while not over.is_set():
-            began = time.monotonic()
-            zray.get(work.remote(0))
-            waits_s.append(time.monotonic() - began)
+            zray.get(work.remote(None))
+            results[index] += 1
 
-    threads = [threading.Thread(target=works_synchronously) for _ in range(7)]
+    threads = [threading.Thread(target=works_synchronously, args=(at,)) for at in range(7)]
     for thread in threads:
         thread.start()
+    path = tmp_path / "running"
     try:
         for _ in range(3):
             wait_until(probes.leased_workers)
-            zray.get(work.remote(LONG_S))
+            long = work.remote(path)
+            wait_until(path.exists)
+            then = list(results)
+            wait_until(
+                lambda then=then: all(now > was + 1 for now, was in zip(results, then, strict=True))
+            )
+            path.unlink()
+            zray.get(long)
     finally:
+        path.unlink(missing_ok=True)
         over.set()
         for thread in threads:
             thread.join()
-    assert max(waits_s) < 0.9 * LONG_S
 
 
 class SlowToLoad:

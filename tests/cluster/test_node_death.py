@@ -18,6 +18,8 @@ from tests.leaks import Snapshot
 from tests.waiting import wait_until
 from zray import errors
 
+pytestmark = pytest.mark.slow
+
 
 def _start(path: Path) -> None:
     """Start a process in a new session that writes its pid to a file."""

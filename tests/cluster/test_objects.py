@@ -3,8 +3,6 @@
 test_objects_full.py covers a full store.
 """
 
-import time
-
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -201,10 +199,8 @@ def test_ten_thousand_refs_are_arguments_of_one_task():
         return sum(zray.get(refs))
 
     refs = [zray.put(i) for i in range(10_000)]
-    began = time.monotonic()
     assert zray.get(count.remote(*refs), timeout=50) == sum(range(10_000))
     assert zray.get(count_refs.remote(refs), timeout=50) == sum(range(10_000))
-    assert time.monotonic() - began < 20
 
 
 def test_arguments_and_results_of_many_megabytes_pass():

@@ -200,6 +200,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "-l", str(tmp_path)], check=True)
 
 
+@pytest.mark.slow
 def test_a_full_disk_raises_out_of_disk_error_and_loses_nothing(small_disk):
     zray.init(num_cpus=1, object_store_memory=32 * MB, spill_directory=small_disk)
     try:
@@ -218,6 +219,7 @@ def test_a_full_disk_raises_out_of_disk_error_and_loses_nothing(small_disk):
     assert os.listdir(small_disk) == []
 
 
+@pytest.mark.slow
 def test_a_store_of_any_size_starts():
     zray.init(num_cpus=1, object_store_memory=int(20.3e6))
     try:
@@ -227,6 +229,7 @@ def test_a_store_of_any_size_starts():
         zray.shutdown()
 
 
+@pytest.mark.slow
 def test_two_nodes_share_a_spill_directory_with_a_users_files(tmp_path):
     (tmp_path / "precious.txt").write_text("mine")
     program = textwrap.dedent(f"""
@@ -255,6 +258,7 @@ def test_two_nodes_share_a_spill_directory_with_a_users_files(tmp_path):
     assert os.listdir(tmp_path) == ["precious.txt"]
 
 
+@pytest.mark.slow
 def test_a_store_works_where_dev_shm_has_64_megabytes():
     if os.getuid() != 0:
         pytest.skip("only root may mount a small /dev/shm")
@@ -278,6 +282,7 @@ def test_a_store_works_where_dev_shm_has_64_megabytes():
     assert done.stdout == "right\n", done.stderr
 
 
+@pytest.mark.slow
 def test_a_worker_killed_while_waiting_for_free_space_does_not_block_others(small_disk):
     zray.init(num_cpus=1, object_store_memory=32 * MB, spill_directory=small_disk)
     try:

@@ -50,6 +50,7 @@ class Front:
         return zray.get(self.refs)
 
 
+@pytest.mark.slow
 @pytest.mark.any_driver
 def test_only_a_call_whose_reference_is_held_inherits_a_deadline(tmp_path):
     audit = Audit.remote()
@@ -65,6 +66,7 @@ def test_only_a_call_whose_reference_is_held_inherits_a_deadline(tmp_path):
     assert zray.get(audit.read.remote()) == expected
 
 
+@pytest.mark.slow
 def test_a_one_way_call_of_a_task_outlives_its_deadline(tmp_path):
     @zray.remote
     def request(audit):

@@ -169,6 +169,7 @@ COUNTER = """
 """
 
 
+@pytest.mark.quick
 def test_a_detached_actor_outlives_its_driver_with_its_state(place: Place) -> None:
     place.start()
     child = place.launch(

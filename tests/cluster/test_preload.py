@@ -54,6 +54,7 @@ def imports(place: Place) -> int:
     return len((place.folder / "imports").read_text())
 
 
+@pytest.mark.quick
 def test_workers_share_one_import_but_no_random_numbers(place: Place) -> None:
     err = drive(
         place,
@@ -197,6 +198,7 @@ def test_a_node_preloads_for_all_jobs_but_never_serves_stale_code(place: Place) 
     assert place.drive(versions) == "{333}\n"
 
 
+@pytest.mark.slow
 def test_work_waits_on_its_preferred_node_for_the_import(tmp_path, monkeypatch) -> None:
     (tmp_path / "slow_sim.py").write_text("import time; time.sleep(1.5)")
     monkeypatch.syspath_prepend(tmp_path)

@@ -35,7 +35,7 @@ def other(tmp_path_factory):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def job(other):
+def job(own_nodes, other):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(other / "cache"))
         with zray.init(

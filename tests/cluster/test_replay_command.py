@@ -49,6 +49,7 @@ def test_replay_shows_each_call_with_its_result(counter):
     assert state == "the state after that: total=16"
 
 
+@pytest.mark.slow
 def test_diff_compares_changed_code_with_an_exported_journal(counter, tmp_path):
     exported, changed = tmp_path / "counter.journal", tmp_path / "changed.py"
     found = replay("counter", "--dir", probes.node_directory(), "--export", exported)

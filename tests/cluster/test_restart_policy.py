@@ -108,6 +108,7 @@ def test_a_listed_exception_reaches_its_caller_and_restarts_the_actor(
     assert get([actor.book.remote(), actor.incarnation.remote()]) == [1, 2]
 
 
+@pytest.mark.slow
 @ISOLATIONS
 @pytest.mark.parametrize("recovery", ["restart", "replay", "state"])
 def test_the_calls_around_a_crashing_one_run_once(isolation: str, recovery: str) -> None:
@@ -174,6 +175,7 @@ def test_max_task_retries_repeats_a_crashing_call(recovery: str, tmp_path: Path)
     assert marker.read_text() == "x"
 
 
+@pytest.mark.slow
 @ISOLATIONS
 @pytest.mark.parametrize("recovery", ["restart", "replay"])
 def test_a_start_that_fails_is_repeated(isolation: str, recovery: str, tmp_path: Path) -> None:
@@ -187,6 +189,7 @@ def test_a_start_that_fails_is_repeated(isolation: str, recovery: str, tmp_path:
     assert get(actor.book.remote()) == (1 if recovery == "restart" else 2)
 
 
+@pytest.mark.slow
 def test_a_listed_exception_during_a_replay_is_a_crash_and_not_a_divergence(tmp_path: Path) -> None:
     actor, marker = ledger(recovery="replay"), tmp_path / "failures"
     assert get(actor.book.remote(marker)) == 1
@@ -195,6 +198,7 @@ def test_a_listed_exception_during_a_replay_is_a_crash_and_not_a_divergence(tmp_
     assert get(actor.book.remote()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("recovery", "isolation"), [("replay", "process"), ("state", "shared")])
 def test_a_durable_actor_forgets_a_crashing_call_that_has_called_others(
     recovery: str, isolation: str, tmp_path: Path
@@ -291,6 +295,7 @@ def test_a_restart_that_waits_is_shown_and_can_be_killed() -> None:
     assert (row.end_reason, len(row.restarts)) == ("killed", 2)
 
 
+@pytest.mark.slow
 def test_plain_max_restarts_backs_off_only_in_a_crash_loop() -> None:
     actor = ledger(name="loops", restart_policy=None, max_restarts=-1)
     for _ in range(4):

@@ -61,6 +61,7 @@ def test_an_actor_name_too_long_for_the_gcs_is_rejected_without_blocking() -> No
         Actor.options(name="x" * 600).remote()
 
 
+@pytest.mark.slow
 def test_a_value_of_the_maximum_size_round_trips() -> None:
     value = bytes(KV_VALUE_BYTES_MAX)
     assert kv.put("largest", value)

@@ -15,7 +15,7 @@ from zray import errors
 from zray.util import state
 from zray.util.placement_group import placement_group, remove_placement_group
 
-pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver]
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.any_driver, pytest.mark.slow]
 
 MANY = 2500
 

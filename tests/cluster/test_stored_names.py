@@ -185,6 +185,7 @@ class Sessions:
         return self.users, self.starts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 def test_the_start_hook_changes_the_acknowledged_state_once_and_has_one_timer(node, recovery):
     actor = zray.remote(Sessions).options(recovery=recovery).remote()

@@ -32,6 +32,7 @@ def segfault():
 ENDS = {"sys.exit": lambda: sys.exit(3), "os._exit": lambda: os._exit(3), "segfault": segfault}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", list(ENDS))
 def test_a_task_that_kills_its_worker_is_retried_then_fails(tmp_path, way):
     end = ENDS[way]
@@ -100,6 +101,7 @@ def test_a_map_retries_its_items(tmp_path):
     assert zray.get(flaky.map(paths), timeout=10) == [2] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_calls", [1, 7])
 def test_a_worker_retires_after_max_calls_and_no_task_is_lost(max_calls):
     @zray.remote(max_calls=max_calls)

@@ -104,6 +104,7 @@ def assert_same(one, other, where="it"):
         assert one == other, where
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     ("makers", "steps"), [(cartpoles(4), 1000), (odd(5), 150)], ids=["CartPole", "odd"]
@@ -224,6 +225,7 @@ def test_an_error_names_the_environment_and_the_others_keep_working():
     environments.close()
 
 
+@pytest.mark.slow
 def test_a_construction_error_names_the_environment():
     with pytest.raises(FileNotFoundError) as caught:
         VectorEnv([*odd(3), functools.partial(open, "/no/such/file")], num_actors=2)
@@ -283,6 +285,7 @@ for env_id, reason in [("Acrobot-v1", "lock"), ("Unloadable-v0", "only_on_the_dr
 """
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_actors_find_the_environments_that_the_script_registers():
     subprocess.run([sys.executable, "-c", REGISTERING_SCRIPT], check=True, timeout=100)
 

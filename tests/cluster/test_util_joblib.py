@@ -96,6 +96,7 @@ def test_nested_calls_use_the_cpus_of_their_task():
             assert 1 <= threads <= 2
 
 
+@pytest.mark.slow
 def test_inner_max_num_threads_limits_library_threads():
     with parallel_config(backend="zray", n_jobs=2, inner_max_num_threads=3):
         found = Parallel()(delayed(variable)("OMP_NUM_THREADS") for _ in range(4))

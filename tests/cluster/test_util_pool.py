@@ -160,6 +160,7 @@ def test_the_initializer_runs_in_each_worker():
     assert "POOL_COLOUR" not in os.environ
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_functions_see_the_global_variables_that_the_initializer_has_set(tmp_path):
     program = """
 from zray.util.multiprocessing import Pool
@@ -229,6 +230,7 @@ def test_terminate_fails_every_pending_result():
             result.get(20)
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_a_pool_that_starts_a_node_has_a_cpu_for_each_process():
     program = (
         "import zray\n"

@@ -137,6 +137,7 @@ TREE = """
 """
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_a_sentinel_keeps_its_identity_through_a_round_trip(tmp_path):
     program = tmp_path / "tree.py"
     program.write_text(textwrap.dedent(TREE))

@@ -137,6 +137,7 @@ def test_cancel_stops_one_watch() -> None:
         zray.get(cancelled, timeout=30)
 
 
+@pytest.mark.slow
 def test_a_watch_follows_a_durable_actor_that_has_resumed(tmp_path: Path) -> None:
     @zray.remote(num_cpus=0)
     def reason_in_a_task(actor: Any) -> str:

@@ -11,12 +11,16 @@ from typing import Any
 import pytest
 
 import zray
-from zray.testing import Cluster
+from tests.shared_nodes import SharedNodes
 
 
 @pytest.fixture(scope="module", params=["one node", "three nodes"], autouse=True)
-def nodes(request: Any) -> Iterator[None]:
+def nodes(request: Any, shared_nodes: SharedNodes) -> Iterator[None]:
     """Connect this process to one node, then to three."""
+    yield from connected(request, shared_nodes)
+
+
+def connected(request: Any, shared_nodes: SharedNodes) -> Iterator[None]:
     # Workers that unit tests created in this process may have set this variable.
     os.environ.pop("OMP_NUM_THREADS", None)
     is_elsewhere = request.config.getoption("--elsewhere")
@@ -26,9 +30,7 @@ def nodes(request: Any) -> Iterator[None]:
         with zray.init(address="local", num_cpus=4, namespace="compat"):
             yield
         return
-    with Cluster() as made:
-        for cpus in (0, 2, 2):
-            made.add_node(num_cpus=cpus)
+    with shared_nodes.cluster(*({"num_cpus": cpus} for cpus in (0, 2, 2))) as made:
         where: dict[str, Any] = {"address": made.address}
         if is_elsewhere:
             where = {"address": f"zray://{made.nodes[0].address}", "keys": made.keys}

@@ -14,6 +14,18 @@ import zipfile
 import pytest
 
 import zray as ray
+from tests.compat.conftest import connected
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param("one node", marks=pytest.mark.long), "three nodes"],
+    autouse=True,
+)
+def nodes(request, shared_nodes):
+    yield from connected(request, shared_nodes)
 
 
 def make_wheel(folder, name, version="1.0", text="VALUE = 1"):
@@ -183,6 +195,7 @@ def test_py_modules_accepts_directories_files_and_wheels(tmp_path):
     assert ray.get(names.remote(), timeout=30) == ("folder", "file", "wheel")
 
 
+@pytest.mark.quick
 def test_the_setup_hook_runs_first_in_each_process(tmp_path):
     logger, path = logging.getLogger("of_hook"), tmp_path / "hook_of_test.py"
     path.write_text("import logging\ndef set_up(): logging.getLogger('of_hook').setLevel(10)")

@@ -122,6 +122,7 @@ def test_a_worker_with_max_calls_stays_until_its_actor_calls_have_run(tmp_path):
     wait_until(lambda: ray.get(sink.take.remote(), timeout=20) == 2 << 20, 20)
 
 
+@pytest.mark.slow
 def test_retiring_workers_do_not_lose_their_child_tasks():
     @ray.remote(num_cpus=0.1)
     def inner():
@@ -150,6 +151,7 @@ logging.info("of the driver")
 """
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_logging_config_applies_to_all_processes_of_a_job():
     done = subprocess.run(
         [sys.executable, "-c", LOGS], capture_output=True, text=True, timeout=50, check=True

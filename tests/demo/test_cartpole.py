@@ -123,6 +123,7 @@ def test_no_evaluation_episode_shares_a_seed_with_any_other(cartpole: SimpleName
     assert len(set(seeds)) == len(seeds)
 
 
+@pytest.mark.slow
 def test_ten_generations_make_the_policy_twice_as_good(cartpole: SimpleNamespace) -> None:
     state = cartpole.learner.initial_state(0)
     means = []
@@ -143,6 +144,7 @@ def test_curve_csv_holds_every_float_exactly(cartpole: SimpleNamespace, tmp_path
     assert float(line.split(",")[2]) == third
 
 
+@pytest.mark.long  # CI compares the curves of one node and three.
 @pytest.mark.cluster
 def test_program_gives_the_same_curve_with_one_worker_and_with_two(tmp_path: Path) -> None:
     curves = []
@@ -160,6 +162,7 @@ def test_program_gives_the_same_curve_with_one_worker_and_with_two(tmp_path: Pat
     assert len(curves[0].splitlines()) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_program_gives_the_same_curve_on_one_node_and_on_three(tmp_path: Path) -> None:
     curves = []
@@ -174,6 +177,7 @@ def test_program_gives_the_same_curve_on_one_node_and_on_three(tmp_path: Path) -
     assert curves[0] == curves[1]
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_program_exits_with_0_at_the_target_and_prints_plain_text_to_a_pipe(
     tmp_path: Path,
@@ -185,6 +189,7 @@ def test_program_exits_with_0_at_the_target_and_prints_plain_text_to_a_pipe(
     assert "\x1b" not in done.stdout
 
 
+@pytest.mark.slow
 def test_program_rejects_zero_nodes(tmp_path: Path) -> None:
     done = run("--nodes", "0", "--out", str(tmp_path / "never"))
     assert done.returncode == 2
@@ -192,6 +197,7 @@ def test_program_rejects_zero_nodes(tmp_path: Path) -> None:
     assert not (tmp_path / "never").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_program_ends_with_130_when_interrupted(tmp_path: Path) -> None:
     with subprocess.Popen(

@@ -13,6 +13,8 @@ import pytest
 from tests.deploy.fakes import DEPLOY, RUN_TIMEOUT_S, Play, check_command_line
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = DEPLOY / "slurm.sh"
 # Like the real srun, this starts one process per host in parallel.
 SRUN = r"""
@@ -146,6 +148,7 @@ def test_each_step_asks_for_its_hosts_share_of_the_jobs_gpus(slurm):
     assert shares == {"a1": "2", "b2": "2", "c3": "1"}
 
 
+@pytest.mark.quick
 def test_a_job_with_one_host_works(slurm):
     done = slurm.run(SCRIPT, "program.py", **job(slurm, "a1"))
     assert done.returncode == 0, done.stderr

@@ -96,6 +96,7 @@ def test_a_dry_run_prints_what_up_will_do_and_does_nothing(fleet):
     assert fleet.log == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["up", "status", "keys", "down"])
 def test_a_real_run_matches_its_dry_run(fleet, action):
     options = ("--keys", "keys", "--dir", "/var/tmp/a node", "--head-address", "head.internal")
@@ -126,6 +127,7 @@ def test_host_options_reach_zray_node_verbatim(fleet):
     assert line.endswith(' --num-cpus 8 --resources {"license":2}')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "saved",
     [
@@ -150,6 +152,7 @@ def test_a_hosts_file_in_utf_16_is_rejected_with_advice(fleet):
     assert fleet.log == []
 
 
+@pytest.mark.slow
 def test_keys_are_copied_with_private_permissions_and_replaced_atomically(fleet):
     assert fleet.run(SCRIPT, "up", "hosts.txt", "--keys", "keys").returncode == 0
     own = fleet.folder / "home" / "keys" / "keys.json"
@@ -213,6 +216,7 @@ def test_a_usage_error_is_reported_and_nothing_runs(fleet, words, said):
     assert fleet.log == []
 
 
+@pytest.mark.slow
 def test_every_command_line_is_valid_for_zray_node(fleet):
     for action in ("up", "status", "down"):
         fleet.run(SCRIPT, action, "hosts.txt", "--dir", "node")
@@ -222,6 +226,7 @@ def test_every_command_line_is_valid_for_zray_node(fleet):
         check_command_line(shlex.split(line.replace('{"license":2}', "'{}'"))[1:])
 
 
+@pytest.mark.slow
 def test_a_second_up_starts_only_the_missing_nodes(fleet):
     fleet.run(SCRIPT, "up", "hosts.txt")
     (fleet.folder / "nodes" / "h3").unlink()

@@ -5,7 +5,7 @@ import pytest
 from tests.differential import reference
 from tests.differential.runner import TIMEOUT_S, Case, differences, run
 from tests.differential.values import describe, mutate
-from tests.slow import sweep
+from tests.tiers import sweep
 
 CASES = [Case(seed=1, nodes=3), Case(seed=1, nodes=1), Case(seed=0, nodes=1), Case(seed=3, nodes=1)]
 

@@ -9,6 +9,8 @@ from tests.cluster.test_durable import Counter, counter, get
 from tests.waiting import wait_until
 from zray.errors import DurabilityError
 
+pytestmark = pytest.mark.slow
+
 MODES = pytest.mark.parametrize("recovery", ["replay", "state"])
 
 

@@ -22,6 +22,8 @@ from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
 from zray.util import kv
 
+pytestmark = pytest.mark.slow
+
 GCS = "brokers gcs"
 STEPS_MAX = 12
 _serial = itertools.count()

@@ -16,6 +16,8 @@ from tests.brokers.gcs.gcs_process import Driven, GcsProcess
 from tests.faults.injection import Faults
 from zray.brokers.gcs import commands as gcs_commands
 
+pytestmark = pytest.mark.slow
+
 CALLS = ("write", "sync", "room", "name")
 STEPS_MAX = 60
 VALUE = bytes(300_000)

@@ -16,6 +16,8 @@ from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
 from zray.util import state
 
+pytestmark = pytest.mark.slow
+
 NODE = "brokers node"
 
 

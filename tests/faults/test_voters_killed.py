@@ -37,7 +37,7 @@ BOUNDARIES = (
 )
 """The crash points, as (call, path, number of matching calls that succeed first)."""
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(150), pytest.mark.slow]
 
 
 class Writer:

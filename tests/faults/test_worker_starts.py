@@ -5,12 +5,15 @@ from __future__ import annotations
 import errno
 
 import psutil
+import pytest
 
 import zray
 from tests.cluster.observing import worker_pids
 from tests.cluster.programs import double, pid
 from tests.waiting import wait_until
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_worker_that_cannot_be_forked_now_is_forked_later(faults):

@@ -57,8 +57,8 @@ def test_the_version_matches_pyproject():
 
 
 def test_importing_zray_takes_less_than_a_tenth_of_a_second():
-    """The best of five runs counts, to filter out other load on the machine."""
-    code = "import time; t = time.perf_counter(); import zray; print(time.perf_counter() - t)"
+    """The CPU time of the best of five runs counts, so other load on the machine does not."""
+    code = "import time; t = time.process_time(); import zray; print(time.process_time() - t)"
     seconds = min(float(run(code)) for _ in range(RUNS))
     assert seconds < IMPORT_S_MAX, f"import zray took {seconds:.3f} s"
 

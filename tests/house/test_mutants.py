@@ -7,6 +7,8 @@ import pytest
 from tests.mutants.fault import Fault
 from tests.mutants.faults import FAULTS
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -20,6 +20,8 @@ import pytest
 
 from tests.house.sources import PACKAGES, ROOT, python_files
 
+pytestmark = pytest.mark.slow
+
 HOOK = (
     "import sys, setuptools.build_meta as b;print(getattr(b, 'build_' + sys.argv[1])(sys.argv[2]))"
 )

@@ -20,10 +20,10 @@ from tests.house.test_released_names import MODULES, RELEASED
 END_TO_END = ("tests.cluster", "tests.multinode", "tests.chaos", "tests.compat", "tests.behaviour")
 SHARED = (
     *("tests.history", "tests.house.sources", "tests.kernel"),
-    *("tests.leaks", "tests.printed", "tests.slow", "tests.waiting"),
+    *("tests.leaks", "tests.printed", "tests.tiers", "tests.waiting"),
 )
 """Helper modules that end-to-end tests may import. The rule applies to them too."""
-ADAPTER = "tests.probes"
+ADAPTERS = ("tests.probes", "tests.shared_nodes")
 INTERNAL_ATTRIBUTES = ("client", "key", "batches", "check_session", "travel_in", "next_keys")
 """Attributes of refs that are internal although they have no leading underscore."""
 RAY_ATTRIBUTES = (
@@ -69,7 +69,7 @@ def _internal_attributes() -> set[str]:
 
 def _is_internal(name: str) -> bool:
     if name.startswith("tests."):
-        return not _is_within(name, (*END_TO_END, *SHARED, ADAPTER))
+        return not _is_within(name, (*END_TO_END, *SHARED, *ADAPTERS))
     name = re.sub(r"^ray\.", "zray.", name)
     return bool(re.search(r"\._[^\W_]", name)) or _is_within(name, _internal_modules())
 

@@ -113,3 +113,33 @@ def test_no_file_contains_a_developers_local_path():
         if PLACES.search(line)
     ]
     assert not problems, report(problems)
+
+
+SHORT_S = 10
+"""A busy machine can delay a test by less than this."""
+_ELAPSED = re.compile(r"time\.(monotonic|perf_counter|time)\(\) - \w+")
+
+
+def _time_limits(node: ast.AST) -> list[ast.expr]:
+    """Return the expressions with which a statement limits elapsed wall-clock time."""
+    if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "wait_until":
+        return node.args[1:2] + [each.value for each in node.keywords if each.arg == "timeout_s"]
+    if isinstance(node, ast.Assert) and isinstance(node.test, ast.Compare):
+        terms = [node.test.left, *node.test.comparators]
+        return [
+            right
+            for left, operator, right in zip(terms, node.test.ops, terms[1:], strict=False)
+            if isinstance(operator, ast.Lt | ast.LtE) and _ELAPSED.fullmatch(ast.unparse(left))
+        ]
+    return []
+
+
+def test_no_test_asserts_a_short_wall_clock_limit():
+    problems = [
+        f"{source.name}:{limit.lineno}: assert the cause, or use virtual time"
+        for source in python_files("tests")
+        for node in source.nodes
+        for limit in _time_limits(node)
+        if isinstance(limit, ast.Constant) and limit.value < SHORT_S
+    ]
+    assert not problems, report(problems)

@@ -12,6 +12,7 @@ import pytest
 import zray
 from tests.cluster.nodes import Place
 from tests.leaks import Snapshot
+from tests.shared_nodes import SharedNodes
 from zray.testing import Cluster
 
 HERE = Path(__file__).parent
@@ -26,24 +27,24 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture
-def cluster(no_leaks: Snapshot) -> Iterator[Cluster]:
+def cluster(own_nodes: None, no_leaks: Snapshot) -> Iterator[Cluster]:
     """Return an empty zray.testing.Cluster, and check for leaks after the test."""
     with Cluster() as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def two_nodes() -> Iterator[Cluster]:
-    """Start two nodes that the tests of a module share, and connect to the first one."""
-    with Cluster() as made:
-        made.add_node(num_cpus=1)
-        made.add_node(num_cpus=2, resources={"far": 2}, labels={"zone": "b"})
-        with zray.init(made.address):
-            yield made
+def two_nodes(request: pytest.FixtureRequest, shared_nodes: SharedNodes) -> Iterator[Cluster]:
+    """Connect a module to the first of two shared nodes, or new ones with node(private=True)."""
+    if request.node.get_closest_marker("node"):
+        shared_nodes.stop_idle()
+    far = {"num_cpus": 2, "resources": {"far": 2}, "labels": {"zone": "b"}}
+    with shared_nodes.cluster({"num_cpus": 1}, far) as cluster, zray.init(cluster.address):
+        yield cluster
 
 
 @pytest.fixture
-def place(run_folder: Path, no_leaks: Snapshot) -> Iterator[Place]:
+def place(run_folder: Path, own_nodes: None, no_leaks: Snapshot) -> Iterator[Place]:
     """Return a Place for zray-node with its own HOME, and kill its processes after the test."""
     made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)))
     made.env["HOME"] = str(made.folder)

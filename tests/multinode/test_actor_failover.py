@@ -136,6 +136,7 @@ def test_a_detached_actor_outlives_its_owner_node_and_keeps_its_name(
         assert zray.get(Log.options(name="lasts").remote().add.remote(1), timeout=20) == 0
 
 
+@pytest.mark.quick
 def test_an_actor_is_found_by_name_during_the_failover_of_its_owner_node(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     home = cluster.add_node(num_cpus=1)

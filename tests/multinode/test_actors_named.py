@@ -68,7 +68,7 @@ def kills(name: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def two() -> Iterator[Cluster]:
+def two(own_nodes: None) -> Iterator[Cluster]:
     with Cluster() as made:
         made.add_node(num_cpus=1, resources={"here": 100})
         made.add_node(num_cpus=1, resources={"there": 100})

@@ -9,6 +9,8 @@ import zray
 from zray.cluster_utils import Cluster
 from zray.errors import NodeStartError
 
+pytestmark = pytest.mark.slow
+
 CHILD = """
 import zray
 zray.install_as_ray()

@@ -197,6 +197,7 @@ def test_the_errors_of_a_command_show_in_status_and_why_until_it_works(scaled):
     assert set(re.findall(r"up (\S+)", calls)) <= set(re.findall(r"down (\S+)", calls))
 
 
+@pytest.mark.quick
 def test_the_wanted_number_of_nodes_is_a_metric(scaled):
     options = ("--provider", "kubernetes", "--max", "9", "--num-cpus", "2", "--idle", "0")
     scaled.autoscale(*options, "--metrics", "127.0.0.1:0")

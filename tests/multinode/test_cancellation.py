@@ -45,7 +45,7 @@ KINDS = {
 
 
 @pytest.fixture(scope="module")
-def nodes():
+def nodes(own_nodes):
     """The first node creates the actors, and the second one runs them."""
     with Cluster() as cluster:
         cluster.add_node()

@@ -15,6 +15,8 @@ from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.cluster_utils import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 @zray.remote(resources={"far": 1}, max_retries=0)
 def waits() -> None:

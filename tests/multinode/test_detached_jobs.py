@@ -167,6 +167,7 @@ def test_a_job_is_retried_after_the_loss_of_its_node_and_resumes(cluster, place,
     wait_until(lambda: not child.is_running())
 
 
+@pytest.mark.quick
 def test_a_remote_driver_is_listed_by_its_exit_code(cluster, place):
     head = ("--dir", cluster.add_node().directory)
     remote = client_options(place, cluster)

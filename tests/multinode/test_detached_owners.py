@@ -25,7 +25,7 @@ LARGE = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def nodes() -> Iterator[Cluster]:
+def nodes(own_nodes: None) -> Iterator[Cluster]:
     with Cluster() as made:
         made.add_node(num_cpus=2, resources={"near": 1})
         made.add_node(num_cpus=1, resources={"far": 1})

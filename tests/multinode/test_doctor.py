@@ -90,6 +90,7 @@ def test_doctor_reports_used_ports_and_misdirected_advertised_addresses(
             assert "do not arrive here" in elsewhere["port"][0]["found"]
 
 
+@pytest.mark.quick
 def test_doctor_accepts_an_advertised_address_that_forwards_to_its_port(place: Place) -> None:
     port = free_port()
     forwarder = Forwarder(port)

@@ -68,6 +68,7 @@ def is_leaving(node: TestNode) -> bool:
     return row["State"] == "DRAINING"
 
 
+@pytest.mark.quick
 def test_a_drain_finishes_tasks_moves_actors_and_preserves_sole_copies(
     cluster: Cluster, tmp_path: Path
 ) -> None:

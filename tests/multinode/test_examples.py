@@ -26,8 +26,12 @@ SHORT_RUNS = {
 }
 
 
-@pytest.fixture(scope="module", params=[1, 3], ids=["one node", "three nodes"])
-def address(request):
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(1, marks=pytest.mark.long), 3],
+    ids=["one node", "three nodes"],
+)
+def address(own_nodes, request):
     with Cluster() as cluster:
         for _ in range(request.param):
             cluster.add_node(num_cpus=2, object_store_memory=256 << 20)
@@ -74,6 +78,7 @@ def test_an_example_passes_its_own_check(name, address, results, tmp_path):
         assert results.setdefault(name, result) == result
 
 
+@pytest.mark.slow
 def test_ppo_resumes_after_a_kill_and_ends_with_the_same_weights(results, tmp_path_factory):
     expected = results.get("ppo") or run("ppo", "local", tmp_path_factory.mktemp("whole"))[1]
     directory = tmp_path_factory.mktemp("killed")
@@ -104,6 +109,7 @@ transformers.GPT2LMHeadModel(config).save_pretrained(sys.argv[1])
     return folder
 
 
+@pytest.mark.slow
 @needs_transformers
 def test_grpo_learns_and_resumes_in_a_cluster_after_a_kill(tmp_path):
     arguments = ("--model", write_tiny_model(tmp_path / "model"), "--target", "0.35")

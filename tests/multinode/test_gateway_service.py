@@ -76,7 +76,7 @@ class Market:
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def nodes(own_nodes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Start two nodes with small stores. Their workers can import `market`, and no gateway can."""
     folder = tmp_path_factory.mktemp("application")
     (folder / "market.py").write_text(MARKET)

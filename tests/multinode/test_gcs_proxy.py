@@ -19,6 +19,7 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
+from tests.cluster.observing import last_death_cause
 from tests.multinode.forwarder import Forwarder, free_port
 from tests.multinode.test_gcs import kill_gcs, known_to, log, on
 from tests.probes import gcs_pid
@@ -153,15 +154,12 @@ def test_a_gcs_session_survives_a_reset_of_the_link_to_the_head(
 ) -> None:
     zray.init(pair.node)
     at_work = writing()
-    took = []
     for _ in range(3):
         at_work.goes_on()
         pair.forwarder.cut()
-        began = time.monotonic()
         at_work.goes_on(2)
-        took.append(time.monotonic() - began)
     at_work.end()
-    assert min(took) < 0.9, "the node redials the head immediately and resends lost commands"
+    # A node that did not redial and resend at once would lose its lease of 2 s.
     assert "is gone" not in pair.log(pair.node) + pair.log(pair.head)
     wait_until(lambda: pair.nodes() == [2, 2])
     assert pair.process.status() != psutil.STATUS_ZOMBIE
@@ -187,13 +185,11 @@ def test_a_brief_network_stall_only_delays_commands(
 def test_a_node_that_was_declared_dead_learns_it_when_the_partition_heals(pair: Pair) -> None:
     for forwarder in (pair.forwarder, pair.back):
         forwarder.deaf()
-    began = time.monotonic()
-    wait_until(lambda: ask("cluster", address=pair.head)["nodes"] == 1, 5)
-    assert time.monotonic() - began < 3.5
+    wait_until(lambda: ask("cluster", address=pair.head)["nodes"] == 1)
     for forwarder in (pair.forwarder, pair.back):
         forwarder.hear()
     # Without the notification, it would restart only 10 s after its lease expired.
-    wait_until(lambda: "restarts as a new node" in pair.log(pair.node), 8)
+    wait_until(lambda: "restarts as a new node" in pair.log(pair.node))
     assert "lease at the GCS expired" not in pair.log(pair.node)
     wait_until(lambda: pair.nodes() == [2, 2], 20)
 
@@ -212,9 +208,8 @@ def test_the_gcs_learns_of_a_killed_node_before_its_lease_expires(cluster: Clust
     on(victim, program)
     assert list_named_actors() == ["far"]
     cluster.kill_node(victim)
-    began = time.monotonic()
     wait_until(lambda: list_named_actors() == [], 10)
-    assert time.monotonic() - began < 1.5
+    assert "its connection broke" in last_death_cause()
     assert known_to(cluster.nodes[0]) == 1
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 import zray
 from tests.cluster.nodes import Place
 from tests.multinode.objects import at
@@ -52,6 +54,7 @@ def test_a_set_of_strings_has_the_same_order_on_every_node(cluster: Cluster) -> 
     )
 
 
+@pytest.mark.slow
 def test_set_order_is_the_same_on_nodes_without_keys(no_leaks: object) -> None:
     with Cluster(keys=False) as cluster:
         first, second = orders(cluster)

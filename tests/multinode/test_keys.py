@@ -6,6 +6,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import zray
 from tests.multinode.commands import printed
 from tests.waiting import wait_until
@@ -43,6 +45,7 @@ def says(node: Any, text: str) -> bool:
     return text in log_of(node)
 
 
+@pytest.mark.quick
 def test_revoking_a_key_disconnects_one_node_and_the_others_continue(cluster: Cluster) -> None:
     cluster.add_node()
     lost = cluster.add_node(resources={"lost": 1})

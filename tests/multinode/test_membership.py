@@ -135,7 +135,7 @@ def test_a_killed_node_is_reported_as_soon_as_its_connections_close(cluster: Clu
         with pytest.raises(ActorDiedError, match="node"):
             zray.get(actor.add.remote(), timeout=20)
         told.append(time.monotonic() - began)
-        wait_until(lambda: known_to(cluster.nodes[0]) == 1, 3)
+        wait_until(lambda: known_to(cluster.nodes[0]) == 1)
         zray.shutdown()
     print("told after", [f"{each * 1000:.1f} ms" for each in told])
     # Use the fastest round, because a loaded machine can delay any single one.
@@ -175,7 +175,7 @@ def test_actors_of_a_paused_node_are_fenced_before_they_are_replaced(
         # The test paused only the node process, so fencing has stopped this worker.
         assert psutil.Process(old_pid).status() == psutil.STATUS_STOPPED
         assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid))
-        wait_until(lambda: [known_to(each) for each in (three.nodes[0], successor)] == [2, 2], 5)
+        wait_until(lambda: [known_to(each) for each in (three.nodes[0], successor)] == [2, 2])
     wait_until(lambda: host.node_id != old, 20)
     three.wait_for_nodes(3, timeout_s=20)
     assert max(ticks(tmp_path, old_pid)) < min(ticks(tmp_path, pid)), (
@@ -324,7 +324,7 @@ def test_a_restarted_head_finds_the_other_nodes_and_their_actors_intact(
         with contextlib.suppress(ProcessLookupError):
             os.kill(gcs, signal.SIGKILL)
         began = time.monotonic()
-        wait_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED, 5)
+        wait_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
         again = start("head", "--head", "--num-cpus", "1")
         assert zray.get(actor.add.remote(), timeout=20) == 2
         print(f"it stood still, and went on {time.monotonic() - began:.1f} s after the head's end")

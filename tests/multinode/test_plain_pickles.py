@@ -50,6 +50,7 @@ def open_and_read(data):
     return zray.get([pending, *others], timeout=30)
 
 
+@pytest.mark.slow
 @NODES
 @pytest.mark.parametrize("dumps", [pickle.dumps, cloudpickle.dumps], ids=["pickle", "cloudpickle"])
 def test_live_objects_and_actors_work_in_other_processes(where, dumps):
@@ -126,6 +127,7 @@ with zray.init("local", num_cpus=1):
 """
 
 
+@pytest.mark.slow
 def test_pickles_of_an_earlier_session_give_typed_errors(two_nodes):
     command = [sys.executable, "-c", _OTHER_SESSION, two_nodes.address]
     ref, handle = pickle.loads(subprocess.check_output(command, timeout=90))

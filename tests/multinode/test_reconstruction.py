@@ -57,6 +57,7 @@ def large(node: TestNode) -> int:
     return sum(row["bytes"] >= MB for row in asked(node, "objects"))
 
 
+@pytest.mark.quick
 def test_a_result_is_reconstructed_when_its_node_is_killed(cluster: Cluster) -> None:
     first, victim = cluster.add_node(num_cpus=1), cluster.add_node(num_cpus=1)
     with zray.init(cluster.address):

@@ -32,6 +32,7 @@ def restored(place, stored):
         yield
 
 
+@pytest.mark.quick
 def test_a_backup_restores_its_values_jobs_and_placement_groups(restored):
     assert kv.get("key") == b"value"
     assert get_placement_group("group").wait(30)

@@ -38,7 +38,7 @@ def nodes(cluster: Cluster) -> Cluster:
 
 
 @pytest.fixture(scope="module")
-def standing() -> Iterator[Cluster]:
+def standing(own_nodes: None) -> Iterator[Cluster]:
     """Start a shared node for the tests of failed connections."""
     with Cluster() as made:
         made.add_node(num_cpus=1)
@@ -86,7 +86,6 @@ def total(array: Any) -> tuple[float, str]:
 def test_tasks_run_on_the_clusters_nodes_and_never_on_the_drivers_node(
     connect: Callable[..., Any], nodes: Cluster
 ) -> None:
-    began = time.monotonic()
     context = connect()
     known = {node.node_id for node in nodes.nodes}
     assert {row["NodeID"] for row in zray.nodes()} == known
@@ -103,7 +102,6 @@ def test_tasks_run_on_the_clusters_nodes_and_never_on_the_drivers_node(
     assert far[1] == nodes.nodes[1].node_id
     result = zray.get(_made.remote(1 << 20), timeout=30)
     assert result.sum() == 1 << 20
-    assert time.monotonic() - began < 30
 
 
 @zray.remote

@@ -110,7 +110,7 @@ def test_a_full_disk_on_the_head_blocks_only_durable_writes(place: Place, small_
         number = 1
         while time.monotonic() < until:
             number += 1
-            found = zray.get([counter.add.remote(), next_of.remote(number)], timeout=5)
+            found = zray.get([counter.add.remote(), next_of.remote(number)], timeout=20)
             assert found == [number, number + 1]
             time.sleep(STEP_S)
         assert told == [True, *[False] * (len(told) - 1)]

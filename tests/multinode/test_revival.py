@@ -211,6 +211,7 @@ def test_an_actor_follows_its_node_into_a_cluster_and_out_of_it(place: Place) ->
         assert add(node) == total
 
 
+@pytest.mark.slow
 def test_a_private_node_refuses_durable_true() -> None:
     with zray.init("local", num_cpus=1), pytest.raises(errors.OptionError, match="=DIRECTORY"):
         counter_class().options(durable=True).remote()

@@ -10,6 +10,8 @@ import pytest
 import zray
 from zray.testing import Cluster
 
+pytestmark = pytest.mark.slow
+
 CELL = "def far_away():\n    return undefined  # in no file\n"
 
 

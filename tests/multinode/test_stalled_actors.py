@@ -17,6 +17,8 @@ from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.util import state
 
+pytestmark = pytest.mark.slow
+
 FAR = {"resources": {"far": 0.01}, "num_cpus": 0}
 
 

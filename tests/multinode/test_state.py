@@ -19,6 +19,8 @@ from tests.waiting import wait_until
 from zray.testing import Cluster
 from zray.util import state
 
+pytestmark = pytest.mark.node(private=True)
+
 LOOK_S = 0.01
 
 
@@ -260,6 +262,7 @@ def command(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_the_command_line_shows_logs_of_another_node_and_why(two_nodes: Cluster, gate: str) -> None:
     near, far = two_nodes.nodes
     zray.get(speak.options(resources={"far": 1}).remote("heron"), timeout=20)
@@ -386,6 +389,7 @@ def test_largest_objects_are_sorted_and_processes_report_their_usage(two_nodes: 
     )
 
 
+@pytest.mark.slow
 def test_the_command_line_lists_the_same_rows(two_nodes: Cluster) -> None:
     def run(*where: str, as_json: bool, of: str = "nodes") -> subprocess.CompletedProcess[str]:
         options = [f"--where={each}" for each in where] + ["--json"] * as_json

@@ -135,6 +135,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.slow
 def test_nodes_end_with_the_process_that_started_them_even_if_it_is_killed(
     run_folder: Path,
 ) -> None:
@@ -171,6 +172,7 @@ def test_the_next_one_begins_afresh(zray_cluster):
 """
 
 
+@pytest.mark.slow
 def test_the_pytest_fixture_gives_each_test_a_cluster(tmp_path: Path) -> None:
     (tmp_path / "test_users.py").write_text(USERS_TEST)
     (tmp_path / "pytest.ini").write_text("[pytest]\n")

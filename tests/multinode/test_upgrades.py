@@ -8,6 +8,8 @@ import zray
 from zray.errors import UpgradeError
 from zray.testing import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_actor_keeps_its_node_its_objects_and_every_call(no_leaks):
     class Counter:

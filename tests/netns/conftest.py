@@ -40,7 +40,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def namespaces() -> None:
+def namespaces(own_nodes: None) -> None:
     """Skip the test if network namespaces are unavailable."""
     reason = reason_for_none()
     if reason and os.environ.get("CI") == "true" and "install" in reason:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.chaos import messages
 from tests.netns.hosts import HOME
-from tests.slow import sweep
+from tests.tiers import sweep
 from tests.waiting import wait_until
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from zray.protocol.limits import TOPIC_CONFLATED_BYTES_MAX
 from zray.topics.conflation import Conflation, Held
+
+pytestmark = pytest.mark.slow
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])
 SIZES = st.sampled_from([1, TOPIC_CONFLATED_BYTES_MAX // 2, 2 * TOPIC_CONFLATED_BYTES_MAX])

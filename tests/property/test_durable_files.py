@@ -18,7 +18,7 @@ from tests.property.durable_model import (
     updated,
     write_files,
 )
-from tests.slow import sweep
+from tests.tiers import sweep
 from zray.actors.keyed.database import StateDatabase
 from zray.cli import state
 from zray.cli.state_files import read_directory
@@ -28,6 +28,8 @@ from zray.host import durable_directory, durable_files
 from zray.store import durable_journal, journal
 from zray.store.journal import DONE, DamagedFileError, read_journal
 from zray.store.journal_reader import DatabaseAnchor
+
+pytestmark = pytest.mark.slow
 
 PAGE = 4096
 

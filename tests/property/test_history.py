@@ -160,6 +160,7 @@ def test_the_checker_agrees_with_a_brute_force_search() -> None:
     assert min(result.values()) > 50, result
 
 
+@pytest.mark.slow
 def test_thousands_of_calls_are_checked_quickly() -> None:
     history = generate_history(random.Random(2), 3000, clients=8, values=10**9, lost=0.005)
     began = time.process_time()

@@ -70,6 +70,7 @@ class World:
             self.transmit(messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", range(0, 600, 200))
 def test_every_accepted_message_arrives_once_and_in_the_order_of_its_lane(first_seed):
     for seed in range(first_seed, first_seed + 200):

@@ -250,6 +250,7 @@ class RandomWalk:
         assert_quiesces(self.world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 100, 10))
 def test_every_pull_ends_and_nothing_leaks_in_a_long_random_walk(first, seed):
     for each in range(first, first + 10) if seed is None else [seed]:

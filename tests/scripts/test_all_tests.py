@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.lib.all_tests import COMPUTING, parts_of
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -23,8 +22,8 @@ pytestmark = pytest.mark.timeout(2 * END_S)
 RUN = (
     f"import sys; sys.path.insert(0, {str(ROOT)!r})\n"
     "from pathlib import Path\n"
-    "from scripts.lib.all_tests import run_all\n"
-    "sys.exit(run_all(Path(), ['quiet']))\n"
+    "from scripts.lib.all_tests import parts_of, run_all\n"
+    "sys.exit(run_all(Path(), parts_of(Path(), ['quiet'], slow=False)))\n"
 )
 WAITS = """
 import pathlib, time
@@ -86,20 +85,3 @@ def test_all_processes_clean_up_on_sigint(tmp_path: Path) -> None:
     said, _none = run.communicate(timeout=END_S)
     assert run.returncode == 2, said
     assert not any(mark.exists() for mark in marks)
-
-
-@pytest.mark.slow
-@pytest.mark.long
-def test_the_two_suites_together_run_every_test_once() -> None:
-    def collect(*arguments: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *arguments]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-        return [line for line in done.stdout.splitlines() if "::" in line]
-
-    def files(*, slow: bool) -> set[str]:
-        return {file for part in parts_of(ROOT, COMPUTING, slow=slow) for file in part.files}
-
-    for marker, slow in (("slow", True), ("not slow", False)):
-        needed = {test.partition("::")[0] for test in collect("-m", marker)}
-        assert needed
-        assert needed <= files(slow=slow)

@@ -91,6 +91,8 @@ def settings(tmp_path, explicit=None, **environ):
     return config.resolve(explicit or {}, environ=environ, directory=str(tmp_path)).values
 
 
+@pytest.mark.quick
+@pytest.mark.usefixtures("own_nodes")
 @pytest.mark.cluster
 def test_each_shim_works_and_other_names_of_ray_libraries_are_explained(tmp_path):
     (tmp_path / "program.py").write_text(SHIMS)

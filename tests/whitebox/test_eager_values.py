@@ -18,7 +18,7 @@ SIZE = 100_000
 
 
 @pytest.fixture(scope="module")
-def nodes():
+def nodes(own_nodes):
     with Cluster() as made:
         for name in ("first", "second"):
             made.add_node(num_cpus=1, resources={name: 8})

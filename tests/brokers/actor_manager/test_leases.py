@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.brokers.lease_world import EXECUTING_NODE, Span, World
-from tests.slow import sweep
+from tests.tiers import sweep
 from zray.brokers.actor_manager.lease_enforcement import LeaseEnforcement
 from zray.brokers.actor_manager.leases import LEASE_S, RENEW_INTERVAL_S, ActorLeases
 from zray.brokers.peers.membership import LEASE_MARGIN_S

@@ -109,9 +109,10 @@ def test_a_client_cannot_use_the_session_of_a_node(head: Head) -> None:
 def test_a_node_that_the_head_reports_dead_is_marked_dead_immediately(head: Head) -> None:
     head.brings(NODE, Role.NODE)
     other = head.brings(b"othr" + bytes(4), Role.NODE)
+    # This lease outlasts the test, so only the report can end the node.
+    head.ask(other, gcs_commands.LeaseSettings({"lease_s": 600.0}, True))
     assert head.ask(head.sessions[NODE], gcs_commands.Join(*JOIN)) == 1
     del head.sessions[NODE]
-    began = time.monotonic()
     assert head.link.send(b"", encode(Unlinked(NODE, True)))
 
     def is_dead() -> bool:
@@ -119,4 +120,3 @@ def test_a_node_that_the_head_reports_dead_is_marked_dead_immediately(head: Head
         return bool(NodeRecord.unpack(packed).state == "dead")
 
     head.until(is_dead)
-    assert time.monotonic() - began < 1.5, "the node must be declared dead before its lease expires"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -131,6 +132,7 @@ def test_a_replica_is_notified_when_the_job_ends() -> None:
     assert taken(copying) == []
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.data())
 def test_every_replica_eventually_has_the_full_log(data: st.DataObject) -> None:

@@ -144,6 +144,7 @@ def test_messages_are_batched_per_node_and_stay_in_order(world):
     assert len(world.sent) == 4, "messages are coalesced up to their size limit"
 
 
+@pytest.mark.slow
 def test_a_large_message_is_split_to_fit_the_link_limit(world):
     sealed = seal(AT_B, ME, [b"x" * (200 << 20)])
     world.forward(ME, *sealed)

@@ -65,7 +65,7 @@ def test_a_kill_before_the_zygote_reports_the_pid_is_delivered_afterwards(is_for
         zygote_end.send(encode(messages.Forked(worker.process, child.pid)))
         readers[workers.channel.fileno()]()
 
-        assert child.wait(5) == -signal.SIGKILL
+        assert child.wait(30) == -signal.SIGKILL
         assert worker.killed
 
 

@@ -6,6 +6,8 @@ import random
 from itertools import count
 from typing import Any
 
+import pytest
+
 from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.processes.outbox import Notify
 from zray.brokers.resources.node_resources import ResourceSet
@@ -214,6 +216,7 @@ def test_a_gpu_is_reassigned_only_after_its_process_exits_or_a_timeout_passes() 
     assert len(_commands(scheduler, Run)) == 1
 
 
+@pytest.mark.slow
 def test_a_gpu_never_has_the_subprocesses_of_two_workers() -> None:
     assert sum(map(_run_gpu_tasks, range(25))), "no worker has kept its GPU between two tasks"
 

@@ -65,6 +65,7 @@ def test_a_scan_crosses_segments_and_leaves_no_transaction_open(tmp_path):
         assert [position for position, _ in scan] == list(range(1, 101))
 
 
+@pytest.mark.slow
 def test_the_oldest_segments_are_dropped_and_counted_at_the_cap(tmp_path):
     with small(tmp_path) as ledger:
         for start in range(1000):

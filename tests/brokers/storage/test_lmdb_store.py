@@ -263,6 +263,7 @@ WRITER = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["process", "disk"])
 def test_sigkill_at_any_moment_loses_no_acknowledged_write(tmp_path, durability, pytestconfig):
     acknowledged = 0
@@ -318,6 +319,7 @@ FORKING = """
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_that_exits_normally_does_not_close_the_store_of_the_parent(
     tmp_path, pytestconfig
 ):

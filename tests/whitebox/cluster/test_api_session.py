@@ -13,6 +13,8 @@ from tests.waiting import wait_until
 from zray import errors
 from zray.client import global_state
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["nothing_before_or_after"]  # Fixtures.
 
 

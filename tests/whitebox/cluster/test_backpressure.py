@@ -101,13 +101,14 @@ def test_a_worker_stops_running_a_map_for_a_caller_that_does_not_read(tmp_path):
     assert [len(value) for value in zray.get(refs, timeout=50)] == [SIZE] * COUNT
 
 
-def test_results_are_received_while_the_caller_is_not_waiting(tmp_path):
+def test_results_are_received_while_the_caller_is_not_waiting(tmp_path, monkeypatch):
+    monkeypatch.setattr("zray.client.io_thread.DRAIN_INTERVAL_S", 1.0)
     path = str(tmp_path / "made")
     maker = MAKERS["sync"].remote()
     zray.get(maker.make.remote(0, os.devnull), timeout=20)
     refs = [maker.make.remote(index, path) for index in range(COUNT)]
-    # If each infrequent poll read only one socket buffer, this would take 10 s.
-    wait_until(lambda: count(path) == COUNT, 6)
+    # If each infrequent poll read only one socket buffer, this would take 100 s.
+    wait_until(lambda: count(path) == COUNT)
     assert len(zray.get(refs, timeout=20)) == COUNT
 
 

@@ -13,6 +13,8 @@ import pytest
 import zray
 from zray.actors.replay import checkpointer
 
+pytestmark = pytest.mark.slow
+
 REPLAY = "zray.actors.replay.replayer:Replayer.run"
 STEPS = [
     ("replay", "zray.actors.replay.call_log:CallLog._add_queued"),

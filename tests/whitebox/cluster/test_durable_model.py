@@ -16,7 +16,7 @@ import pytest
 
 from tests.cluster.nodes import line_of
 from tests.cluster.test_durable_programs import kill_all
-from tests.slow import sweep
+from tests.tiers import sweep
 
 RUNS, STEPS = 3, 16
 SINGLES, KEYS = ("replay", "state", "shared"), ("a", "b")

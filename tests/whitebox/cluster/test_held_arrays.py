@@ -81,6 +81,7 @@ def _object_bytes(place: Place) -> int:
     return store["used_bytes"] - store["leased_bytes"]  # Workers cache some empty extents.
 
 
+@pytest.mark.slow
 def test_a_ref_that_is_listed_twice_gives_two_arrays_in_a_full_store(no_leaks):
     with zray.init(address="local", num_cpus=1, object_store_memory=64 << 20):
         ref = zray.put(np.zeros(100_000))

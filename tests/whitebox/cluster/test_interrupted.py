@@ -21,8 +21,8 @@ from zray.util import kv
 
 pytestmark = [
     pytest.mark.usefixtures("node"),
-    # Python reports and discards an exception that is raised while it finalizes an object.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.slow,
 ]
 
 LARGE = np.arange(100_000)

@@ -10,7 +10,7 @@ from tests import probes
 from tests.cluster.observing import wait_for_empty_store
 from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 LARGE = np.arange(100_000)
 

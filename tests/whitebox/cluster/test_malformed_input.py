@@ -191,6 +191,7 @@ STRANGE_HELLOS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", STRANGE_HELLOS, ids=range(len(STRANGE_HELLOS)))
 def test_a_connection_without_a_valid_hello_is_closed_and_counted(node, data):
     before = malformed()
@@ -309,6 +310,7 @@ zray.shutdown()
 """
 
 
+@pytest.mark.slow
 def test_a_node_that_is_out_of_descriptors_refuses_connections_and_recovers():
     # Use a fresh node: the limit is on descriptor numbers, so gaps would make it imprecise.
     done = subprocess.run(
@@ -344,6 +346,7 @@ def test_a_large_message_right_after_hello_is_accepted(node):
     assert decode(reply).value == value
 
 
+@pytest.mark.slow
 def test_a_member_that_never_reads_its_replies_is_disconnected(node):
     process = psutil.Process(node["pid"])
     member = Member(node["directory"])
@@ -520,6 +523,7 @@ FUZZ = settings(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CALLS, ids=name_of)
 def test_fuzzed_rpc_fields_do_not_stop_the_node(node, kind):
     with sender_of_absurd_things(node) as sender:

@@ -16,6 +16,7 @@ def read(refs, more=None):
     return were_here, zray.get(refs), more
 
 
+@pytest.mark.slow
 def test_most_tasks_find_the_values_of_nested_refs_available_at_their_start():
     def mostly():
         done = zray.get([read.remote([make.remote(at), make.remote(-at)]) for at in range(200)])

@@ -20,6 +20,7 @@ def count_known(_log):
     return next(len(each.parents) for each in gc.get_objects() if type(each) is DedupTable)
 
 
+@pytest.mark.slow
 def test_idempotency_keys_of_finished_tasks_are_dropped(node):
     @zray.remote
     def add(log, row):
@@ -60,6 +61,7 @@ POINTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize(("recovery", "kind"), POINTS)
 def test_a_crash_at_any_journal_record_repeats_no_call(node, tmp_path, recovery, kind, is_written):
@@ -74,6 +76,7 @@ def test_a_crash_at_any_journal_record_repeats_no_call(node, tmp_path, recovery,
     assert zray.get(log.all.remote(), timeout=20) == ROWS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize(
     ("recovery", "kind"),

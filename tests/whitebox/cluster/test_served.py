@@ -11,9 +11,11 @@ import pytest
 
 import zray
 from tests.cluster.serving import NAMESPACE, Program
-from tests.cluster.test_served import got, prices, program, quoted
+from tests.cluster.test_served import SERVE, got, prices, program, quoted
+from tests.knobs import shrunk
 from zray import errors
 from zray.client import global_state
+from zray.testing import Cluster
 
 __all__ = ["prices", "program"]  # Fixtures.
 
@@ -56,3 +58,15 @@ def test_a_served_object_rejects_ray_call_and_private_attributes(prices: Any) ->
         number = runtime.actors.call_encoded(prices._route, name, 1, pickle.dumps(()), None, 0)
         with pytest.raises(errors.SecurityError, match=name):
             got(zray.ObjectRef(runtime, number))
+
+
+@pytest.mark.usefixtures("own_nodes")
+def test_a_program_that_kills_its_own_served_object_confirms_the_kill() -> None:
+    """Otherwise the node and the program would wait for each other until the timeout."""
+    with shrunk({"brokers.actor_manager.termination.CONFIRM_TIMEOUT_S": 600.0}), Cluster() as one:
+        own = Program(one.add_node().directory)
+        kill = "zray.kill(zray.get_actor('prices', namespace=NAMESPACE))"
+        try:
+            assert own.do(SERVE) == own.do(kill) == own.do(f"{SERVE} or {kill}") == "None"
+        finally:
+            own.close()

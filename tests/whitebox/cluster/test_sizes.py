@@ -12,6 +12,7 @@ from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 pytestmark = pytest.mark.usefixtures("node")
 
 
+@pytest.mark.slow
 def test_an_oversized_request_is_rejected_before_it_is_sent() -> None:
     runtime = zray.client.global_state.runtime()
     with pytest.raises(zray.exceptions.LocalProtocolError, match="INSPECT has"):

@@ -15,6 +15,8 @@ from tests.waiting import wait_until
 from zray.cli import main
 from zray.errors import DurabilityError, ReplayError
 
+pytestmark = pytest.mark.usefixtures("own_nodes")
+
 
 def get(refs):
     return zray.get(refs, timeout=60)
@@ -114,6 +116,7 @@ def test_a_killed_actor_is_listed_and_goes_on_from_its_checkpoint_after_a_diverg
     assert "no durable state" in state(tmp_path, status=2)
 
 
+@pytest.mark.quick
 def test_damaged_keyed_actors_are_refused_and_go_on_after_a_salvage(node, state, tmp_path):
     def create(directory):
         return zray.KeyedActors(Account, name="accounts", shards=1, durable=directory)

@@ -4,10 +4,13 @@ import os
 import sys
 from types import FunctionType
 
+import pytest
+
 import zray
 from zray.host.stdlib_patches import PATCHES
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_the_table_lists_exactly_what_a_worker_replaces():
     class Scanner:
         def scan(self):

@@ -85,3 +85,20 @@ def test_wait_with_timeout_zero_returns_the_ready_refs_without_blocking(
     assert reads.calls == 0, "nothing blocked"
     (tmp_path / "go").touch()
     assert zray.get(late, timeout=20)
+
+
+def test_a_get_of_one_ref_applies_its_timeout_once(monkeypatch, tmp_path):
+    late = wait_for.remote(str(tmp_path / "go"))
+    timeouts_s, wait = [], Receiver.wait_until
+
+    def recording(receiver, condition, timeout_s, **options):
+        if threading.current_thread() is threading.main_thread():
+            timeouts_s.append(timeout_s)
+        return wait(receiver, condition, timeout_s, **options)
+
+    monkeypatch.setattr(Receiver, "wait_until", recording)
+    with pytest.raises(TimeoutError):
+        zray.get(late, timeout=0.1)
+    assert 0.05 < sum(timeouts_s) <= 0.1
+    (tmp_path / "go").touch()
+    zray.get(late)

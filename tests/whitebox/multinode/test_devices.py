@@ -4,12 +4,16 @@ import atexit
 import json
 import time
 
+import pytest
+
 import zray
 import zray.testing
 from tests.waiting import wait_until
 from zray.cli.status import status
 from zray.util import placement_group, remove_placement_group, state
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+pytestmark = pytest.mark.slow
 
 
 @zray.remote(num_cpus=0)

@@ -62,7 +62,7 @@ class Bomb:
 
 
 @pytest.fixture(scope="module")
-def besieged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def besieged(own_nodes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Return two nodes that log what they unpickle, with a connected driver."""
     folder = tmp_path_factory.mktemp("audit")
     (folder / "sitecustomize.py").write_text(AUDIT.format(path=str(folder / "unpickled")))
@@ -144,8 +144,8 @@ def test_a_thousand_connections_with_random_bytes_do_no_harm(
                     # Half of them send nothing, which is the slowest possible handshake.
                     one.sendall(os.urandom(number % 2 * number))
             # The kernel queues the connections, so the node may not have seen any of them yet.
-            wait_until(lambda counter=counter: _evicted(target, counter) > 300, what="evictions")
-            wait_until(lambda: vitals.more_descriptors < 400, 4)  # Before handshakes time out.
+            wait_until(lambda counter=counter: _evicted(target, counter) > 600, what="evictions")
+            wait_until(lambda: vitals.more_descriptors < 400)
             _assert_all_is_well(besieged)
     assert vitals.grown_bytes < 100 * MIB
     wait_until(lambda: vitals.more_descriptors < 20, 30, what="the descriptors to come back")

@@ -6,6 +6,8 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
+
 import zray
 from tests.cluster.nodes import Place
 from tests.leaks import Snapshot
@@ -16,6 +18,7 @@ from zray.protocol.roles import Role
 from zray.testing import Cluster
 
 
+@pytest.mark.slow
 def test_init_fails_with_a_revoked_key(no_leaks: Snapshot, tmp_path: Path) -> None:
     with Cluster() as cluster:
         cluster.add_node(num_cpus=1)

@@ -53,7 +53,7 @@ class Service(zray.Actor):
 
 
 @pytest.fixture(scope="module")
-def service() -> Iterator[tuple[Cluster, zray.ActorHandle]]:
+def service(own_nodes: None) -> Iterator[tuple[Cluster, zray.ActorHandle]]:
     """Start two nodes, connect a driver, and create the service."""
     with Cluster() as cluster:
         cluster.add_node(num_cpus=1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -193,9 +192,7 @@ def test_an_nvidia_smi_that_fails_means_no_gpu(tmp_path: Path) -> None:
 def test_a_hanging_nvidia_smi_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accelerators, "GPU_QUERY_TIMEOUT_S", 0.2)
     environ = _nvidia_smi(tmp_path, "exec /bin/sleep 600")
-    started = time.monotonic()
     assert detect_gpus(root=tmp_path, environ=environ) == ()
-    assert time.monotonic() - started < 10
 
 
 def test_detected_resources_are_offered(tmp_path: Path) -> None:

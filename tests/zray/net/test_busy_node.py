@@ -6,6 +6,8 @@ import socket
 import tempfile
 import threading
 
+import pytest
+
 from tests.waiting import wait_until
 from zray.net import node_sockets
 from zray.net.direct_transport import DirectTransport
@@ -20,6 +22,7 @@ BODY = bytes(64 * 1024)
 COUNT = 4 * RECEIVE_QUEUE_MESSAGES_MAX
 
 
+@pytest.mark.slow
 def test_messages_beyond_the_high_water_mark_stay_with_the_sender() -> None:
     context = node_sockets.new_context()
     with tempfile.TemporaryDirectory() as directory:

@@ -179,6 +179,7 @@ def test_a_frame_of_any_size_arrives_whole(ends: Ends, size: int) -> None:
         assert arrives(two, one) == (ONE, b"header", [payload, b"behind"])
 
 
+@pytest.mark.slow
 def test_a_long_frame_is_read_in_place_without_repeated_copies(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:

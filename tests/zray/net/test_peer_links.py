@@ -171,6 +171,7 @@ def test_a_new_node_at_the_same_port_gets_no_message_for_the_old_one(peers, keys
     assert not new.headers
 
 
+@pytest.mark.slow
 def test_a_laptop_reaches_a_node_through_another_and_changes_the_forwarder(peers, keys, laptop):
     first, second, far = (peers.add(keys) for _ in range(3))
     for entry in first, second:

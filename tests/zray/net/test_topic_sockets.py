@@ -63,6 +63,7 @@ def bridge(request: Any, context: Any, path: str, monkeypatch: Any) -> Iterator[
         each.close(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [10_000, 30_000, 1 << 20])
 @pytest.mark.parametrize("reads_every", [0, 10])
 def test_a_slow_subscriber_costs_the_other_nothing_and_its_losses_are_counted(
@@ -126,6 +127,7 @@ def test_a_paused_pull_socket_gets_all_messages_of_a_local_peer_that_has_exited(
     assert (len(messages), was_cut_off) == (400, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tcp", [False, True])
 def test_a_peer_that_does_not_pause_keeps_its_queue_for_the_next_pull_socket(
     path: str, monkeypatch: pytest.MonkeyPatch, is_tcp: bool

@@ -171,6 +171,7 @@ CASES: dict[str, tuple[str, ...]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_receiver_gets_what_cloudpickle_gives(code: dict[bytes, bytes], case: str) -> None:
     source, value, expression, *changes = CASES[case]

@@ -442,6 +442,7 @@ def test_a_view_opened_during_a_fork_is_pinned_for_the_child(
     wait_until(lambda: segment.readers.count == 0)
 
 
+@pytest.mark.slow
 @on_linux
 @pytest.mark.parametrize("unlocks", [False, True])
 @pytest.mark.parametrize("view_first", [False, True])
