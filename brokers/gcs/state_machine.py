@@ -65,7 +65,7 @@ READ_BYTES_MAX = knobs.waits(8 << 20, tiny=1)
 COMMIT_BYTES_MAX = knobs.waits(1 << 20, tiny=256)
 """A batch ends with the command whose writes reach this size."""
 
-COMMIT_COMMANDS_MAX = knobs.waits(500, tiny=4)
+COMMIT_COMMANDS_MAX = knobs.waits(500, tiny=16)
 """The limit on the commands, and on the changes, of one batch. This many take 10 to 20 ms."""
 
 _SelfOnly = commands.Join | commands.Leave | commands.Successor

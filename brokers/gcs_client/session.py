@@ -62,9 +62,9 @@ QUEUE_BYTES_MAX = knobs.raises(256 << 20)
 GcsUnavailableError too."""
 WINDOW_LEN_MAX = knobs.waits(4_096, tiny=16)
 """The commands that may be in flight. Further ones wait for replies."""
-WINDOW_BYTES_MAX = knobs.waits(8 << 20, tiny=256 << 10)
+WINDOW_BYTES_MAX = knobs.waits(8 << 20, tiny=4096)
 """The same limit on their size. A larger command is sent alone."""
-MESSAGE_BYTES_MAX = knobs.waits(64 << 10, tiny=64)
+MESSAGE_BYTES_MAX = knobs.waits(64 << 10, tiny=1024)
 """The size limit of a message with several commands. It is small so that the GCS can run the first
 ones while the others are being sent."""
 
