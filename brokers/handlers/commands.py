@@ -14,7 +14,7 @@ from zray.protocol import knobs, messages, outcome, peer_messages
 from zray.protocol.arguments import calls_in
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
-from zray.protocol.ids import node_of
+from zray.protocol.ids import NODE_PREFIX_BYTES, node_of
 from zray.protocol.rows import ActorStart, ActorStatus
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.serialization.exceptions import encode_exception
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from ..node import Node
     from .spillback import SpillbackHandlers
 
+_FORKS_MAX = knobs.raises((1 << 31) - (1 << 20))
+"""The workers that a node starts in its life, because their ids have 31 bits. The node then stops,
+and its drivers raise NodeDiedError."""
 _EVENTS_MAX = knobs.counts(1000)
 """The limit on events for tasks that fail together. A whole queue may fail when a node is lost. The
 function's statistics count them all."""
@@ -194,6 +197,9 @@ def _fork(node: Node, command: scheduling.Fork) -> None:
         node.processes.forked(worker.process, node.loop.now + wait_s)
         has_task_log = worker.region >= 0
         node.scheduler.worker_forked(worker.process, command.env, has_task_log=has_task_log)
+        if int.from_bytes(worker.process[NODE_PREFIX_BYTES:]) > _FORKS_MAX:
+            knobs.reached("_FORKS_MAX")
+            node.loop.stop("it has used up its worker ids: start it again")
 
 
 def kill_worker(node: Node, worker: bytes) -> None:

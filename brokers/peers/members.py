@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
 from msgspec import Struct
 
 from zray.errors import ClusterError
+from zray.protocol import knobs
 from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
@@ -29,8 +30,10 @@ if TYPE_CHECKING:
 
 
 _WORK = Lane.WORK
-_CONGESTED_MESSAGES = 100
-_CONGESTED_BYTES = 1 << 20
+_CONGESTED_MESSAGES = knobs.waits(100)
+"""Messages that can wait do so while a lane's queue is longer than this."""
+_CONGESTED_BYTES = knobs.waits(1 << 20)
+"""The same limit on the size of that queue."""
 
 M = TypeVar("M", bound=PeerMessage)
 Q = TypeVar("Q", bound=Request)
@@ -209,4 +212,10 @@ class Members(dict[NodeId, Member]):
     def is_congested(self, link: bytes, lane: Lane = Lane.WORK) -> bool:
         """Return whether a lane's queue is so long that messages that can wait should wait."""
         messages_len, nbytes = self.links.queued(link, lane)
-        return messages_len > _CONGESTED_MESSAGES or nbytes > _CONGESTED_BYTES
+        if messages_len > _CONGESTED_MESSAGES:
+            knobs.reached("_CONGESTED_MESSAGES")
+        elif nbytes > _CONGESTED_BYTES:
+            knobs.reached("_CONGESTED_BYTES")
+        else:
+            return False
+        return True

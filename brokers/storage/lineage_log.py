@@ -31,6 +31,8 @@ from .recovery import set_aside
 RECORD_BYTES_MAX = knobs.raises(64 << 20)
 """The size of a batch of tasks in the lineage log. A larger batch runs, but a lost result of it
 raises ObjectLostError."""
+_PENDING_BYTES_MAX = knobs.waits(16 << 20)
+"""The size of the queued records. Beyond it, append() first waits for a flush."""
 _BLOB_RECORDS_MAX = knobs.waits(1 << 16)
 """The records in one blob. The next blob takes the rest. Recovery relies on this value to skip a
 damaged blob."""
@@ -124,7 +126,7 @@ class LineageLog:
         *,
         max_bytes: int = 1 << 30,
         segment_bytes: int | None = None,
-        pending_bytes_max: int = 16 << 20,
+        pending_bytes_max: int = _PENDING_BYTES_MAX,
         durability: Durability = "process",
     ) -> None:
         self._segment_bytes = segment_bytes or min(max_bytes // 8, 64 << 20)
@@ -176,6 +178,7 @@ class LineageLog:
                 " put large arguments into the object store"
             )
         if self._pending and self._pending_bytes + size > self._pending_bytes_max:
+            knobs.reached("_PENDING_BYTES_MAX")
             self.flush()
         with self._queue_lock:
             position = self._next

@@ -26,7 +26,7 @@ from .copies import Copy
 if TYPE_CHECKING:
     from .push_manager import PushManager
 
-WINDOW_BYTES = 8 * CHUNK_BYTES
+WINDOW_BYTES = knobs.waits(8 * CHUNK_BYTES)
 """The limit on outstanding requests to one source: enough to hide a round trip, and little to
 request again if the source dies."""
 
@@ -369,6 +369,8 @@ class PullManager:
             if pull is None:
                 break
             requested.setdefault(pull.number, []).append(next(reversed(pull.links[peer].requested)))
+        else:
+            knobs.reached("WINDOW_BYTES")
         for number, chunks in requested.items():
             self._send_request(
                 self.by_number[number], self.by_number[number].links[peer], chunks, now

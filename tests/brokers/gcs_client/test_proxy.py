@@ -1,5 +1,6 @@
 """Tests the GCS proxy in front of a process that does not read or reply."""
 
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from zray.brokers.gcs import wire
 from zray.brokers.gcs.proxied_clients import Unlinked
 from zray.brokers.gcs_client.proxy import GcsProxy
+from zray.brokers.peers.members import Members
 from zray.protocol.codec import encode
 from zray.protocol.roles import Role
 
@@ -83,3 +85,19 @@ def test_a_guest_that_is_replaced_is_reported_as_unlinked_and_not_as_dead(proxy,
         proxy.add_guest(Mock(peer=peer), "", Role.NODE)
     assert stream.sent == [encode(Unlinked(b"old", is_dead=False))]
     assert (proxy._link_of(b"old"), proxy._link_of(b"new")) == (None, b"visitor new")
+
+
+@pytest.mark.reaches("brokers.peers.members._CONGESTED_MESSAGES", 1)
+@pytest.mark.reaches("brokers.peers.members._CONGESTED_BYTES", 10)
+def test_replies_wait_in_order_while_their_link_is_congested(proxy):
+    members, links = proxy._members, proxy._members.links
+    members.get.return_value = Mock(link=b"link")
+    members.is_congested = partial(Members.is_congested, members)
+    frames = [encode(wire.Expected(b"term", bytes(16), number)) for number in (1, 2)]
+    for frame, queued in zip(frames, ((2, 0), (0, 11)), strict=True):
+        links.queued.return_value = queued
+        proxy._forward_reply(b"peer", frame)
+    assert not members.send_on_link.called
+    links.queued.return_value = 1, 10
+    proxy.serve()
+    assert [call.kwargs["payloads"][0] for call in members.send_on_link.call_args_list] == frames

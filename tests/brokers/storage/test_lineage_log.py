@@ -95,6 +95,7 @@ def test_released_segments_do_not_count_as_dropped(tmp_path):
         assert [position for position, _ in ledger.scan(60)] == list(range(60, 100))
 
 
+@pytest.mark.reaches("brokers.storage.lineage_log._PENDING_BYTES_MAX")
 def test_the_log_flushes_automatically_to_bound_its_queue(tmp_path):
     with LineageLog(tmp_path, pending_bytes_max=10_000) as ledger:
         for start in range(100):

@@ -54,6 +54,7 @@ def test_two_requests_for_one_object_share_one_pull():
     assert sum(isinstance(message, SendChunk) for _, _, message in world.carried) == 3
 
 
+@pytest.mark.reaches("brokers.transfer.pull_manager.WINDOW_BYTES")
 def test_outstanding_requests_to_a_source_stay_within_the_window():
     world = World()
     world[1].want(OBJECT, 100 * MIB, [world[0].name])
