@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from zray.protocol import knobs
 from zray.protocol.limits import TOPIC_BACKLOG_BYTES_MAX, TOPIC_CONFLATED_BYTES_MAX
 
-_UNANSWERED_MAX = knobs.waits(32, tiny=1)
+_UNANSWERED_MAX = knobs.waits(32, tiny=2)
 """A value that has been sent cannot be replaced, so the window is small."""
 
 
