@@ -391,3 +391,10 @@ def test_work_for_a_forgotten_group_fails_after_a_lookup(world: World) -> None:
     world.groups.wake()
     world.passes(1.0)
     assert states.removal_reason(groups[0])
+
+
+@pytest.mark.reaches("BUNDLES_MAX", 2)
+def test_a_group_of_too_many_bundles_is_refused(world: World) -> None:
+    world.create(1, count=2)
+    with pytest.raises(OptionError, match="1 to 2 bundles"):
+        world.create(1, count=3)
