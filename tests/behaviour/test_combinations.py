@@ -11,7 +11,8 @@ from tests.behaviour.features import FEATURES
 from tests.behaviour.kinds import SERVED, Case, get
 from zray import errors
 
-pytestmark = pytest.mark.cluster
+# A remote driver starts a node of its own.
+pytestmark = [pytest.mark.cluster, pytest.mark.quick]
 
 
 def pytest_generate_tests(metafunc):

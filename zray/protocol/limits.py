@@ -18,12 +18,12 @@ message that needs it: 4 MiB of data plus its serialization overhead."""
 EAGER_TASK_BYTES_MAX = knobs.tunes(128 * 1024)
 """The same limit for the arguments of a task. The node logs and replicates those as lineage, so an
 object is cheaper for larger ones."""
-EAGER_WINDOW_BYTES_MAX = knobs.tunes(16 << 20)
+EAGER_WINDOW_BYTES_MAX = knobs.tunes(16 << 20, tiny=256 << 10)
 """The most credit for such results that a caller grants one worker for one function."""
-EAGER_RESULTS_BYTES_MAX = knobs.tunes(128 << 20)
+EAGER_RESULTS_BYTES_MAX = knobs.tunes(128 << 20, tiny=256 << 10)
 """A caller's budget for that credit and for the results that it holds, but at most a quarter of
 the store's size. Further results are stored as objects."""
-EAGER_ARGUMENTS_BYTES_MAX = knobs.tunes(32 << 20)
+EAGER_ARGUMENTS_BYTES_MAX = knobs.tunes(32 << 20, tiny=256 << 10)
 """A caller's budget for such arguments of pending calls. Further ones are stored as objects."""
 
 SLAB_PART_BYTES_MIN = 8 * 1024
@@ -34,17 +34,17 @@ SLAB_PART_BYTES_MAX = knobs.tunes(256 * 1024)
 SLAB_BYTES = 4 << 20
 """The size of a slab, but at most 1/64 of the store."""
 
-PIGGYBACK_BYTES_MAX = knobs.tunes(512)
+PIGGYBACK_BYTES_MAX = knobs.tunes(512, tiny=16)
 """A value up to this size is sent along with a nested reference to it, so the reader does not have
 to ask the node."""
-PIGGYBACK_FIRST_REFS_MAX = knobs.tunes(4)
+PIGGYBACK_FIRST_REFS_MAX = knobs.tunes(4, tiny=1)
 """For this many references in a value, an inline value of any size is sent along the first time
 that the reference leaves its owner. The node gets a copy too."""
 COPIED_VALUE_BYTES_MIN = 2 * 1024
 """A smaller value is always copied into the arguments, however many calls take its reference."""
-COPIED_BYTES_MAX = knobs.tunes(32 * 1024)
+COPIED_BYTES_MAX = knobs.tunes(32 * 1024, tiny=4096)
 """A larger value moves to shared memory after so many bytes of repeated copies."""
-BATCH_TASKS = 128
+BATCH_TASKS = knobs.tunes(128, tiny=2)
 """The number of tasks in a full batch, which is one message and one queue entry. A worker that runs
 a range of the batch receives the arguments of the whole batch."""
 
@@ -52,7 +52,7 @@ BATCH_TASKS_MAX = knobs.tunes(512)
 """The batch size for tasks so short that one worker gets the whole batch. A batch costs three
 processes 0.6 ms, which is longer than 128 such tasks take."""
 
-BATCH_BYTES_MAX = knobs.waits(256 * 1024)
+BATCH_BYTES_MAX = knobs.waits(256 * 1024, tiny=64 << 10)
 """A batch is closed early when its arguments reach this size, so that splitting it stays cheap."""
 
 MAP_CHUNK_TASKS = 2048
@@ -89,7 +89,8 @@ REFILL_US_MAX = knobs.tunes(120_000)
 """The estimated duration of the tasks that a worker gets at once from a long queue."""
 
 WORKER_BACKLOG_TASKS_MAX = knobs.waits(4096)
-"""The maximum number of tasks queued at one worker, whatever their estimated duration."""
+"""The most tasks that a worker gets at once, whatever their estimated duration. The rest wait in the
+node's queue."""
 
 TASK_ESTIMATE_US = 500
 """The estimated duration of a function that has not run yet."""
@@ -218,15 +219,15 @@ SOCKET_MESSAGE_BYTES_MAX = knobs.raises(512 * 1024 * 1024)
 DIRECT_MESSAGE_BYTES_MAX = knobs.raises(512 * 1024 * 1024)
 """The largest frame on a direct channel. A larger one is a protocol error."""
 
-CALLS_BYTES_MAX = knobs.waits(1024 * 1024)
+CALLS_BYTES_MAX = knobs.waits(1024 * 1024, tiny=256)
 """The maximum size of the arguments in one CALL, not counting its last call. A larger backlog for
 an actor is split into several messages."""
 
-CALLS_MAX = knobs.waits(1024)
+CALLS_MAX = knobs.waits(1024, tiny=2)
 """The maximum number of calls in one CALL and of outcomes in one REPLIES, so that a program which
 drives zray from its own event loop can do other work between messages."""
 
-ENVELOPE_BYTES_MAX = knobs.waits(1024 * 1024)
+ENVELOPE_BYTES_MAX = knobs.waits(1024 * 1024, tiny=65 << 10)
 """The largest fragment of a message to a process on another node."""
 
 HELLO_BYTES_MAX = knobs.raises(1024 * 1024)
@@ -285,7 +286,7 @@ rejected."""
 HANDOVER_WAIT_S = 30.0
 """An exiting process waits this long without progress to hand its actor calls over to a node. It
 then exits, and a warning counts the calls that are left."""
-KEPT_CALLS_BYTES_MAX = knobs.waits(1 << 30)
+KEPT_CALLS_BYTES_MAX = knobs.waits(1 << 30, tiny=1024)
 """A node takes no more calls from exiting processes while it keeps this much, not counting the
 arguments in its object store. Those processes wait."""
 
@@ -296,14 +297,14 @@ the worker applies backpressure and starts no new work."""
 DRAIN_INTERVAL_S = 0.1
 """A process that expects results but is not waiting for any reads its sockets at this interval."""
 
-RECEIVE_QUEUE_MESSAGES_MAX = knobs.waits(256)
+RECEIVE_QUEUE_MESSAGES_MAX = knobs.waits(256, tiny=2)
 """The maximum number of messages from one sender in a receive queue. The rest stay with the
 sender."""
 
 REPLY_BACKLOG_BYTES_MAX = knobs.raises(512 * 1024 * 1024)
 """The node disconnects a process that has more unread replies than this."""
 
-CONTROL_BACKLOG_BYTES_MAX = knobs.waits(1024 * 1024)
+CONTROL_BACKLOG_BYTES_MAX = knobs.waits(1024 * 1024, tiny=256)
 """If a control channel has this much unread data, the node skips requests that it will repeat."""
 
 GATEWAY_CALL_BYTES_MAX = knobs.raises(16 * 1024 * 1024)
@@ -339,7 +340,7 @@ object needs, and then those of the oldest objects, which `zray-node status` cou
 LINEAGE_COPIES = 1
 """The default number of other nodes that keep a replica of a node's lineage."""
 
-LINEAGE_MESSAGE_BYTES_MAX = knobs.waits(256 * 1024)
+LINEAGE_MESSAGE_BYTES_MAX = knobs.waits(256 * 1024, tiny=256)
 """The size of one lineage replication message. The next is sent when this one is acknowledged."""
 
 EVENTS_MAX = knobs.counts(1_000_000)
@@ -348,11 +349,11 @@ EVENTS_MAX = knobs.counts(1_000_000)
 EVENTS_DELAY_S = 0.5
 """The longest time before a worker reports the events of work that bypassed the node."""
 
-EVENTS_UNSENT_MAX = knobs.counts(16384)
+EVENTS_UNSENT_MAX = knobs.counts(16384, tiny=512)
 """The maximum number of events that a worker buffers between reports. A quarter is reserved for
 runs longer than 1 ms. Further events are dropped and counted."""
 
-EVENTS_BATCH_MAX = knobs.waits(512)
+EVENTS_BATCH_MAX = knobs.waits(512, tiny=2)
 """The maximum number of events in one EVENTS message."""
 
 EVENTS_BATCH_BYTES_MAX = knobs.raises(1024 * 1024)
@@ -365,15 +366,15 @@ FUNCTIONS_COUNTED_MAX = knobs.counts(1000)
 FUNCTION_NAME_CHARACTERS_MAX = knobs.counts(200)
 """The maximum length of a function name in events and statistics."""
 
-USAGE_ROWS_MAX = knobs.counts(32)
+USAGE_ROWS_MAX = knobs.waits(32)
 """The maximum number of resource usage rows (of long tasks and actors) in one EVENTS message.
-Further rows are omitted."""
+Further rows go into the next message."""
 
 ERROR_KINDS_MAX = knobs.counts(32)
 """The maximum number of distinct errors in one report of a worker. Further ones are only
 counted."""
 
-ERRORS_KEPT_MAX = knobs.counts(500)
+ERRORS_KEPT_MAX = knobs.counts(500, tiny=2)
 """The number of distinct errors that a node remembers. It keeps the latest."""
 
 ERROR_MESSAGE_CHARACTERS_MAX = knobs.counts(1000)
@@ -399,19 +400,20 @@ METRIC_TEXT_MAX = knobs.raises(500)
 METRIC_BUCKETS_MAX = knobs.raises(200)
 """The maximum number of bucket boundaries of a histogram."""
 
-LINEAGE_UNSENT_MAX = knobs.counts(16384)
+LINEAGE_UNSENT_MAX = knobs.counts(16384, tiny=8)
 """The maximum number of lineage records that a process buffers until it reports them with its
 events. Further submissions are counted, and are missing from `zray-node lineage`."""
 
-LINEAGE_CALLS_MAX = knobs.counts(1024)
+LINEAGE_CALLS_MAX = knobs.counts(1024, tiny=2)
 """The part of that buffer for actor calls that take references, and for runs that submit work. A
 larger part would slow down every call."""
 
-LINEAGE_BATCH_MAX = knobs.waits(1024)
+LINEAGE_BATCH_MAX = knobs.waits(1024, tiny=2)
 """The maximum number of lineage records in one message."""
 
 LINEAGE_RECORD_BYTES_MAX = knobs.counts(4096)
-"""The maximum size of one lineage record. References that do not fit are omitted."""
+"""The maximum size of one lineage record. References that do not fit are omitted and
+counted."""
 
 BUNDLES_MAX = knobs.raises(1000)
 """The maximum number of bundles in a placement group."""
