@@ -153,7 +153,7 @@ def end_node(state: State, node_id: bytes, incarnation: int, cause: str, now: fl
     ranges += [("jobs", owner_prefix), ("cluster", job_key(owner_prefix))]
     first_slice = _CleanupSlice(state, node_id, _Cleanup(successor, cause, now, ranges))
     writes += first_slice.writes
-    if successor_record is not None:
+    if successor and successor_record is not None:
         # The ranges that are not scanned yet may also contain surviving actors.
         unscanned = [] if first_slice.remaining is None else first_slice.remaining.ranges
         inherited = first_slice.surviving_prefixes | {

@@ -113,6 +113,19 @@ def test_later_slices_do_not_overwrite_actors_that_the_successor_has_adopted(wor
     assert NodeRecord.unpack(world.store.get("nodes", HEIR).value).inherited == [NODE[:4]]
 
 
+def test_a_node_with_more_rows_than_a_slice_may_die_after_its_successor(world, commits):
+    heir = world.client(b"heir")
+    heir.join(HEIR)
+    node = populated(world, NODE, outlives_home=True, restarts_left=1)
+    assert node.ask(gcs_commands.Successor(NODE, 1, HEIR))
+    assert heir.ask(gcs_commands.Leave(HEIR, 1))
+    dies(world, node)
+    world.run()
+    while world.replica.has_requests:
+        world.run()
+    assert set(states(world)) == {"dead"}
+
+
 def heir_frame(heir, last, place):
     """Return a frame with the successor's first updates."""
     heir.start(gcs_commands.ActorUpdate(last, {"node_id": HEIR, "state": "alive"}))
