@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from zray.client import global_state
+from zray.protocol import knobs
 from zray.protocol.method_names import SHARD_SUFFIX
 from zray.protocol.packing import packb, unpackb
 from zray.serialization import bindings, stored_code
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
     from ..methods.instance import Instance
     from .scheduler import Scheduler
 
-_FLUSH_BYTES_MIN, _PAGE_BYTES = 256 << 10, 4096
+_PAGE_BYTES = 4096
+_FLUSH_BYTES_MIN = knobs.tunes(256 << 10, tiny=1)
 """The database writes about a page for each row, and each checkpoint writes all changed rows.
 They move once the checkpoints have written more than the move will (the ski-rental rule)."""
 _ENTRY_BYTES = 24

@@ -50,7 +50,8 @@ _OVERHEAD_RATIO = 50
 _GRAPH_S_MAX = knobs.tunes(60.0)
 """Those wait this long for a state without an autograd graph, which a replay would rebuild."""
 _SMALL_STATE_BYTES = 1 << 20
-_STALE_BYTES, _STALE_RATIO = 64 << 10, 3
+_STALE_BYTES = knobs.tunes(64 << 10, tiny=2 << 10)
+_STALE_RATIO = 3
 """The start moves if the live records exceed this size, and this multiple of the preamble."""
 _QUICK_CALL_S = 0.0002
 _PEAK_DECAY = 0.9

@@ -15,9 +15,8 @@ from zray.protocol.ids import NODE_PREFIX_BYTES, ProcessId
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
 from zray.protocol.relay import kind_of, source_of
 
-HIGH_WATER_BYTES = knobs.waits(32 * 1024 * 1024)
-"""The backlog at which callers are told to pause."""
-_LOW_WATER_BYTES = 8 * 1024 * 1024
+HIGH_WATER_BYTES = knobs.waits(32 * 1024 * 1024, tiny=16 << 10)
+"""The backlog at which callers are told to pause, until a quarter of it is left."""
 _NODE_BYTES_MAX = knobs.raises(2 * ACTOR_BACKLOG_BYTES_MAX)
 """The most that one node may send to a process that is behind. The process is then killed, and its
 calls fail as after a crash. Correct callers get an error at half of this."""
@@ -78,7 +77,7 @@ class Backpressure:
     def tick(self) -> None:
         """Resume the callers of processes that have caught up or died."""
         for process, backlog in list(self.behind.items()):
-            if self._nbytes(process) <= _LOW_WATER_BYTES:
+            if self._nbytes(process) <= HIGH_WATER_BYTES // 4:
                 del self.behind[process]
                 for source in backlog.paused:
                     self._notify(source, process, False)

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 _ENVELOPES_MAX = knobs.waits(256, tiny=1)
 """The limit per RELAY, so that the receiving node can serve others in between."""
-_PAUSE_BYTES = LINK_BACKLOG_BYTES_MAX // 2
-_RESUME_BYTES = LINK_BACKLOG_BYTES_MAX // 8
+_PAUSE_BYTES = knobs.waits(LINK_BACKLOG_BYTES_MAX // 2, tiny=16 << 10)
+"""The backlog of a link at which the node stops reading its senders, until a quarter is left."""
 _FINISHED = bytes((kind_of(messages.Finished),))
 _CALL, _REPLIES = kind_of(messages.Call), kind_of(messages.Replies)
 _REPORTS = Decoder([messages.Finished])
@@ -189,6 +189,7 @@ class Relays:
 
     def _pause(self, process: Process, node: NodeId) -> None:
         assert process.rpc_stream is not None
+        knobs.reached("_PAUSE_BYTES")
         self.paused.append((process, node))
         self._loop.is_dirty = True  # Only a full iteration starts polling for the resumption.
         self._loop.modify(process.rpc_stream.fileno(), 0)
@@ -208,14 +209,14 @@ class Relays:
                 continue
             if (
                 max(self._queued_bytes(node), self.lineage_barrier.nbytes(process.process_id))
-                > _RESUME_BYTES
+                > _PAUSE_BYTES // 4
             ):
                 still_paused.append((process, node))
             else:
                 self._resume_reading(process)
         self.paused = still_paused
         for node in list(self._headroom_bytes):
-            if self._queued_bytes(node) <= _RESUME_BYTES:
+            if self._queued_bytes(node) <= _PAUSE_BYTES // 4:
                 del self._headroom_bytes[node]
                 if node in self._members:
                     self._members.links.set_headroom(self._members[node].link, 0)

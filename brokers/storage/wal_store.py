@@ -66,7 +66,7 @@ _T = TypeVar("_T")
 ENTRIES_BYTES_MAX = knobs.rebuilds(16 << 20, tiny=1024)
 """The size limit of the in-memory log. A follower that lags further gets a snapshot."""
 
-REPLAYED_ENTRIES = 2_000
+REPLAYED_ENTRIES = knobs.tunes(2_000)
 """The number of checkpointed entries to reread on opening, for watchers. This takes 50 ms."""
 
 MEMTABLE_BYTES_MAX = knobs.waits(64 << 20, tiny=4096)

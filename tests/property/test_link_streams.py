@@ -6,8 +6,15 @@ from collections import deque
 import pytest
 
 from zray.protocol.link_packets import ACK, Lane
-from zray.protocol.link_streams import ACK_BYTES, Message, ReceiveStream, SendStream
+from zray.protocol.link_streams import (
+    ACKS_PER_WINDOW,
+    WINDOW_BYTES,
+    Message,
+    ReceiveStream,
+    SendStream,
+)
 
+ACK_BYTES = WINDOW_BYTES // ACKS_PER_WINDOW
 WINDOW = 4 * ACK_BYTES
 
 
@@ -88,6 +95,7 @@ def test_every_accepted_message_arrives_once_and_in_the_order_of_its_lane(first_
         assert not world.sender.unacked
 
 
+@pytest.mark.reaches("protocol.link_streams.WINDOW_BYTES")
 def test_a_long_backlog_delays_another_lane_by_one_message():
     sender = SendStream(1000, 1)
     assert sender.admit(Message(b"first", (), 1))

@@ -19,15 +19,16 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from . import knobs
 from .link_packets import ACK, GAP, Lane
 
-WINDOW_BYTES = 8 * 1024 * 1024
+WINDOW_BYTES = knobs.waits(8 * 1024 * 1024, tiny=4096)
 """The limit on unacknowledged data, which fills a link of 1 Gbit/s at a round trip of 60 ms. The
 last message may exceed it."""
 OVERHEAD_BYTES = 512
 """Each message is charged this much more than its frames, which also bounds their number."""
-ACK_BYTES = WINDOW_BYTES // 8
-"""The receiver acknowledges after this much data, without waiting for a probe."""
+ACKS_PER_WINDOW = 8
+"""The receiver acknowledges this often in a full window, without waiting for a probe."""
 FRAGMENTED_BYTES_MAX = 1 << 30
 """The limit on the fragments of large messages at each end of a stream (link_fragments.py)."""
 ROUND_TRIP_WINDOW_S = 1.0
@@ -50,13 +51,13 @@ class SendStream:
         backlog_bytes_max: the limit on the messages of one lane that wait for the window.
     """
 
-    def __init__(self, backlog_bytes_max: int, window_bytes: int = WINDOW_BYTES) -> None:
+    def __init__(self, backlog_bytes_max: int, window_bytes: int | None = None) -> None:
         self._backlog_bytes_max = backlog_bytes_max
         self.headroom_bytes = 0
         """The amount by which a lane may exceed that limit."""
         self._fragment_bytes = 0
         """The size of the queued fragments, which have a limit of their own."""
-        self._window_bytes = window_bytes
+        self._window_bytes = window_bytes or WINDOW_BYTES
         self.epoch = 0
         self.acked = 0
         """The number of acknowledged messages, and so the number of the first in ``unacked``."""
@@ -84,6 +85,7 @@ class SendStream:
             > self._backlog_bytes_max + self.headroom_bytes + self._fragment_bytes
         ):
             return False
+        knobs.reached("WINDOW_BYTES")
         self._backlogs.setdefault(lane, deque()).append(message)
         self._backlog_bytes[lane] += message.nbytes
         return True
@@ -161,8 +163,9 @@ class ReceiveStream:
 
     def __init__(self) -> None:
         self.received = 0
+        self._ack_bytes = WINDOW_BYTES // ACKS_PER_WINDOW
         # The first message is acknowledged at once, because datagrams wait for that.
-        self._unacked_bytes = ACK_BYTES
+        self._unacked_bytes = self._ack_bytes
         self._gap_epoch = -1
 
     def on_data(self, epoch: int, number: int, nbytes: int) -> tuple[bool, int | None]:
@@ -173,7 +176,7 @@ class ReceiveStream:
         is_next = number == self.received
         self.received += is_next
         self._unacked_bytes += nbytes
-        if self._unacked_bytes < ACK_BYTES:
+        if self._unacked_bytes < self._ack_bytes:
             return is_next, None
         self._unacked_bytes = 0
         return is_next, ACK

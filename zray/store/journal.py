@@ -58,14 +58,14 @@ MANIFEST_SUFFIX = ".manifest"
 """A journal with such a file beside it outlives its node (zray/host/journal_store.py)."""
 _HEADER = struct.Struct("<IBxxxI")
 _HEADER_BYTES, _pack_header, _crc32 = _HEADER.size, _HEADER.pack_into, zlib.crc32
-_STEP_BYTES = 1 << 20
+_STEP_BYTES = knobs.tunes(1 << 20, tiny=64 << 10)
 """The amount of disk space that is reserved and mapped at a time."""
 _LARGE_BYTES = 1 << 20
 """A reader gets a view of a record of this size or more, because a copy would dominate its time."""
 _FIRST_STEP_BYTES = 4 * PAGE_BYTES
 """A new journal reserves less, because thousands of actors may share a worker."""
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-_COMPACT_BYTES = 16 << 20
+_COMPACT_BYTES = knobs.tunes(16 << 20, tiny=16 << 10)
 """The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
