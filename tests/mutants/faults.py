@@ -8,6 +8,7 @@ from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
+from tests.mutants.simulated import SIMULATED
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.toolkit import TOOLKIT
 from tests.mutants.values import VALUES
@@ -262,6 +263,7 @@ FAULTS = (
     *HOMES,
     *VOTERS,
     *SHORT_WAYS,
+    *SIMULATED,
     *SUBMISSION,
     *TOOLKIT,
     *VALUES,

@@ -14,12 +14,18 @@ import sys
 import time
 import traceback
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from tests.sim.bank import simulate_bank
+from tests.sim.crash_points import NODE_POINTS, SHARD_POINTS, WORKER_POINTS
 from tests.sim.nodes_simulation import simulate_nodes
+from tests.sim.one_crash import simulate_crash_point
 from tests.sim.revival import RevivalSimulation
 from tests.sim.simulation import SimulationFailedError, simulate
+from tests.sim.system import import_all
+from tests.sim.traffic import simulate_traffic
 from tests.sim.voters import simulate_voters
 
 SHOWN_MAX = 10
@@ -34,24 +40,33 @@ class Run(NamedTuple):
     coverage: Counter[str] = Counter()
 
 
-def run(nodes: int | None, voters: int | None, revival: int | None, seed: int) -> Run:
+def run(simulate_seed: Callable[[int], Any], seed: int) -> Run:
     try:
-        if voters is not None:
-            world = simulate_voters(seed, voters)
-            return Run(seed, world.events, coverage=world.coverage)
-        if revival is not None:
-            simulation = simulate_nodes(seed, revival, RevivalSimulation)
-        else:
-            simulation = simulate(seed) if nodes is None else simulate_nodes(seed, nodes)
-        return Run(seed, simulation.world.events, coverage=simulation.world.coverage)
+        result = simulate_seed(seed)
+        world = getattr(result, "world", result)
+        return Run(seed, world.events, coverage=world.coverage)
     except SimulationFailedError as error:
-        return Run(seed, trace=str(error))
+        return Run(seed, trace="\n".join([str(error), *getattr(error, "__notes__", ())]))
     except Exception as error:
-        if voters is None:
-            raise  # These simulations report every finding as SimulationFailedError.
         return Run(seed, trace="".join(traceback.format_exception(error)))
     finally:
         gc.collect()
+
+
+def _sweep_of(arguments: argparse.Namespace) -> Callable[[int], Any]:
+    if arguments.voters is not None:
+        return partial(simulate_voters, voters=arguments.voters)
+    if arguments.revival is not None:
+        return partial(simulate_nodes, nodes=arguments.revival, kind=RevivalSimulation)
+    if arguments.shards:
+        return partial(simulate_bank, point=arguments.point)
+    if arguments.point:
+        return partial(simulate_crash_point, point=arguments.point)
+    if arguments.traffic:
+        return simulate_traffic
+    if arguments.nodes is not None:
+        return partial(simulate_nodes, nodes=arguments.nodes, tiny=not arguments.real_limits)
+    return simulate
 
 
 def _seeds(text: str) -> range:
@@ -77,6 +92,18 @@ def main() -> int:
     ):
         text = f"simulate {what} (without N, each seed chooses)"
         parser.add_argument(option, type=int, nargs="?", const=0, metavar="N", help=text)
+    for option, what in (
+        ("--shards", "a bank of keyed actors, with real drivers and workers"),
+        ("--traffic", "bursts of calls and objects over full links, with real drivers and workers"),
+        ("--real-limits", "the seeds of --nodes without tiny limits"),
+    ):
+        parser.add_argument(option, action="store_true", help=f"simulate {what}")
+    parser.add_argument(
+        "--point",
+        choices=sorted({*WORKER_POINTS, *NODE_POINTS, *SHARD_POINTS}),
+        metavar="NAME",
+        help="crash journaled actors, or with --shards the shards, only at this point",
+    )
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count(), help="the number of parallel processes"
     )
@@ -84,13 +111,14 @@ def main() -> int:
     seeds = arguments.seeds or range(arguments.first, arguments.first + arguments.count)
     # Garbage collection took half of the time. Freeze the imported objects, and collect only after
     # each run.
+    import_all()
     gc.collect()
     gc.freeze()
     gc.disable()
     started, events, failed = time.monotonic(), 0, []
     coverage: Counter[str] = Counter()
     with multiprocessing.Pool(min(arguments.jobs, len(seeds))) as pool:
-        each = partial(run, arguments.nodes, arguments.voters, arguments.revival)
+        each = partial(run, _sweep_of(arguments))
         for one in pool.imap_unordered(each, seeds, chunksize=8):
             events += one.events
             coverage += one.coverage

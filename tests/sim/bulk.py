@@ -7,7 +7,7 @@ which checks that its extent stays allocated for the whole zero-copy send.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +47,7 @@ class SimTransferSockets:
         self._payload: bytes | None = None
         self.descriptors: list[int] = []
         self.endpoint, self.port = "tcp://sim:2", 2
+        self.refused: Counter[str] = Counter()
         self.unreachable: dict[bytes, str] = {}
         self.has_connections = False
         """Always false: there are no real connections to close."""
@@ -61,9 +62,7 @@ class SimTransferSockets:
         def arrived(message: _Sent) -> None:
             data = None
             if message.view is not None and not self.node.dead:
-                where = message.view
-                assert where.offset in where.memory, "a chunk was sent from a freed extent"
-                data = where.memory[where.offset]
+                data = bytes(message.view)
             message.release()
             other = world.bulks.get(peer)
             if other is not None and not other.node.dead:
@@ -115,7 +114,7 @@ class SimTransferSockets:
 
     def receive_into(self, view: View) -> int:
         assert self._payload is not None
-        view.memory[view.offset] = self._payload
+        view[:] = self._payload
         return view.nbytes
 
     def skip(self) -> None:

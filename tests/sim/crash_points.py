@@ -13,6 +13,13 @@ WORKER_POINTS = (
     *("publish: before", "publish: after", "cell", "checkpoint: before", "checkpoint: after"),
     *("cut: before", "cut: after", "send: before", "send: after", "start: before", "start: after"),
 )
+SHARD_POINTS = tuple(
+    f"{step}: {when}"
+    for step in ("checkpoint", "sync", "database", "cut", "send", "call")
+    for when in ("before", "after")
+)
+"""The points of a real worker with a journal: its commit, the fdatasync() of a durable one, the
+move of a shard's rows to its database, the journal's truncation, its replies, and its calls."""
 NODE_POINTS = (
     *("copy: sent", "copy: arrives", "kept: sent", "kept: arrives"),
     *("give: sent", "give: arrives", "over: sent", "over: arrives"),
@@ -34,6 +41,7 @@ class CrashPoints:
     def __init__(self) -> None:
         self._left: dict[str, list[int]] = {}
         """By crash point, the number of passes left before each planned crash."""
+        self.fired: list[str] = []
 
     def plan(self, rng: random.Random, *, nodes: bool) -> str:
         """Arm a random crash point, and return a description for the trace."""
@@ -45,6 +53,9 @@ class CrashPoints:
     def add(self, point: str, passes: int) -> None:
         """Arm a crash point, which fires after it has been passed `passes` times."""
         self._left.setdefault(point, []).append(passes)
+
+    def clear(self) -> None:
+        self._left.clear()
 
     def __bool__(self) -> bool:
         return bool(self._left)
@@ -60,4 +71,5 @@ class CrashPoints:
         del left[0]
         if not left:
             del self._left[point]
+        self.fired.append(point)
         who.crash_at(point)

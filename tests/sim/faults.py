@@ -32,11 +32,11 @@ PROFILES: tuple[tuple[str, ...], ...] = (
     ("worker",),
     ("link",),
     ("link", "link", "worker"),
-    ("bulk", "slow"),
+    ("bulk", "reset", "slow"),
     ("gcs",),
     ("gcs", "full", "worker"),
     ("cut",),
-    ("cut", "one-way", "link"),
+    ("cut", "one-way", "link", "reset"),
     ("stop", "slow"),
     ("node",),
     ("node", "worker", "gcs"),
@@ -92,6 +92,7 @@ class Faults:
             "node": self._node,
             "link": self._link,
             "bulk": self._bulk,
+            "reset": self._reset,
             "cut": self._cut,
             "one-way": self._one_way,
             "gcs": self._gcs,
@@ -264,6 +265,15 @@ class Faults:
         one.break_links(other.node_id)
         if rng.random() < 0.5:
             other.break_links(one.node_id)
+        return f"{one.name} to {other.name}"
+
+    def _reset(self, rng: random.Random) -> str:
+        """Break the connections of a link. No node is exposed, because the link must resume."""
+        pair = self._pair(rng)
+        if pair is None:
+            return ""
+        one, other = pair
+        one.reset_connections(other.node_id)
         return f"{one.name} to {other.name}"
 
     def _bulk(self, rng: random.Random) -> str:

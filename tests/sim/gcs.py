@@ -240,6 +240,7 @@ class SimGcsPeer:
         """The arrival time of the last message in flight to this node."""
         self.descriptor = node.add_descriptor(self)
         self._sent_until = 0.0
+        self._has_sent = False
         self._received: deque[list[bytes]] = deque()
         self.address: str = node.cluster.inbox.address
         gcs.connections.append(self)
@@ -279,6 +280,7 @@ class SimGcsPeer:
     def arrived(self, frames: list[bytes], incarnation: int) -> None:
         """Queue a message, unless it is from an earlier incarnation of the GCS."""
         if incarnation == self.gcs.incarnations and self.is_up:
+            self._has_sent = True
             self._received.append(frames)
             self.node.wake_soon()
 
@@ -304,10 +306,12 @@ class SimGcsPeer:
     def receive(self) -> list[bytes] | None:
         return self._received.popleft() if self._received else None
 
-    is_midway = False
+    is_mid_message = False
 
     def take_activity(self) -> tuple[bool, bool]:
-        return False, False
+        """Return whether the process has sent, and whether it has read, since the last call."""
+        has_sent, self._has_sent = self._has_sent, False
+        return has_sent, False
 
     def close(self, _linger_ms: int = 0) -> None:
         self.is_up = False
@@ -330,7 +334,7 @@ class SimGcsProcess:
     def tick(self, _now: float) -> None:
         return
 
-    def heard(self, _now: float) -> None:
+    def on_activity(self, _now: float) -> None:
         return
 
     def stop(self) -> None:

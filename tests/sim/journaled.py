@@ -8,56 +8,38 @@ its position, so a call never blocks. The worker can be killed at each step of t
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
-import os
-import random
-import shutil
-import tempfile
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import patch
 
 from tests.offline import AllParts
-from tests.sim.memory import SimSpillThread
+from tests.sim import kernel
 from tests.sim.process import ProcessExitError, Program, SimError, SimRef
 from tests.sim.values import pack, unpack, user_error
 from zray.actors import current_task
 from zray.actors.execution_context import ExecutionContext
-from zray.actors.methods import dispatcher
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.early_ready import EarlyReady
-from zray.actors.replay import (
-    attempt_log,
-    call_log,
-    checkpointer,
-    components,
-    journaled_executor,
-    recovery,
-)
 from zray.actors.replay.idempotent_calls import IdempotentCalls
-from zray.brokers.failover import disk_jobs
+from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
 from zray.client.job_state import JobState
 from zray.client.task_context import Execution, ExecutionInfo
-from zray.host import journal_store
 from zray.protocol import outcome
 from zray.protocol.rows import ActorStart
-from zray.serialization import bindings, blob, stored_code
+from zray.serialization import blob
 from zray.session.routes import ActorCall, ActorRoute
 from zray.store import journal, journal_reader
 
 if TYPE_CHECKING:
     from tests.sim.runtime import SimHandle, SimRuntime
     from tests.sim.worker import SimWorker
-    from tests.sim.world import World
 
 _KINDS = {value: name for name, value in vars(journal_reader).items() if name.isupper()}
-CUT_BYTES, STEP_BYTES = 16 << 10, 32 << 10
-"""Reduced sizes, so that the short simulated programs trigger journal truncation."""
 IDLE_S = 0.1
 """The idle time after which a worker reports which parent tasks have finished."""
 
@@ -72,43 +54,6 @@ class Rows:
         """Append a row, and return its position."""
         self.rows.append((caller, number))
         return len(self.rows) - 1
-
-
-@contextlib.contextmanager
-def system(world: World) -> Iterator[None]:
-    """Patch the journal code to use the world's clock, a seeded RNG and a temporary directory."""
-    chance = random.Random(f"system {world.seed}")
-    before = random.getstate()
-    base = "/dev/shm" if os.path.isdir("/dev/shm") else None
-    # The name must not contain "zray", or the leak check of concurrent tests would report it.
-    world.directory = tempfile.mkdtemp(prefix="sim-", dir=base)
-    with contextlib.ExitStack() as changed:
-        for owner, name, value in (
-            (attempt_log, "time", SimpleNamespace(time=lambda: world.now)),
-            (call_log, "_now", lambda: world.now),
-            (dispatcher, "_now", lambda: world.now),
-            (checkpointer, "_now", lambda: world.now),
-            (journaled_executor, "_now", lambda: world.now),
-            (recovery, "recorded_clocks", SimpleNamespace(install=lambda *_all: None)),
-            (components, "Journal", SimJournal),
-            (checkpointer, "_STALE_BYTES", CUT_BYTES // 8),
-            (journal, "_COMPACT_BYTES", CUT_BYTES),
-            (journal, "_STEP_BYTES", STEP_BYTES),
-            (disk_jobs, "SpillThread", lambda: SimSpillThread(world)),
-            (journal_store, "_EXIT_WAIT_S", 0.0),
-            (os, "urandom", chance.randbytes),
-        ):
-            changed.enter_context(patch.object(owner, name, value))
-        # Journals would otherwise store the code that earlier tests of this process have pickled.
-        changed.enter_context(bindings.using(None))
-        changed.enter_context(patch.dict(stored_code.used, clear=True))
-        try:
-            yield
-        finally:
-            random.setstate(before)
-            for each in world.journals:
-                each.close()
-            shutil.rmtree(world.directory)
 
 
 class _Cells:
@@ -136,7 +81,6 @@ class SimJournal(journal.Journal):
     def __init__(self, path: str, *, create: bool) -> None:
         self._writer = self.worker
         super().__init__(path, create=create)
-        self._writer.world.journals.append(self)
         self._writer.journals.append(self)
 
     def unlock(self) -> None:
@@ -167,6 +111,11 @@ class SimJournal(journal.Journal):
         if type(self.cells) is memoryview:
             self._watch_cells()
         self._writer.reaches("cut: after")
+
+
+def open_journal(path: str, *, create: bool) -> journal.Journal:
+    """Open the journal of an actor, in a model of a worker or in a real one."""
+    return (SimJournal if kernel.running.thread is None else journal.Journal)(path, create=create)
 
 
 class _Values:
@@ -309,7 +258,8 @@ class SimExecutionContext(ExecutionContext):
         SimJournal.worker = worker
         worker.reaches("start: before")
         worker.raise_if_killed()
-        self.actors.start(start)
+        with patch.object(global_state, "_runtime", self.runtime):
+            self.actors.start(start)
         worker.raise_if_killed()
         instance = self.actors.instances.get(start.actor)
         if instance is not None and instance.error is None:
@@ -370,4 +320,4 @@ def add_reply(process: SimRuntime, handle: SimHandle, call: tuple[str, int, SimR
     process.world.reply_oracle.replied(handle.route.actor, (who, number), blob.decode(result))
 
 
-__all__ = ["ProcessExitError", "SimExecutionContext", "add_reply", "call_rows", "system"]
+__all__ = ["ProcessExitError", "SimExecutionContext", "add_reply", "call_rows"]

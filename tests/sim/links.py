@@ -1,342 +1,169 @@
-"""Simulated peer links, with the same guarantees as those in zray/net.
+"""The real peer links of a simulated node, over simulated connections.
 
-SimLinks is the sending side: it connects, buffers messages until the connection is up, and reports
-state changes. SimLinkInbox is the receiving side: it reports the end of a stream after the stream's
-last message, or when the same peer opens a new stream. SimRelaySender relays messages from remote
-processes to local ones.
-
-A simulated connection stands for a whole stream, and breaks like a real link after its timeout.
-tests/property/test_link_streams.py covers the retransmission within a stream.
+PeerLinks and PeerInbox run unchanged, with their windows, batches, corking and retransmission.
+SimDealers and SimRouter replace the ZeroMQ sockets below them. SimRelaySender relays messages from
+remote processes to local ones.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import math
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.network import Connection, Network
+from tests.sim.network import Connection
 from tests.sim.world import DELIVERIES
-from zray.net.peer_dealers import LinkEvent, LinkState
-from zray.net.peer_router import Sender
+from zray.net.link_routes import Routes
+from zray.net.peer_dealers import LinkEvent, LinkState, Reply
+from zray.net.peer_inbox import PeerInbox
+from zray.net.peer_links import PeerLinks
+from zray.net.peer_router import LinkMessage, Sender
+from zray.protocol.ids import node_of
 from zray.protocol.relay import Reassembly
 from zray.protocol.roles import Role
 
 if TYPE_CHECKING:
     from tests.sim.member import SimMember
 
-_SHORT_CONNECTION_S = 1.0
-_SHORT_CONNECTIONS_MAX = 3
 _REDIAL_S = (0.1, 0.5)
+_TCP_TIMEOUT_S = 5.0
+"""A connection breaks after a partition has lasted this long."""
 
 
-class Link:
-    """The link to one peer, across reconnections."""
+class _Dialled:
+    """A socket that connects to an endpoint, and reconnects whenever its connection breaks."""
 
-    def __init__(self, links: SimLinks, peer: bytes, endpoint: str) -> None:
-        self.links = links
-        self.peer = peer
+    def __init__(self, dealers: SimDealers, name: bytes, endpoint: str) -> None:
+        self.dealers = dealers
+        self.name = name
         self.endpoint = endpoint
-        self.connection: Connection | None = None
+        self.forward: Connection | None = None
+        self.backward: Connection | None = None
         self.is_up = False
-        """Whether the node has seen the connection come up. Until then, messages are buffered."""
-        self.backlog: list[tuple[bytes, tuple[Any, ...]]] = []
-        self.dropped = False
-        self.up_since = 0.0
-        self.short_connections = 0
-        self.host = b""
-        """The id of the node at the other end."""
+        """Whether the node has seen the connection come up."""
+        self.is_dropped = False
+        self.cut_since = math.inf
+        self.dial(dealers.network.delay_s() * 3)
 
-    def dial(self) -> None:
-        """Try to connect after a delay, and retry until that succeeds."""
-        self.links.world.after(self.links.network.delay_s() * 3, "dial", self._connect)
+    def dial(self, delay_s: float) -> None:
+        self.dealers.world.after(delay_s, "dial", self._connect)
 
     def _connect(self) -> None:
-        links = self.links
-        if self.dropped or links.node.dead:
+        dealers = self.dealers
+        if self.is_dropped:
             return
-        inbox = links.world.inboxes.get(self.endpoint)
-        if inbox is None or not links.network.can_connect(links.node.node_id, inbox.node.node_id):
-            links.world.after(links.world.rng.uniform(*_REDIAL_S), "dial", self._connect)
+        own, router = dealers.node.node_id, dealers.world.inboxes.get(self.endpoint)
+        if router is None or not dealers.network.can_connect(own, router.node.node_id):
+            self.dial(dealers.world.rng.uniform(*_REDIAL_S))
             return
-        self.host = inbox.node.node_id
-        stream = inbox.connected(links.node.node_id)
-        stream.reset = lambda: self.connection is connection and self.broken()
-        self.connection = connection = Connection(
-            links.network,
-            links.node.node_id,
-            self.host,
-            lambda message: inbox.on_message(stream, message),
-            lambda: inbox.ended(stream),
-        )
-        links.queue_event(self, LinkState.CONNECTED)
+        other = router.node.node_id
+        self.backward = Connection(dealers.network, other, own, self._on_reply, self._on_closed)
+        self.forward = router.accept(dealers.own, own, self.backward)
+        dealers.report(self, LinkState.CONNECTED)
 
-    def broken(self) -> None:
-        """Break the connection. Each side notices after its own delay."""
-        connection = self.connection
-        if connection is not None and connection.is_open:
-            connection.end()
-            links = self.links
-            links.world.after(
-                links.network.delay_s(), "link", lambda: self._report_disconnect(connection)
-            )
+    def _on_reply(self, message: tuple[bytes, tuple[Any, ...]]) -> None:
+        if not self.is_dropped:
+            self.dealers.replies.append(Reply(self.name, b"", message[0], list(message[1])))
+            self.dealers.wake()
 
-    def _report_disconnect(self, connection: Connection) -> None:
-        if self.connection is connection:
-            self.links.queue_event(self, LinkState.DISCONNECTED)
+    def _on_closed(self) -> None:
+        self.forward.end()
+        if not self.is_dropped:
+            self.dealers.report(self, LinkState.DISCONNECTED)
+
+    def reset(self, *, lose: bool = True) -> None:
+        """Close both directions. Each end notices after its own delay."""
+        if self.forward is not None:
+            self.forward.end(lose=lose)
+            self.backward.end()
 
 
-class SimLinks:
-    """The send-only links to other nodes, by peer. Simulates zray/net/peer_links.py."""
+class SimDealers:
+    """The connections that a node dials, under the name `own`. Replaces PeerDealers."""
 
-    has_backlog = True
-
-    def __init__(self, node: SimMember) -> None:
+    def __init__(self, node: SimMember, own: bytes) -> None:
         self.node = node
+        self.own = own
         self.world = node.world
-        self.network: Network = node.world.network
-        self.by_peer: dict[bytes, Link] = {}
-        self._events: deque[tuple[Link, LinkState]] = deque()
+        self.network = node.world.network
+        self.by_name: dict[bytes, _Dialled] = {}
+        self.replies: deque[Reply] = deque()
+        self.readable = False
         self.descriptor = node.add_descriptor(self)
+        self._events: deque[tuple[_Dialled, LinkState]] = deque()
 
-    @property
-    def readable(self) -> bool:
-        return bool(self._events)
-
-    def connect(self, peer: bytes, endpoint: str, _server_keys: Sequence[bytes] = ()) -> None:
-        link = self.by_peer.get(peer)
-        if link is not None:
-            if link.endpoint == endpoint:
-                return
-            self.drop(peer)
-        link = self.by_peer[peer] = Link(self, peer, endpoint)
-        link.dial()
-
-    def knows(self, peer: bytes) -> bool:
-        return peer in self.by_peer
-
-    def is_connected(self, peer: bytes) -> bool:
-        return peer in self.by_peer and self.by_peer[peer].is_up
-
-    def identify(self, *_peer: Any, is_full_node: bool) -> None:
-        return
-
-    def probe(self, _peer: bytes) -> None:
-        return  # A simulated link notices a dead peer by itself.
-
-    def round_trip_s(self, _link: bytes) -> float:
-        return 0.0
-
-    def peer_of(self, _peer: bytes) -> bytes:
-        return b""  # A simulated node has only one address.
-
-    def set_headroom(self, _peer: bytes, _nbytes: int) -> None:
-        """Do nothing, because a simulated backlog has no size."""
-
-    def queued(self, peer: bytes, _lane: int = 0) -> tuple[int, int]:
-        link = self.by_peer.get(peer)
-        return (0, 0) if link is None else (len(link.backlog), 0)
-
-    def send(
-        self,
-        peer: bytes,
-        header: bytes,
-        payloads: Sequence[Any] = (),
-        _lane: int = 0,
-        _flush_by: float = 0.0,
-    ) -> bool:
-        link = self.by_peer.get(peer)
-        if link is None:
-            return False
-        message = (header, tuple(payloads))
-        self.world.log_message(f"{self.node.name} >> {self._name(link)}", header)
-        if self.world.crash_points:
-            self.node.pass_crash_point(header, "sent")
-        if link.is_up and link.connection is not None:
-            link.connection.send(message)
-        else:
-            link.backlog.append(message)
-        return True
-
-    def _name(self, link: Link) -> str:
-        return self.world.name(link.host) if link.host else link.endpoint
-
-    def queue_event(self, link: Link, state: LinkState) -> None:
-        """Queue a state change of a link."""
-        self._events.append((link, state))
+    def wake(self) -> None:
+        self.readable = True
         self.node.wake_soon()
 
-    def flush(self) -> None:
-        return  # The network's random delays stand for the time in a batch.
+    def report(self, dialled: _Dialled, state: LinkState) -> None:
+        self._events.append((dialled, state))
+        self.wake()
 
-    def read(self) -> bool:
-        return self.readable
+    def connect(self, name: bytes, endpoint: str, _server_keys: Sequence[bytes] = ()) -> None:
+        if name not in self.by_name or self.by_name[name].endpoint != endpoint:
+            self.drop(name)
+            self.by_name[name] = _Dialled(self, name, endpoint)
+
+    def connect_beside(self, name: bytes, other: bytes) -> None:
+        if other in self.by_name:
+            self.connect(name, self.by_name[other].endpoint)
+
+    def knows(self, name: bytes) -> bool:
+        return name in self.by_name
+
+    def is_connected(self, name: bytes) -> bool:
+        return name in self.by_name and self.by_name[name].is_up
+
+    def resolved(self, name: bytes) -> str:
+        return self.by_name[name].endpoint if name in self.by_name else ""
+
+    def queued(self, _name: bytes) -> tuple[int, int]:
+        return 0, 0
+
+    def send(self, name: bytes, header: bytes, payloads: Sequence[Any] = ()) -> bool:
+        if self.is_connected(name):
+            self.by_name[name].forward.send((header, tuple(map(bytes, payloads))))
+        return name in self.by_name
 
     def events(self) -> list[LinkEvent]:
-        events: list[LinkEvent] = []
+        self.readable = False
+        events = []
         while self._events:
-            link, state = self._events.popleft()
-            if self.by_peer.get(link.peer) is not link:
-                continue  # The events of a dropped link are discarded.
-            if state is LinkState.CONNECTED:
-                self._connected(link)
-                events.append(LinkEvent(link.peer, state))
-            else:
-                self.world.log(
-                    f"{self.node.name} detects that the link to {self._name(link)} is broken"
-                )
-                events += self._disconnected(link)
+            dialled, state = self._events.popleft()
+            if not dialled.is_dropped:
+                dialled.is_up = state is LinkState.CONNECTED
+                events.append(LinkEvent(dialled.name, state))
+                if not dialled.is_up:
+                    self.world.log(f"{self.node.name} is disconnected from {dialled.endpoint}")
+                    dialled.dial(self.world.rng.uniform(0.0, _REDIAL_S[0]))
         return events
 
-    def _connected(self, link: Link) -> None:
-        assert link.connection is not None
-        link.is_up, link.up_since = True, self.world.now
-        for message in link.backlog:
-            link.connection.send(message)
-        link.backlog.clear()
-
-    def _disconnected(self, link: Link) -> list[LinkEvent]:
-        events = [LinkEvent(link.peer, LinkState.DISCONNECTED)]
-        link.backlog.clear()
-        link.is_up, link.connection = False, None
-        is_short = self.world.now - link.up_since < _SHORT_CONNECTION_S
-        link.short_connections = link.short_connections + 1 if is_short else 0
-        if link.short_connections < _SHORT_CONNECTIONS_MAX:
-            link.dial()
-        else:
-            del self.by_peer[link.peer]
-            events.append(
-                LinkEvent(link.peer, LinkState.REFUSED, "the peer closes every connection")
-            )
-        return events
-
-    def drop(self, peer: bytes) -> None:
-        link = self.by_peer.pop(peer, None)
-        if link is not None:
-            link.dropped = True
-            if link.connection is not None:
-                link.connection.end()
-
     def tick(self) -> None:
-        return
-
-    def close(self, _linger_ms: int = 0) -> None:
-        for peer in list(self.by_peer):
-            self.drop(peer)
-
-
-class _Inbound:
-    """One inbound stream. ``sender`` is None once a newer stream has replaced it."""
-
-    def __init__(self, sender: Sender) -> None:
-        self.sender: Sender | None = sender
-        self.reset: Callable[[], object] = lambda: None
-
-
-class SimLinkInbox:
-    """The receiving end of all peer links. Simulates zray/net/peer_inbox.py."""
-
-    def __init__(self, node: SimMember, address: str) -> None:
-        self.node = node
-        self.world = node.world
-        self.address = address
-        self.departed: deque[Sender] = deque()
-        self.descriptors = (node.add_descriptor(self), node.add_descriptor(_Quiet()))
-        self.server_key = b""
-        self.refused: dict[str, int] = {}
-        self._queue: deque[tuple[_Inbound, Any]] = deque()
-        self._ended: list[_Inbound] = []
-        self._streams: dict[bytes, _Inbound] = {}
-        self._count = 0
-        node.world.inboxes[address] = self
-
-    @property
-    def readable(self) -> bool:
-        return bool(self._queue)
-
-    def connected(self, peer: bytes) -> _Inbound:
-        """Accept a connection. The stream begins when the node reads up to this point."""
-        self._count += 1
-        stream = self._count.to_bytes(5, "big")
-        inbound = _Inbound(Sender(peer, Role.NODE, b"", "sim", stream))
-        self._queue.append((inbound, _BEGIN))
-        self.node.wake_soon()
-        return inbound
-
-    def on_message(self, inbound: _Inbound, message: Any) -> None:
-        """Queue a message from a stream."""
-        self._queue.append((inbound, message))
-        self.node.wake_soon()
-
-    def ended(self, inbound: _Inbound) -> None:
-        """Queue the end of a stream, which the node sees after the stream's messages."""
-        self._queue.append((inbound, _END))
-        self.node.wake_soon()
-
-    def receive(self, *, serves_handshakes: bool = True) -> tuple[Sender, bytes, list[Any]] | None:
-        received = self.receive_data()
-        if received is None and serves_handshakes:
-            for inbound in self._ended:
-                if inbound.sender is not None:
-                    self.departed.append(inbound.sender)
-            self._ended.clear()
-        return received
-
-    @property
-    def has_pending(self) -> bool:
-        return bool(self._ended or self.departed)
-
-    @property
-    def has_departures(self) -> bool:
-        return bool(self._ended)
-
-    def is_drained(self) -> bool:
-        return not (self._queue or self.has_pending)
-
-    def receive_data(self) -> tuple[Sender, bytes, list[Any]] | None:
-        while self._queue:
-            inbound, message = self._queue.popleft()
-            if message is _END:
-                self._ended.append(inbound)
-            elif inbound.sender is None:
-                continue
-            elif message is _BEGIN:
-                self._begin(inbound, inbound.sender)
+        """Time out the connections across a partition, as TCP does."""
+        for each in self.by_name.values():
+            if not each.is_up or self.network.can_connect(each.forward.source, each.forward.target):
+                each.cut_since = math.inf
+            elif self.world.now > each.cut_since + _TCP_TIMEOUT_S:
+                each.backward.abort()
             else:
-                header, payloads = message
-                who = f"{self.node.name} << {self.world.name(inbound.sender.peer)}"
-                self.world.log_message(who, header)
-                if self.world.crash_points:
-                    self.node.pass_crash_point(header, "arrives")
-                return inbound.sender, header, list(payloads)
-        return None
+                each.cut_since = min(each.cut_since, self.world.now)
 
-    def _begin(self, inbound: _Inbound, sender: Sender) -> None:
-        former = self._streams.get(sender.peer)
-        if former is not None and former.sender is not None:
-            self.departed.append(former.sender)
-            former.sender = None
-        self._streams[sender.peer] = inbound
+    def reset(self, node: bytes) -> None:
+        """Break the connections to a node."""
+        for each in self.by_name.values():
+            if each.forward is not None and each.forward.target == node:
+                each.reset()
 
-    def tick(self) -> None:
-        return
+    def drop(self, name: bytes, linger_ms: int = 0) -> None:
+        if (dialled := self.by_name.pop(name, None)) is not None:
+            dialled.is_dropped = True
+            dialled.reset(lose=not linger_ms)
 
-    def end(self, stream: bytes) -> None:
-        for inbound in self._streams.values():
-            if inbound.sender is not None and inbound.sender.stream == stream:
-                inbound.sender = None
-                self.world.after(self.world.rng.uniform(0, 0.5), "link", inbound.reset)
-
-    def refuse(self, sender: Sender, reason: str) -> None:
-        raise AssertionError(
-            f"{self.node.name} disconnects {self.world.name(sender.peer)}: {reason}"
-        )
-
-    def close(self) -> None:
-        self.world.inboxes.pop(self.address, None)
-
-
-_BEGIN, _END = object(), object()
+    def close(self, linger_ms: int = 0) -> None:
+        for name in list(self.by_name):
+            self.drop(name, linger_ms)
 
 
 class _Quiet:
@@ -345,8 +172,148 @@ class _Quiet:
     readable = False
 
 
+class SimRouter:
+    """The port at which a node accepts connections. Replaces PeerRouter."""
+
+    port = 1
+    server_key = b""
+
+    def __init__(self, node: SimMember, address: str) -> None:
+        self.node = node
+        self.world = node.world
+        self.address = address
+        self.descriptors = (node.add_descriptor(self), node.add_descriptor(_Quiet()))
+        self.departed: deque[Sender] = deque()
+        self.refused: Counter[str] = Counter()
+        self._open: dict[bytes, tuple[Sender, Connection]] = {}
+        """The sender and the way back of each connection, by routing id."""
+        self._queue: deque[tuple[Sender, Any]] = deque()
+        """The messages, with None for the end of a connection."""
+        self._closed: list[Sender] = []
+        self._count = 0
+        node.world.inboxes[address] = self
+
+    @property
+    def readable(self) -> bool:
+        return bool(self._queue)
+
+    def accept(self, name: bytes, host: bytes, backward: Connection) -> Connection:
+        """Accept a connection, and return its direction towards this node."""
+        self._count += 1
+        sender = Sender(name, Role.NODE, b"", "sim", self._count.to_bytes(5, "big"))
+        self._open[sender.stream] = sender, backward
+
+        def arrived(message: Any = None) -> None:
+            self._queue.append((sender, message))
+            self.node.wake_soon()
+
+        return Connection(self.world.network, host, self.node.node_id, arrived, arrived)
+
+    def receive_data(self) -> LinkMessage | None:
+        while self._queue:
+            sender, message = self._queue.popleft()
+            if message is not None:
+                return sender, message[0], list(message[1])
+            self._closed.append(sender)
+        return None
+
+    def receive(self) -> LinkMessage | None:
+        received = self.receive_data()
+        while received is None and self._closed:
+            sender = self._closed.pop()
+            self._open.pop(sender.stream)[1].end()
+            self.departed.append(sender)
+        return received
+
+    @property
+    def has_departures(self) -> bool:
+        return bool(self._closed or self.departed)
+
+    def is_drained(self) -> bool:
+        return not (self._queue or self.has_departures)
+
+    def is_open(self, routing_id: bytes) -> bool:
+        return routing_id in self._open
+
+    def has_connection_from(self, peer: bytes) -> bool:
+        return any(sender.peer == peer for sender, _backward in self._open.values())
+
+    def holder_of(self, _key: bytes, peer: bytes = b"") -> Sender:
+        return Sender(peer, Role.NODE, b"", "sim", b"")
+
+    def reply(self, routing_id: bytes, header: bytes, payloads: Sequence[Any] = ()) -> bool:
+        if routing_id in self._open:
+            self._open[routing_id][1].send((header, tuple(payloads)))
+        return False
+
+    def refuse(self, routing_id: bytes, reason: str) -> None:
+        raise AssertionError(f"{self.node.name} closes the connection {routing_id!r}: {reason}")
+
+    def tick(self) -> None:
+        return
+
+    def close(self) -> None:
+        if self.world.inboxes.get(self.address) is self:
+            del self.world.inboxes[self.address]
+        for _sender, backward in self._open.values():
+            backward.end()
+
+
+class TracedLinks(PeerLinks):
+    """The real PeerLinks, with a trace, crash points and counts of its rare paths."""
+
+    def __init__(self, node: SimMember, routes: Routes) -> None:
+        super().__init__(node.node_id, routes)
+        self.node = node
+        self.world = node.world
+
+    def send(self, name: bytes, header: bytes, *rest: Any, **options: Any) -> bool:
+        peer = self.peer_of(name)
+        self.world.log_message(f"{self.node.name} >> {self.world.names.get(peer, name)}", header)
+        if self.world.crash_points:
+            self.node.pass_crash_point(header, "sent")
+        is_accepted = super().send(name, header, *rest, **options)
+        self.world.coverage["message waited for a link's window"] += self.queued(name)[0] > 0
+        return is_accepted
+
+    def flush(self, now: float = math.inf) -> float:
+        due_at = super().flush(now)
+        self.world.coverage["batch corked"] += due_at < math.inf
+        return due_at
+
+    def check(self) -> None:
+        for link in self._links.values():
+            link.stream.check()
+
+    def end_streams(self, peer: bytes) -> None:
+        """End the streams to a node, as their timeout does. The peer is not told."""
+        self.dealers.reset(peer)
+        for link in list(self._links.values()):
+            router = self.world.inboxes.get(link.endpoint)
+            if link.peer == peer or (router is not None and router.node.node_id == peer):
+                self._end_stream(link, "injected fault")
+
+
+class TracedInbox(PeerInbox):
+    """The real PeerInbox, with a trace and crash points."""
+
+    def __init__(self, node: SimMember, routes: Routes, links: PeerLinks) -> None:
+        super().__init__(routes, links)
+        self.node = node
+        self.world = node.world
+
+    def receive(self, *, serves_handshakes: bool = True) -> LinkMessage | None:
+        received = super().receive(serves_handshakes=serves_handshakes)
+        if received is not None:
+            sender, header, _payloads = received
+            self.world.log_message(f"{self.node.name} << {self.world.name(sender.peer)}", header)
+            if self.world.crash_points:
+                self.node.pass_crash_point(header, "arrives")
+        return received
+
+
 class SimRelaySender:
-    """Relays messages from remote processes to local ones. Simulates zray/net/relay_sender.py."""
+    """Relays messages from remote processes to local ones. Replaces zray/net/relay_sender.py."""
 
     readable = False
 
@@ -364,13 +331,19 @@ class SimRelaySender:
                 who = f"{self.world.name(source)} .. {self.world.name(process)}"
                 self.world.log_message(who, header)
                 self.world.post(source, process, header, tuple(payloads), DELIVERIES)
+            parts.release_completed()
         return True
 
     def call_when_flushed(self, _process: bytes, then: Callable[[], None]) -> None:
         then()
 
-    def backlog_bytes(self, _process: bytes) -> int:
-        return 0
+    def backlog_bytes(self, identity: bytes) -> int:
+        """Return the size of the relayed messages that a process has not read."""
+        process = self.world.processes.get(identity)
+        if process is None or process.dead:
+            return 0
+        relayed = (each for each in process.inbox if node_of(each.sender) != node_of(identity))
+        return sum(len(each.header) + sum(map(len, each.payloads)) for each in relayed)
 
     def retry(self) -> None:
         return

@@ -7,20 +7,24 @@ simulated, and have their own tests.
 
 from __future__ import annotations
 
+import contextlib
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from tests.sim.bulk import SimTransferThread
 from tests.sim.gcs import SimGcs, SimGcsPeer, SimGcsProcess, SimProber
-from tests.sim.links import SimLinkInbox, SimLinks, SimRelaySender
+from tests.sim.links import SimDealers, SimRelaySender, SimRouter, TracedInbox, TracedLinks
 from tests.sim.losses import LossOracle
 from tests.sim.network import Network
-from tests.sim.node import SimNode
+from tests.sim.node import CONTEXT, SimNode
 from tests.sim.world import World
 from tests.wire import decode
 from zray.brokers.cluster import Cluster
+from zray.brokers.gcs_client.raft_transport import voter_name
 from zray.brokers.io_ports import ClusterIO
 from zray.brokers.peers.validation import DECODER
+from zray.net.link_routes import Routes
 from zray.protocol import messages, peer_messages
 from zray.protocol.ids import node_of
 
@@ -43,11 +47,12 @@ class NodesWorld(World):
         super().__init__(seed)
         self.loss_oracle = LossOracle()
         self.network = Network(self)
-        self.inboxes: dict[str, SimLinkInbox] = {}
+        self.inboxes: dict[str, SimRouter] = {}
         self.bulks: dict[bytes, SimTransferThread] = {}
         self.gcs = SimGcs(self)
         self.restart_node: Callable[[str], None]
         """Starts a new node at the address of one that has exited."""
+        self.leases = {"lease_s": 2.0}
         self.in_groups = 0
         """The number of results that came from placement groups."""
         self.rejections: list[str] = []
@@ -72,6 +77,38 @@ class NodesWorld(World):
     def members(self) -> list[SimMember]:
         """Return the live nodes."""
         return [each for each in self.nodes.values() if isinstance(each, SimMember)]
+
+
+_EXPECTED_REJECTIONS = (
+    "a message of a node that is not a member",
+    "of a node that is dead",
+    "GCS_REQUEST before LINK_HELLO",
+    "GCS_REPLY to a node that knows of no GCS",
+)
+"""The expected rejections: a lost node keeps sending until it learns that it is lost."""
+
+
+@contextlib.contextmanager
+def log_into_trace(world: NodesWorld):
+    """Append the nodes' log records to the trace, and collect the unexpected rejections."""
+
+    class Handler(logging.Handler):
+        def emit(self, record):
+            text = self.format(record)
+            world.log(f"    log: {text}")
+            if text.startswith("refused") and not any(
+                each in record.msg for each in _EXPECTED_REJECTIONS
+            ):
+                world.rejections.append(text)
+
+    logger = logging.getLogger("zray.brokers")
+    logger.setLevel(logging.INFO)
+    logger.handlers, logger.propagate = [Handler()], False
+    try:
+        yield
+    finally:
+        logger.setLevel(logging.NOTSET)
+        logger.handlers, logger.propagate = [], True
 
 
 class SimLeaseTable:
@@ -128,7 +165,7 @@ class SimMember(SimNode):
             process=process,
             name=name,
             folder=address.removeprefix("tcp://"),  # A restart at an address keeps the directory.
-            settings={"labels": labels, "cluster": {"head": True, "leases": {"lease_s": 2.0}}},
+            settings={"labels": labels, "cluster": {"head": True, "leases": world.leases}},
         )
         self.cluster: SimCluster
         leases: Any = SimLeaseTable()
@@ -136,13 +173,12 @@ class SimMember(SimNode):
 
     def _open_cluster_io(self, address: str) -> ClusterIO:
         """Return the cluster's I/O objects, backed by the simulated network."""
-        context: Any = None
-        inbox: Any = SimLinkInbox(self, address)
-        links: Any = SimLinks(self)
+        routes = Routes(SimRouter(self, address), SimDealers(self, self.node_id), address)
+        links = TracedLinks(self, routes)
         deliveries: Any = SimRelaySender(self)
         return ClusterIO(
-            context=context,
-            inbox=inbox,
+            context=CONTEXT,
+            inbox=TracedInbox(self, routes, links),
             links=links,
             deliveries=deliveries,
             bulk=SimTransferThread(self, self.node_id + self.world.rng.randbytes(8)),
@@ -155,7 +191,7 @@ class SimMember(SimNode):
         process: Any = SimGcsProcess(self.world.gcs)
         peer: Any = SimGcsPeer(self, self.world.gcs)
         prober: Any = SimProber(self.world, self.loop.wakeup.set)
-        links: Any = SimLinks(self)
+        links: Any = SimDealers(self, voter_name(self.node_id))
         self.cluster.gcs_service.process_started(
             process, peer, prober, links=links, bootstraps=bootstraps
         )
@@ -210,23 +246,26 @@ class SimMember(SimNode):
         world.gcs.node_died(self)
         for process in list(world.processes.values()):
             if node_of(process.identity) == self.node_id:
-                process.crash("its node died")
-        links: Any = self.cluster.links
-        links.close()
+                process.node_died()
+        for notify in self.on_death:
+            notify()
+        self.cluster.links.dealers.close()
         bulk: Any = self.cluster.remote_objects.bulk
         bulk.close()
         self.cluster.inbox.close()
         for other in world.members:
             if not other.dead:
-                other.break_links(self.node_id)
+                other.break_bulk(self.node_id)
         del world.nodes[self.node_id]
 
     def break_links(self, other: bytes) -> None:
-        """Break all connections to another node."""
-        links: Any = self.cluster.links
-        for link in list(links.by_peer.values()):
-            if link.host == other:
-                link.broken()
+        """End the link to another node, with the loss of its messages in flight."""
+        self.cluster.links.end_streams(other)
+        self.break_bulk(other)
+
+    def reset_connections(self, other: bytes) -> None:
+        """Break the connections to another node. The link resumes, and loses nothing."""
+        self.cluster.links.dealers.reset(other)
         self.break_bulk(other)
 
     def break_bulk(self, other: bytes) -> None:
@@ -248,6 +287,9 @@ class SimMember(SimNode):
         if self.placement_groups.election.coordinator is not None:
             self.placement_groups.election.coordinator.check()
         self.cluster.gcs.session.check()
+        self.cluster.links.check()
+        is_behind = bool(self.cluster.relays.backpressure.behind)
+        self.world.coverage["callers paused for a slow process"] += is_behind
         assert not self.world.rejections, self.world.rejections
 
     def leaks(self) -> list[str]:
@@ -288,6 +330,8 @@ class SimMember(SimNode):
             "groups": self.placement_groups.table.specs,
             "deferred pulls": objects._deferred_pulls._waiting,
             "pins": self.store.pins,
+            "paused senders": [process.process_id for process, _node in cluster.relays.paused],
+            "processes that are behind": cluster.relays.backpressure.behind,
         }
         left += [f"{name}: {self._format_table(table)}" for name, table in tables.items() if table]
         return [f"{self.name}: {each}" for each in left]

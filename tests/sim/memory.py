@@ -26,6 +26,13 @@ class View:
     offset: int
     nbytes: int
 
+    def __bytes__(self) -> bytes:
+        assert self.offset in self.memory, "a chunk was sent from a freed extent"
+        return self.memory[self.offset]
+
+    def __setitem__(self, _all: slice, data: bytes) -> None:
+        self.memory[self.offset] = data
+
     def toreadonly(self) -> View:
         return self
 
@@ -33,7 +40,7 @@ class View:
 class SimAvailableMemory:
     """A machine that never runs out of memory."""
 
-    def shortage(self, _nbytes: int, *, reserves: int) -> str:
+    def shortage(self, _nbytes: int, *, reserves: int = 1) -> str:
         """Report no memory pressure."""
         del reserves
         return ""
@@ -152,3 +159,6 @@ class SimSpillThread:
 
     def run(self, job: Callable[[], None]) -> None:
         self.world.after(self.world.rng.uniform(0.0001, 0.003), "disk", job)
+
+    def close(self) -> None:
+        return

@@ -72,6 +72,14 @@ class Connection:
         for _ in self._queue:
             self._expect()
 
+    def abort(self) -> None:
+        """Let the target give up on the connection at once, even across a partition."""
+        if self in self.network.connections:
+            self.is_open = False
+            self._queue.clear()
+            self.network.connections.remove(self)
+            self._ended()
+
     def end(self, *, lose: bool = True) -> None:
         """Close the connection. With `lose`, drop a random suffix of the messages in flight."""
         if not self.is_open:

@@ -6,14 +6,17 @@ checks the invariants of the state machines as it runs.
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgpack
 
+from tests.sim import kernel
 from tests.sim.lineage import SimLineage, SimLineageLog
 from tests.sim.memory import SimAllocator, SimSegment, SimSpill, SimSpillThread
 from zray.actors.process.lease_fencing import LeaseFencing
@@ -28,13 +31,14 @@ from zray.net.tokens import SECRET_BYTES
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import node_id, node_of, process_id
 from zray.protocol.rows import Batch
-from zray.store.at_most_once import read_record
 from zray.store.started_calls import StartedCalls
 
 if TYPE_CHECKING:
     from tests.sim.world import Envelope, World
 
 NODE = node_id(b"node")
+CONTEXT: Any = SimpleNamespace(destroy=lambda _linger_ms: None)
+"""Stands for a ZeroMQ context."""
 
 
 class Stream:
@@ -46,6 +50,8 @@ class Stream:
         self.number = number
         self.inbound: deque[bytes] = deque()
         self.closed = False
+        self.is_paused = False
+        """Whether the node has stopped polling the stream, for backpressure."""
         self.open = True
         self.outbound_bytes = 0
         self.peer_pid = 0
@@ -69,7 +75,7 @@ class Stream:
 
     @property
     def readable(self) -> bool:
-        return bool(self.inbound) or not self.open
+        return (bool(self.inbound) and not self.is_paused) or not self.open
 
     def drain(self, messages_max: int | None = None) -> tuple[list[bytes], bool]:
         count = len(self.inbound) if messages_max is None else messages_max
@@ -127,6 +133,9 @@ class SimPeers:
     def drop(self, peer: bytes) -> None:
         self.known.discard(peer)
 
+    def close(self) -> None:
+        self.known.clear()
+
     def send(self, peer: bytes, header: bytes, payloads: tuple[bytes, ...] = ()) -> bool:
         world = self.world
         if self._forward is not None and self._is_foreign(peer):
@@ -150,8 +159,9 @@ SPECULATION_SHARE = 10.0
 class SimWorkerProcess:
     """The node's record of a forked worker."""
 
-    def __init__(self, process: bytes, pid: int) -> None:
+    def __init__(self, process: bytes, pid: int, env: tuple[tuple[str, str], ...]) -> None:
         self.process = process
+        self.env = env
         self.label = ""
         self.status = None
         self.fork_error = self.last_line = ""
@@ -211,16 +221,16 @@ class SimWorkers:
         self._count = 0
         self._zygote: SimZygote | None = None
 
-    def fork(self, _env: tuple[tuple[str, str], ...], *, starting: int = 0) -> SimWorkerProcess:
+    def fork(self, env: tuple[tuple[str, str], ...], *, starting: int = 0) -> SimWorkerProcess:
         self._count += 1
         process = process_id(self.node.node_id, b"w" + self._count.to_bytes(3, "big"))
         self.world.names[process] = f"{self.node.prefix}w{self._count}"
-        self.by_process[process] = SimWorkerProcess(process, self._count)
+        self.by_process[process] = SimWorkerProcess(process, self._count, env)
         delay = self.world.rng.uniform(0.001, 0.004)
         self.world.after(delay, "fork", lambda: self._start(process))
         return self.by_process[process]
 
-    def is_stopped(self, process: bytes) -> bool:
+    def is_stopped(self, process: bytes, _pid: int = 0) -> bool:
         """Return whether the zygote has stopped a worker."""
         result = self.world.processes.get(process)
         return result is not None and result.stopped
@@ -272,7 +282,12 @@ class SimWorkers:
         result = self.world.processes.get(worker.process)
         assert result is not None
         assert result.dead, "the task log of a live worker is incomplete"
-        return read_record(result.task_notes[:])
+        return result.task_log()
+
+    def close(self) -> bool:
+        for process in list(self.by_process):
+            self._kill(process)
+        return True
 
     def forget(self, process: bytes) -> SimWorkerProcess | None:
         return self.by_process.pop(process, None)
@@ -370,6 +385,9 @@ class _Inbox:
     endpoint = "node"
     descriptor = -1
 
+    def close(self) -> None:
+        return
+
 
 class _Wake:
     """Replaces the descriptor through which other threads wake the event loop."""
@@ -406,6 +424,9 @@ class SimListener:
     def accept(self) -> Stream | None:
         return self.pending.popleft() if self.pending else None
 
+    def close(self) -> None:
+        self.pending.clear()
+
 
 class SimPoller:
     """Reports the readable descriptors in random order."""
@@ -416,13 +437,19 @@ class SimPoller:
     def register(self, _descriptor: int, _events: int) -> None:
         return
 
-    def modify(self, _descriptor: int, _events: int) -> None:
-        return
+    def modify(self, descriptor: int, events: int) -> None:
+        self.node.streams[descriptor].is_paused = not events
+        self.node.world.coverage["sender paused for a full link"] += not events
 
     def unregister(self, _descriptor: int) -> None:
         return
 
-    def poll(self, _timeout_s: float) -> list[tuple[int, int]]:
+    def close(self) -> None:
+        return
+
+    def poll(self, timeout_s: float) -> list[tuple[int, int]]:
+        if timeout_s:  # Only a node that stops waits here.
+            kernel.sleep(timeout_s / 10)
         node = self.node
         ready = [(number, 1) for number in node.loop.callbacks if node.streams[number].readable]
         node.world.rng.shuffle(ready)
@@ -465,12 +492,15 @@ class SimNode(Node):
         self.stopped_until = 0.0
         """The time until which the node is paused, as with SIGSTOP."""
         self.slowness = 1.0
+        self.on_death: list[Callable[[], None]] = []
         self.memory: dict[int, bytes] = {}
         """The contents of the segment by offset. A freed extent has no entry."""
         self.streams: dict[int, Readable] = {}
         self._waking = False
         self._due_at = world.now
         """The node's next timer deadline."""
+        self._flush_at = math.inf
+        """The time at which the next corked batch must leave."""
         self._wakes = 0
         self._due = -1.0
         self._mail: list[Envelope] = []
@@ -503,7 +533,7 @@ class SimNode(Node):
         poller: Any = SimPoller(self)
         wake: Any = _Wake(self)
         shells: dict[str, Any] = {
-            "context": None,
+            "context": CONTEXT,
             "inbox": _Inbox(),
             "peers": SimPeers(world, process),
             "listener": self.listener,
@@ -552,10 +582,21 @@ class SimNode(Node):
             delay_s = self.world.rng.expovariate(1 / 0.0001) * self.slowness
             self.world.at(max(self.stopped_until, self.world.now + delay_s), "wake", self._wake)
 
+    @property
+    def is_stalled(self) -> bool:
+        return self.world.now < self.stopped_until
+
+    def resume(self) -> None:
+        """End a stall early."""
+        if self.is_stalled:
+            self.stopped_until = 0.0
+            self._waking = False
+            self.wake_soon()
+
     def _wake(self) -> None:
         if self.dead:
             return
-        if self.world.now < self.stopped_until:  # The node was paused after this was scheduled.
+        if self.is_stalled:  # The node was paused after this was scheduled.
             self.world.at(self.stopped_until, "wake", self._wake)
             return
         self._waking = False
@@ -566,6 +607,9 @@ class SimNode(Node):
         if received or self.loop.now >= self._due_at or not (ready and self._try_relay_only(ready)):
             self._run_iteration(self.loop.poll(0), received)
             self._due_at = self.loop.now + self._timeout_s(self.loop.now)
+        self._flush_at = math.inf
+        if self.cluster is not None:
+            self._flush_at = self.cluster.links.flush(self.loop.now)
         self._wakes += 1
         if self._wakes % self.check_every == 0:
             self.check()
@@ -577,7 +621,7 @@ class SimNode(Node):
             self.wake_soon()
 
     def _tick_later(self) -> None:
-        due = self._due_at
+        due = min(self._due_at, self._flush_at)
         if due <= self.world.now:
             self.wake_soon()
             return

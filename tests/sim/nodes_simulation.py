@@ -8,24 +8,24 @@ the seed and the code.
 
 from __future__ import annotations
 
-import contextlib
 import gc
-import logging
 import random
+from collections.abc import Callable
 
 from tests.sim.chains import ChainDriver
 from tests.sim.driver import SimDriver
 from tests.sim.failover_driver import FailoverDriver
 from tests.sim.faults import Faults
 from tests.sim.journal_driver import JournalDriver
-from tests.sim.journaled import system
-from tests.sim.member import NodesWorld, SimMember
+from tests.sim.member import NodesWorld, SimMember, log_into_trace
 from tests.sim.nested_driver import NestedTaskDriver
 from tests.sim.nodes_driver import NodesDriver
 from tests.sim.process import STORED_BYTES
 from tests.sim.service import SimService
 from tests.sim.shrinking import Case, shrink, transcript
 from tests.sim.simulation import SimulationFailedError
+from tests.sim.system import system
+from tests.sim.tiny_limits import limits_of, run_with_limits
 from tests.sim.worker import SimWorker
 from zray.brokers.placement_groups import table as group_table
 from zray.protocol.ids import node_id, process_id
@@ -247,40 +247,12 @@ class NodesSimulation:
         world.step()
 
 
-_EXPECTED_REJECTIONS = (
-    "a message of a node that is not a member",
-    "of a node that is dead",
-    "GCS_REQUEST before LINK_HELLO",
-    "GCS_REPLY to a node that knows of no GCS",
-)
-"""The expected rejections: a lost node keeps sending until it learns that it is lost."""
-
-
-@contextlib.contextmanager
-def _log_into_trace(world: NodesWorld):
-    """Append the nodes' log records to the trace, and collect the unexpected rejections."""
-
-    class Handler(logging.Handler):
-        def emit(self, record):
-            text = self.format(record)
-            world.log(f"    log: {text}")
-            if text.startswith("refused") and not any(
-                each in record.msg for each in _EXPECTED_REJECTIONS
-            ):
-                world.rejections.append(text)
-
-    logger = logging.getLogger("zray.brokers")
-    logger.setLevel(logging.INFO)
-    logger.handlers, logger.propagate = [Handler()], False
-    try:
-        yield
-    finally:
-        logger.setLevel(logging.NOTSET)
-        logger.handlers, logger.propagate = [], True
-
-
 def simulate_nodes(
-    seed: int, nodes: int = 0, kind: type[NodesSimulation] = NodesSimulation
+    seed: int,
+    nodes: int = 0,
+    kind: Callable[[Case], NodesSimulation] = NodesSimulation,
+    *,
+    tiny: bool = True,
 ) -> NodesSimulation:
     """Run one seed. On failure, shrink it and raise SimulationFailedError with the trace.
 
@@ -288,23 +260,36 @@ def simulate_nodes(
         seed: determines the whole run.
         nodes: the initial number of nodes; 0 lets the seed choose.
         kind: the scenario.
+        tiny: whether the seed may choose tiny limits.
     """
     case = Case(seed, nodes)
-    simulation, error = run_case(case, kind)
-    if error is None:
+
+    def run() -> NodesSimulation:
+        simulation, error = run_case(case, kind)
+        if error is not None:
+            raise error
         return simulation
+
+    return run_with_limits(limits_of(seed) if tiny else {}, run, lambda: _explain(case, kind, tiny))
+
+
+def _explain(case: Case, kind: Callable[[Case], NodesSimulation], tiny: bool) -> None:
+    """Shrink a failing case, and raise SimulationFailedError with its trace."""
+    seed, nodes = case.seed, case.nodes
+    simulation, _error = run_case(case, kind)
     small = shrink(case, lambda each: run_case(each, kind)[1], len(simulation.faults.planned))
     simulation, error = run_case(small, kind)
     report = f"seed {seed}: {type(error).__name__}: {error}"
     left_out = f"without the faults {list(small.without)}, at most {small.steps_max} steps"
-    again = f"reproduce with: scripts/sim {kind.option} {nodes} --seeds {seed}"
+    again = f"reproduce with: scripts/sim {simulation.option} {nodes} --seeds {seed}"
+    again += "" if tiny else " --real-limits"
     raise SimulationFailedError(
         f"{transcript(simulation.world.lines(), report)}\n\n{report}\n({left_out})\n{again}"
     ) from error
 
 
 def run_case(
-    case: Case, kind: type[NodesSimulation] = NodesSimulation
+    case: Case, kind: Callable[[Case], NodesSimulation] = NodesSimulation
 ) -> tuple[NodesSimulation, Exception | None]:
     """Run one case, and return the simulation and its error, if any."""
     enabled = gc.isenabled()
@@ -314,7 +299,7 @@ def run_case(
         simulation = kind(case)
         world = simulation.world
         try:
-            with _log_into_trace(world), system(world):
+            with log_into_trace(world), system(world):
                 simulation.run()
         except Exception as error:
             failure = error

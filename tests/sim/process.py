@@ -446,6 +446,9 @@ class SimProcess:
             self.calls.hang_up()
         self.main.close()
 
+    def node_died(self) -> None:
+        self.crash("its node died")
+
     def leave(self) -> None:
         """Exit cleanly, so that all sent messages arrive."""
         if self.dead:

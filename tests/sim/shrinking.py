@@ -50,11 +50,11 @@ def shrink(case: Case, run: Callable[[Case], BaseException | None], faults: int)
         run: runs a case, and returns its error or None.
         faults: the number of planned faults.
     """
-    failure = _signature(run(case))
+    failure = signature(run(case))
 
     def still_fails(smaller: Case) -> bool:
         result = run(smaller)
-        return result is not None and _signature(result) == failure
+        return result is not None and signature(result) == failure
 
     for number in range(faults):
         smaller = replace(case, without=(*case.without, number))
@@ -67,7 +67,7 @@ def shrink(case: Case, run: Callable[[Case], BaseException | None], faults: int)
     return case
 
 
-def _signature(error: BaseException | None) -> str:
+def signature(error: BaseException | None) -> str:
     """Return a failure's signature: its type and first words, without names and numbers."""
     words = re.findall(r"(?<![\w.])[a-z]{2,}(?![\w.])", str(error))
     return " ".join([type(error).__name__, *words[:6]])

@@ -15,6 +15,7 @@ from tests.sim.node import NODE, SimNode
 from tests.sim.process import STORED_BYTES, SimProcess
 from tests.sim.service import SimService
 from tests.sim.shared_argument_driver import SharedArgumentDriver
+from tests.sim.tiny_limits import limits_of, run_with_limits
 from tests.sim.worker import SimWorker
 from tests.sim.world import World
 from zray.protocol.ids import process_id
@@ -156,6 +157,10 @@ class Simulation:
 
 def simulate(seed: int) -> Simulation:
     """Run one seed. On failure, raise SimulationFailedError with the end of the trace."""
+    return run_with_limits(limits_of(seed), lambda: _run(seed), lambda: _run(seed, explains=True))
+
+
+def _run(seed: int, *, explains: bool = False) -> Simulation:
     enabled = gc.isenabled()
     gc.disable()  # The collector's timing would make the run nondeterministic.
     try:
@@ -163,10 +168,12 @@ def simulate(seed: int) -> Simulation:
         try:
             simulation.run()
         except Exception as error:
+            if not explains:
+                raise
             trace = "\n".join(simulation.world.lines()[-TRACE_LINES_SHOWN:])
             raise SimulationFailedError(
                 f"{trace}\n\nseed {seed}: {type(error).__name__}: {error}\n"
-                f"reproduce with: scripts/test tests/sim --seed {seed}"
+                f"reproduce with: scripts/sim --seeds {seed}"
             ) from error
     finally:
         if enabled:

@@ -1,22 +1,20 @@
 """Runs the multi-node simulation over many seeds.
 
-A seed takes about 0.1 s. ``--seed N`` runs one seed, and ``scripts/sim --nodes`` runs thousands.
+``--seed N`` runs one seed, and ``scripts/sim --nodes`` runs thousands.
 """
 
 from __future__ import annotations
 
-import gc
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.sim import nodes_simulation
 from tests.sim.nodes_simulation import simulate_nodes
-from tests.slow import sweep
+from tests.tiers import sweep
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 90
@@ -29,15 +27,6 @@ was read, a handshake lost with its peer, and a worker that was not notified of 
 pytestmark = pytest.mark.sim
 
 
-@pytest.fixture(scope="module", autouse=True)
-def small_heap() -> Iterator[None]:
-    """Freeze the objects of earlier tests, as in test_sim.py."""
-    gc.collect()
-    gc.freeze()
-    yield
-    gc.unfreeze()
-
-
 @pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=len(REGRESSIONS)))
 def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> None:
     if seed is not None:
@@ -45,7 +34,7 @@ def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> Non
     else:
         seeds = [*((each, 0) for each in range(group, SEEDS, GROUPS)), *REGRESSIONS[group:][:1]]
     for number, nodes in seeds:
-        simulate_nodes(number, nodes)
+        simulate_nodes(number, nodes, tiny=(number, nodes) not in REGRESSIONS)
 
 
 @pytest.mark.parametrize("seed", [2008, 2340, 2383, 2483])
@@ -54,7 +43,7 @@ def test_actors_survive_successive_deaths_of_their_owner_nodes(
 ) -> None:
     """Regression: each seed exposed a different bug."""
     monkeypatch.setattr(nodes_simulation, "FAILOVER_SHARE", 1.0)
-    simulate_nodes(seed, 3 + seed % 3)
+    simulate_nodes(seed, 3 + seed % 3, tiny=False)
 
 
 def test_a_multi_node_seed_gives_the_same_trace_in_every_process() -> None:

@@ -1,21 +1,19 @@
 """Runs the single-node simulation over many seeds, and tests its coverage and determinism.
 
-A seed takes about 0.1 s. ``--seed N`` runs one seed, and scripts/sim runs thousands.
+``--seed N`` runs one seed, and scripts/sim runs thousands.
 """
 
 from __future__ import annotations
 
-import gc
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.sim.simulation import simulate
-from tests.slow import sweep
+from tests.tiers import sweep
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 180
@@ -37,15 +35,6 @@ RARE_PATHS = (
 )
 
 pytestmark = pytest.mark.sim
-
-
-@pytest.fixture(scope="module", autouse=True)
-def small_heap() -> Iterator[None]:
-    """Freeze the objects of earlier tests. Scanning them in every collection takes minutes."""
-    gc.collect()
-    gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 @pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))

@@ -9,7 +9,7 @@ import pytest
 
 from tests.sim import voter_changes
 from tests.sim.voters import run_world, simulate_voters
-from tests.slow import sweep
+from tests.tiers import sweep
 
 SEEDS = 2000
 GROUPS = 81

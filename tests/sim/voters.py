@@ -23,16 +23,16 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from tests.knobs import shrunk
 from tests.sim.disk import DiskFaults, PowerLoss, SimDirectory, SimTables
 from tests.sim.named_actors import SLICE_ROWS, check_dead_incarnations, register_actors
 from tests.sim.registers import Registers
-from zray.brokers.gcs import apply_deaths
+from tests.sim.tiny_limits import limits_of, run_with_limits
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.raft_node import RaftNode
 from zray.brokers.gcs.records import LeaseSettings, NodeRecord
 from zray.brokers.gcs_client.session import GcsSession
 from zray.brokers.raft.log import ENTRY_CONF_CHANGE
-from zray.brokers.storage import wal_store
 from zray.brokers.storage.store import Change
 from zray.brokers.storage.wal import WriteAheadLog
 from zray.brokers.storage.wal_store import WalStore, changes_of
@@ -42,7 +42,10 @@ _LOG_FILE_BYTES = 20_000
 _CHECKPOINT_S = 1.0
 _READ_ONLY_BEFORE_S = 0.2
 _READS_S = 2.0
-_REPLAYED_ENTRIES = 20
+_ALWAYS_TINY = {
+    "brokers.gcs.apply_deaths.SLICE_ROWS": SLICE_ROWS,
+    "brokers.storage.wal_store.REPLAYED_ENTRIES": 20,
+}
 _START_S = (0.01, 2.0)
 _WAKES_S = (0.0003, 0.003, 0.01)
 """The mean delays until a voter handles a message. A slow voter handles several in one batch."""
@@ -364,11 +367,16 @@ class VotersWorld:
 
     def run(self) -> None:
         """Run until the cluster converges after the faults, and check the final state."""
-        until = self._ends_at + _QUIET_S
-        while self._events[0][0] < until and not self._has_converged:
-            self.now, _number, what = heapq.heappop(self._events)
-            self.events += 1
-            what()
+        until, revisions = self._ends_at, []
+        # This network reorders messages, so a follower catches up slowly if each has one entry.
+        while revisions != (revisions := self._revisions()):
+            until += _QUIET_S
+            while self._events[0][0] < until and not self._has_converged:
+                self.now, _number, what = heapq.heappop(self._events)
+                self.events += 1
+                what()
+            if len(set(self._revisions())) == 1:
+                break
         if not self._has_converged:
             self._check_final_state()
         for one in self.voters.values():
@@ -376,6 +384,9 @@ class VotersWorld:
             one.voter.check()
         self.registers.check()
         self._record_coverage()
+
+    def _revisions(self) -> list[int | None]:
+        return [one.store and one.store.revision for one in self.voters.values()]
 
     # -- network ---------------------------------------------------------------------------------
 
@@ -616,21 +627,19 @@ def simulate_voters(seed: int, voters: int = 0) -> VotersWorld:
     at the first violation.
     """
     voters = voters or random.Random(seed).choice((3, 3, 5))
-    try:
-        return run_world(VotersWorld(seed, voters, check_every=_CHECK_EVERY), seed)
-    except Exception as error:
-        late = error
-    run_world(VotersWorld(seed, voters), seed)
-    raise late
+    return run_with_limits(
+        limits_of(seed),
+        lambda: run_world(VotersWorld(seed, voters, check_every=_CHECK_EVERY), seed),
+        lambda: run_world(VotersWorld(seed, voters), seed),
+    )
 
 
 def run_world(world: VotersWorld, seed: int) -> VotersWorld:
     """Run a world with reduced limits, and attach the trace to any failure as a note."""
     try:
         with (
-            mock.patch.object(apply_deaths, "SLICE_ROWS", SLICE_ROWS),
+            shrunk(_ALWAYS_TINY),
             mock.patch("zray.brokers.gcs.apply._DEFAULT_LEASES", LeaseSettings(lease_s=2.0)),
-            mock.patch.object(wal_store, "REPLAYED_ENTRIES", _REPLAYED_ENTRIES),
             mock.patch("zray.brokers.gcs.raft_node.UNREACHABLE_S", _UNREACHABLE_S),
             mock.patch("zray.brokers.gcs_client.session.HEARTBEAT_INTERVAL_S", _HEARTBEAT_S),
         ):

@@ -31,13 +31,14 @@ from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
+from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.codec import Message
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
 from zray.protocol.limits import LEASED_TASK_US
 from zray.protocol.purposes import Purpose
 from zray.protocol.rows import ActorStart
 from zray.session.batches import MODE_MAP
-from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter
+from zray.store.at_most_once import AREA_BYTES, AtMostOnceWriter, read_record
 
 SLOW_SHARE, SLOWNESS = 0.2, 20
 """The fraction of workers that are slow, and their slowdown on tasks that allow speculation."""
@@ -141,6 +142,9 @@ class SimWorker(SimRuntime):
     def finished(self) -> None:
         self.flush()
         self.crash("normal exit")
+
+    def task_log(self) -> AtMostOnceRecord | None:
+        return read_record(self.task_notes[:])
 
     def execution_context(self) -> SimExecutionContext:
         """Return the execution context that runs and calls journaled actors."""

@@ -23,7 +23,6 @@ from zray.protocol.ids import node_of
 from zray.protocol.packing import unpack_plain
 
 if TYPE_CHECKING:
-    from tests.sim.journaled import SimJournal
     from tests.sim.losses import LossOracle
     from tests.sim.node import SimNode
     from tests.sim.process import SimProcess
@@ -68,6 +67,7 @@ class World:
         self.loss_oracle: LossOracle | None = None
         """The oracle for object loss, in runs with several nodes."""
         self.trace: deque[Line] = deque(maxlen=TRACE_LINES)
+        self._lines = self.trace
         self.nodes: dict[bytes, SimNode] = {}
         self.processes: dict[bytes, SimProcess] = {}
         self.names: dict[bytes, str] = {}
@@ -76,11 +76,13 @@ class World:
         self.crash_points = CrashPoints()
         self.directory = "/nonexistent"
         """The parent of the nodes' directories, in runs with journals."""
-        self.journals: list[SimJournal] = []
         self.attempts: dict[int, int] = {}
         """By script id, the number of times that the script has crashed its worker."""
         self.slow = self.rng.choice((0.0, 0.0, 0.02, 0.1))
         self.events = 0
+        self.notes: list[Any] = []
+        """What the programs of a scenario have reported."""
+        self.printed: list[str] = []
         self.coverage: Counter[str] = Counter()
         """Counts rare paths, so that tests can assert that the seeds reach them."""
         self._heap: list[tuple[float, int, str, Callable[[], None]]] = []
@@ -199,9 +201,13 @@ class World:
         """Append a message to the trace."""
         self.trace.append((self.now, prefix, header))  # Formatted lazily: few traces are read.
 
+    def close_trace(self) -> None:
+        """Keep the cleanup after a run out of the trace."""
+        self.trace = deque(maxlen=0)
+
     def lines(self) -> list[str]:
         """Return the trace, with ids replaced by names."""
-        return [self._format_line(*line) for line in self.trace]
+        return [self._format_line(*line) for line in self._lines]
 
     def digest(self) -> str:
         """Return a hash of the trace, for checking determinism."""

@@ -1,0 +1,82 @@
+"""Mutants of keyed actors and of the peer links, which the simulation's sweeps must catch."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_BANK = "tests/sim/test_shards.py::test_the_money_of_a_bank_of_keys_adds_up"
+_TRAFFIC = "tests/sim/test_traffic.py::test_full_links_lose_and_reorder_nothing"
+
+SIMULATED = (
+    Fault(
+        "simulated shards: replies leave before their commit",
+        "actors/keyed/group_commit.py",
+        "        log.replies.withheld += replies\n",
+        "        log.replies.release(replies, log.completed)\n"
+        "        self._runtime.sender.flush()\n",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: a commit omits its replies, so a lost one is never sent again",
+        "actors/keyed/group_commit.py",
+        "        log.replies.unconfirmed += replies\n",
+        "",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: a checkpoint counts a waiting call as finished",
+        "actors/keyed/scheduler.py",
+        "self.open_calls.record_holes()",
+        "pass",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: an undone turn sends its calls",
+        "actors/keyed/turn_runner.py",
+        'scheduler.hooks.cancel_held(effects, [*effects.held], "its sender was undone")',
+        "pass",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: a committed one-way call is forgotten in a crash",
+        "actors/keyed/turn_runner.py",
+        "            self._parts.outgoing.on_sent(target, number)\n",
+        "            pass\n",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: a timer that has fired stays stored",
+        "actors/keyed/timers.py",
+        "                self._write(key, timer.id, None)\n",
+        "",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: a repeated turn draws other random numbers",
+        "actors/keyed/turn_random.py",
+        "turn.random_state = self._attempts_of(turn).first_of(_SEQUENCE)",
+        "turn.random_state = None",
+        _BANK,
+    ),
+    Fault(
+        "simulated shards: the database keeps deleted rows",
+        "actors/keyed/database.py",
+        "transaction.delete(key)",
+        "pass",
+        _BANK,
+    ),
+    Fault(
+        "simulated links: an acknowledgement admits messages but does not send them",
+        "zray/net/peer_links.py",
+        "self._transmit(link, link.stream.on_ack(number))",
+        "link.stream.on_ack(number)",
+        _TRAFFIC,
+    ),
+    Fault(
+        "simulated links: a paused sender is never read again",
+        "brokers/peers/relay.py",
+        "                self._resume_reading(process)\n        self.paused = still_paused",
+        "                pass\n        self.paused = still_paused",
+        _TRAFFIC,
+    ),
+)
