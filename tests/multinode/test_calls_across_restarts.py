@@ -1,7 +1,8 @@
 """Tests that each caller's order is kept while an actor restarts on another node.
 
-Callers on several nodes send numbered calls in bursts while the actor's node is killed or drained.
-The actor logs each call with its incarnation.
+Callers on several nodes send numbered calls in bursts while the actor's node is killed. The actor
+logs each call with its incarnation. tests/sim/test_node_deaths.py also drains the node, and calls
+without retries.
 """
 
 from __future__ import annotations
@@ -13,11 +14,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 import zray
 from tests.waiting import wait_until
-from zray.errors import ActorError
 from zray.testing import Cluster, TestNode
 
 BURST = 300
@@ -50,26 +48,6 @@ class Caller(zray.Actor):
         return ended(writer, who, over)
 
 
-@zray.remote(num_cpus=0, max_restarts=-1)
-class Killed(zray.Actor):
-    """An actor that its caller kills repeatedly."""
-
-    def add(self, number: int) -> int:
-        return number + 1
-
-
-@zray.remote(num_cpus=0, resources={"far": 1})
-class Killer(zray.Actor):
-    """Kills and then calls an actor that another node owns."""
-
-    def kill(self, actor: Any, times: int) -> int:
-        number = 0
-        for _ in range(times):
-            zray.kill(actor, no_restart=False)
-            number = zray.get(actor.add.remote(number), timeout=60)
-        return number
-
-
 def ended(writer: Any, who: str, over: str) -> tuple[int, list[int]]:
     """Call in bursts until the file `over` exists. Return the call count and the results."""
     found: list[int] = []
@@ -79,11 +57,7 @@ def ended(writer: Any, who: str, over: str) -> tuple[int, list[int]]:
         last = os.path.exists(over)
         refs = [writer.note.remote(who, called + number) for number in range(BURST)]
         called += BURST
-        for ref in refs:
-            try:
-                found.append(zray.get(ref, timeout=60))
-            except ActorError:
-                continue
+        found += zray.get(refs, timeout=60)
     return called, found
 
 
@@ -91,17 +65,15 @@ def lines(path: Path) -> list[list[str]]:
     return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
 
 
-@pytest.mark.parametrize("retries", [0, -1])
-@pytest.mark.parametrize("way", ["killed", "drained"])
 def test_each_incarnation_runs_each_callers_calls_in_order(
-    cluster: Cluster, tmp_path: Path, retries: int, way: str
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.add_node(num_cpus=1, resources={"near": 1})
     first: TestNode = cluster.add_node(num_cpus=1, resources={"home": 1})
     cluster.add_node(num_cpus=1, resources={"far": 1})
     zray.init(cluster.address, log_to_driver=False)
     path = tmp_path / "calls"
-    writer: Any = Writer.options(max_task_retries=retries).remote(str(path))
+    writer: Any = Writer.options(max_task_retries=-1).remote(str(path))
     assert zray.get(writer.node.remote(), timeout=30) == first.node_id
     cluster.add_node(num_cpus=1, resources={"home": 1})
     callers: list[Any] = [Caller.options(resources={who: 1}).remote() for who in CALLERS[:2]]
@@ -111,10 +83,7 @@ def test_each_incarnation_runs_each_callers_calls_in_order(
         each.call.remote(writer, who, str(over)) for each, who in zip(callers, CALLERS, strict=True)
     ]
     wait_until(lambda: {who for _, who, _ in lines(path)} == set(CALLERS), 30)
-    if way == "killed":
-        cluster.kill_node(first)
-    else:
-        cluster.remove_node(first)
+    cluster.kill_node(first)
     wait_until(lambda: len({life for life, _, _ in lines(path)}) == 2, 60)
     over.touch()
     came = dict(zip(CALLERS, zray.get(told, timeout=120), strict=True))
@@ -125,21 +94,8 @@ def test_each_incarnation_runs_each_callers_calls_in_order(
         called, back = came[who]
         for numbers in ran[who].values():
             assert numbers == list(range(numbers[0], numbers[-1] + 1)), (who, numbers)
-        assert back == sorted(back)
         # The next incarnation continues without a gap, and may repeat unfinished calls.
         for before, after in itertools.pairwise(ran[who].values()):
-            assert after[0] <= before[-1] + 1 or retries == 0, (who, before[-1], after[0])
-        if retries:
-            assert back == list(range(called))
+            assert after[0] <= before[-1] + 1, (who, before[-1], after[0])
+        assert back == list(range(called))
     assert len({life for who in CALLERS for life in ran[who]}) == 2
-
-
-@pytest.mark.parametrize("isolation", ["process", "shared"])
-def test_no_call_after_a_kill_from_another_node_is_lost(cluster: Cluster, isolation: str) -> None:
-    cluster.add_node(num_cpus=1)
-    cluster.add_node(num_cpus=1, resources={"far": 1})
-    zray.init(cluster.address, log_to_driver=False)
-    killer: Any = Killer.remote()
-    for _ in range(5):
-        killed: Any = Killed.options(isolation=isolation).remote()
-        assert zray.get(killer.kill.remote(killed, 4), timeout=120) == 4

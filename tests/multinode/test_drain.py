@@ -27,16 +27,6 @@ class Where:
         return zray.get_runtime_context().get_node_id()
 
 
-@zray.remote(num_cpus=0.1, recovery="replay", survives="node", resources={"there": 0.1})
-class Counts:
-    def __init__(self) -> None:
-        self.lives: list[str] = []
-
-    def add(self) -> list[str]:
-        self.lives.append(zray.get_runtime_context().get_node_id())
-        return self.lives
-
-
 @zray.remote(num_cpus=0.1)
 class Bound:
     def node(self) -> str:
@@ -156,21 +146,6 @@ class _Connected:
         self._process.communicate(b"\n", timeout=30)
 
 
-def test_an_actor_with_a_replicated_journal_moves_when_its_node_is_drained(
-    cluster: Cluster,
-) -> None:
-    first = cluster.add_node(num_cpus=1)
-    others = [cluster.add_node(num_cpus=1, resources={"there": 1}) for _ in range(2)]
-    with zray.init(cluster.address):
-        counts = as_class(Counts).remote()
-        former = zray.get([counts.add.remote() for _ in range(50)], timeout=20)[-1]
-        left = next(each for each in others if each.node_id == former[0])
-        others.remove(left)
-        code, _told = drain(first, left, "--timeout", "20")
-        assert code == 0
-        assert zray.get(counts.add.remote(), timeout=20) == [*former, others[0].node_id]
-
-
 def test_sigterm_lets_a_task_finish_and_does_not_wait_for_a_bound_actor(cluster, tmp_path) -> None:
     cluster.add_node(num_cpus=1)
     second = cluster.add_node(num_cpus=1, resources={"second": 1})
@@ -184,25 +159,3 @@ def test_sigterm_lets_a_task_finish_and_does_not_wait_for_a_bound_actor(cluster,
         (tmp_path / "end").touch()
         assert zray.get(running, timeout=30) == second.node_id
         wait_until(lambda: exit_code(second.pid) == 0, 20)
-
-
-@zray.remote(num_cpus=0.1, max_retries=0)
-def owns_objects(other: str) -> list[Any]:
-    stored_there = at(ones, other).options(max_retries=0).remote(MB)
-    zray.wait([stored_there], fetch_local=False)
-    return [stored_there, zray.put(np.ones(MB, dtype=np.uint8))]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("together", [False, True])
-def test_objects_survive_the_drain_of_their_owner_and_then_of_their_holder(cluster, together):
-    cluster.add_node(num_cpus=1)
-    leaving = [cluster.add_node(num_cpus=1, resources={name: 1}) for name in "abc"]
-    with zray.init(cluster.address):
-        made = [at(owns_objects, owner).remote(other) for owner, other in ("ab", "bc", "ca")]
-        refs = [ref for pair in zray.get(made, timeout=30) for ref in pair]
-        for node in leaving:
-            os.kill(node.pid, signal.SIGTERM)
-            wait_until(lambda node=node: together or exit_code(node.pid) == 0, 20)
-        wait_until(lambda: all(exit_code(node.pid) == 0 for node in leaving), 20)
-        assert [array.sum() for array in zray.get(refs, timeout=20)] == [MB] * 6

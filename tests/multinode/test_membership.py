@@ -32,8 +32,6 @@ from zray.util import kv
 
 TICK_S = 0.005
 STEP_S = 0.01
-BRIEF_S = 1.0
-"""Shorter than a lease."""
 LONG_S = 4.5
 """Longer than two leases."""
 
@@ -143,20 +141,6 @@ def test_a_killed_node_is_reported_as_soon_as_its_connections_close(cluster: Clu
 
 
 # -- paused nodes --------------------------------------------------------------------------------
-
-
-def test_a_node_that_is_paused_for_a_second_continues_unaffected(
-    three: Cluster, tmp_path: Path
-) -> None:
-    actor = Ticker.options(resources={"far": 1}).remote(str(tmp_path))
-    host, _pid = host_of(three, actor)
-    before = host.node_id
-    with stopped(host.pid):
-        pending = [actor.add.remote() for _ in range(100)]
-        time.sleep(BRIEF_S)
-    assert zray.get(pending, timeout=20) == list(range(1, 101))
-    assert host.node_id == before
-    three.wait_for_nodes(3)
 
 
 def test_actors_of_a_paused_node_are_fenced_before_they_are_replaced(

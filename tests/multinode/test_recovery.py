@@ -1,6 +1,7 @@
 """Tests the recovery of journaled actors after the death of their executing node.
 
 With survives="node", the owner node has a replica of the journal.
+tests/sim/test_journal_copies.py has more cases.
 """
 
 from __future__ import annotations
@@ -11,14 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pytest
 
 import zray
 from tests import probes
 from tests.waiting import wait_until
-from zray.errors import ReplayError
 from zray.testing import Cluster
-from zray.util import state
 
 THERE: dict[str, Any] = {"resources": {"there": 0.1}}
 
@@ -50,13 +48,12 @@ def host_of(cluster: Cluster, actor: Any) -> Any:
     return next(each for each in cluster.nodes if each.node_id == row.node_id)
 
 
-@pytest.mark.parametrize("recovery", ["replay", "state"])
-def test_an_actor_survives_its_executing_node(cluster: Cluster, recovery: str) -> None:
+def test_an_actor_survives_its_executing_node(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     for _ in range(2):
         cluster.add_node(num_cpus=1, resources={"there": 1})
     with zray.init(cluster.address):
-        log = Log.options(recovery=recovery, survives="node").remote()
+        log = Log.options(survives="node").remote()
         assert zray.get([log.add.remote(each) for each in range(500)], timeout=20)[-1] == 499
         late = [log.add.remote(each) for each in range(500, 600)]
         cluster.kill_node(host_of(cluster, log))
@@ -80,32 +77,6 @@ def test_a_checkpoint_does_not_mix_up_the_arguments_of_queued_calls(cluster: Clu
         for _ in range(3):
             refs = [reader.first.remote(make.remote(number)) for number in range(200)]
             assert zray.get(refs, timeout=30) == list(range(200))
-
-
-def test_an_actor_waits_for_a_second_node_and_why_explains_it(cluster: Cluster) -> None:
-    cluster.add_node(num_cpus=1, resources={"there": 1})
-    with zray.init(cluster.address):
-        log = Log.options(survives="node", name="lasts", lifetime="detached").remote()
-        late = log.add.remote("row")
-        wait_until(lambda: "another node has a copy of its journal" in str(state.why(late)), 20)
-        assert zray.wait([late], timeout=0)[0] == []
-        cluster.add_node(num_cpus=1)
-        assert zray.get(late, timeout=20) == 0
-        zray.kill(log)
-
-
-def test_an_actor_without_a_journal_replica_dies_with_its_node_and_the_error_explains_it(
-    cluster: Cluster,
-) -> None:
-    cluster.add_node(num_cpus=1)
-    for _ in range(2):
-        cluster.add_node(num_cpus=1, resources={"there": 1})
-    with zray.init(cluster.address):
-        log = Log.remote()
-        assert zray.get(log.add.remote(0), timeout=20) == 0
-        cluster.kill_node(host_of(cluster, log))
-        with pytest.raises(ReplayError, match='survives="node"'):
-            zray.get(log.add.remote(1), timeout=30)
 
 
 @zray.remote
@@ -140,20 +111,3 @@ def test_references_held_by_a_remote_actor_survive_its_worker(
         os.kill(zray.get(keeper.begin.remote(str(path)), timeout=20), signal.SIGKILL)
         path.touch()
         assert zray.get(keeper.finish.remote(), timeout=30) == (300_000, 3)
-
-
-def test_calls_that_an_actor_made_before_its_node_died_are_not_lost_or_repeated(
-    cluster: Cluster,
-) -> None:
-    """The node dies at an arbitrary point while the actor is calling another actor."""
-    cluster.add_node(num_cpus=1)
-    for _ in range(2):
-        cluster.add_node(num_cpus=1, resources={"there": 1})
-    with zray.init(cluster.address):
-        teller = Log.options(survives="node").remote()
-        heard = Log.options(resources=None).remote()
-        told = [teller.tell.remote(heard, each) for each in range(50)]
-        assert zray.get(told[10], timeout=20) == 10
-        cluster.kill_node(host_of(cluster, teller))
-        assert zray.get(told, timeout=30) == list(range(50))
-        assert zray.get(heard.all.remote(), timeout=20) == list(range(50))

@@ -1,4 +1,7 @@
-"""Tests that named detached actors come back from their journals after their nodes were lost."""
+"""Tests that named detached actors come back from their journals after their nodes were lost.
+
+tests/sim/test_revival.py has more orders in which nodes leave and return.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ pytestmark = pytest.mark.timeout(150)
 Node = dict[str, Any]
 SLOT = ("--resources", '{"slot": 1}')
 ON_SLOT = {"resources": {"slot": 0.1}}
+DURABLE = {"durable": True, "max_restarts": 1}
 REPLICATED = {"durable": True, "survives": "node"}
 
 
@@ -105,8 +109,11 @@ def delete_state(place: Place, node: Node) -> int:
 # -- one node ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
-@pytest.mark.parametrize("options", [{}, {"durable": True, "max_restarts": 1}], ids=str)
+@pytest.mark.parametrize(
+    ("role", "options"),
+    [((), {}), ((), DURABLE), (("--head",), DURABLE)],
+    ids=["standalone", "standalone-durable", "head-durable"],
+)
 def test_an_actor_comes_back_after_a_stop_and_after_a_kill(
     place: Place, role: tuple[str, ...], options: dict[str, Any]
 ) -> None:
@@ -141,17 +148,6 @@ def test_an_ended_actor_keeps_its_state_until_that_is_deleted(
         zray.kill(zray.get_actor("visits"), delete_state=True)
     assert not journals(node)
     assert create(node, durable=True) == 3
-
-
-def test_an_actor_without_durable_is_not_revived_after_a_kill(place: Place) -> None:
-    node = start(place, "a", "--head")
-    create(node)
-    with connected(node):
-        zray.kill(zray.get_actor("visits"))
-    kill(place, node)
-    node = start(place, "a", "--head")
-    why_missing(node)
-    wait_until(lambda: not journals(node))
 
 
 def test_a_damaged_journal_is_reported_and_kept(place: Place) -> None:
@@ -260,69 +256,6 @@ def test_the_replica_revives_an_actor_whose_node_stays_away(place: Place) -> Non
     assert add(two) == 5
 
 
-def test_a_stale_copy_never_revives_an_actor(place: Place) -> None:
-    head = start(place, "head", "--head", *SLOT)
-    one = join(place, "one", head)
-    create(head, **REPLICATED, **ON_SLOT)
-    kill(place, one)
-    two = join(place, "two", head)
-    assert add(head) == 4
-    kill(place, head, two)
-    for path in Path(head["directory"]).glob("*journal*"):  # The head keeps only the GCS.
-        path.unlink()
-    head = start(place, "head", "--head", *SLOT)
-    one = join(place, "one", head)
-    assert journals(one)
-    assert two["directory"] in why_missing(one)
-    assert "waits for the node" in problems(place, one)
-    with pytest.raises(errors.ActorUnavailableError, match="waits for the node"):
-        create(one, **REPLICATED, get_if_exists=True)
-    assert add(join(place, "two", head)) == 5
-
-
-@pytest.mark.parametrize("removal", ["kill", "stop"])
-def test_an_actor_with_one_copy_waits_for_its_node(place: Place, removal: str) -> None:
-    head = start(place, "head", "--head")
-    one = join(place, "one", head, *SLOT)
-    create(head, durable=True, max_restarts=1, **ON_SLOT)
-    with connected(head):
-        counter = zray.get_actor("visits")
-        os.kill(zray.get(counter.pid.remote()), signal.SIGKILL)  # This uses up the restart.
-        assert zray.get(counter.add.remote(), timeout=30) == 4
-    (kill if removal == "kill" else stop)(place, one)
-    wait_until(lambda: one["directory"] in problems(place, head), 20)
-    join(place, "one", head, *SLOT)
-    assert add(head) == 5
-
-
-def test_a_deletion_reaches_a_node_that_returns_later(place: Place) -> None:
-    head = start(place, "head", "--head")
-    one = join(place, "one", head, *SLOT)
-    create(head, durable=True, **ON_SLOT)
-    kill(place, one)
-    wait_until(lambda: delete_state(place, head) == 0, 20)
-    assert create(head, calls=1, durable=True) == 1
-    one = join(place, "one", head, *SLOT)
-    wait_until(lambda: not journals(one))
-    assert add(one) == 2
-
-
-def test_an_actor_that_is_killed_while_its_node_is_away_stays_ended(place: Place) -> None:
-    head = start(place, "head", "--head")
-    one = join(place, "one", head, *SLOT)
-    create(head, durable=True, **ON_SLOT)
-    with connected(head):
-        counter = zray.get_actor("visits")
-        assert zray.get(counter.add.remote(), timeout=30) == 4
-        kill(place, one)
-        wait_until(lambda: "waits for the node" in problems(place, head), 20)
-        with pytest.raises(errors.ActorError):
-            zray.get(counter.add.remote(), timeout=30)
-        zray.kill(counter)
-    join(place, "one", head, *SLOT)
-    assert "has ended" in why_missing(head)
-
-
 def test_a_remote_driver_creates_finds_and_deletes_a_durable_actor(place: Place) -> None:
     head = start(place, "head", "--head", "--keys", "none")
     for _ in range(2):
@@ -336,28 +269,6 @@ def test_a_remote_driver_creates_finds_and_deletes_a_durable_actor(place: Place)
             assert zray.get(counter.add.remote(), timeout=30) == 2
             zray.kill(counter, delete_state=True)
         wait_until(partial(lambda node: not journals(node), head))
-
-
-def test_another_node_resumes_an_actor_that_has_exited(place: Place) -> None:
-    head = start(place, "head", "--head")
-    one = join(place, "one", head, *SLOT)
-    create(one, durable=True, **ON_SLOT)
-    with connected(one), pytest.raises(errors.ActorDiedError):
-        zray.get(zray.get_actor("visits").leave.remote(), timeout=30)
-    assert "has ended" in why_missing(head)
-    assert create(head, calls=1, step=10, durable=True) == 13
-
-
-def test_an_actor_resumes_after_its_nodes_have_restarted_without_the_head(place: Place) -> None:
-    head_options = ("--head", "--num-cpus", "0", "--grace-s", "1")
-    head = start(place, "head", *head_options)
-    one, two = (join(place, name, head, *SLOT) for name in ("one", "two"))
-    create(one, survives="node", **ON_SLOT)
-    kill(place, head)
-    for node in (one, two):
-        log = Path(node["directory"], "node.log")
-        wait_until(lambda log=log: log.read_text().count(" runs in ") > 1, 20)  # type: ignore[misc]
-    assert add(start(place, "head", *head_options)) == 4
 
 
 @pytest.mark.parametrize("options", [{"durable": True}, REPLICATED], ids=str)

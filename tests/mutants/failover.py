@@ -213,7 +213,7 @@ HOMES = (
         "brokers/failover/revival_policy.py",
         "        holder.directory_id == own.directory_id\n",
         "        True\n",
-        "tests/multinode/test_revival.py::test_a_stale_copy_never_revives_an_actor",
+        "tests/sim/test_revival.py::test_a_stale_copy_never_revives_an_actor",
     ),
     Fault(
         "revival: a durable replica keeps the primary's seal",
