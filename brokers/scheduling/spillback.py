@@ -92,9 +92,9 @@ _STREAM_S = 0.02
 _SEARCH_MIN_S = 0.001
 _SEARCH_MAX_S = knobs.tunes(0.05)
 """The longest pause between two searches for workers. It grows while nothing changes."""
-_IN_FLIGHT_BYTES = 2 * WINDOW_BYTES
-"""The inline arguments in the windows of one node's workers. More would only wait for the link,
-and a link whose backlog overflows is ended."""
+_IN_FLIGHT_WINDOWS = 2
+"""The inline arguments that one node's workers may have in flight, in windows of its link. More
+would only wait for the link, and a link whose backlog overflows is ended."""
 _REQUESTS_MAX = knobs.waits(64, tiny=1)
 """The limit on outstanding worker requests for one scheduling key. The node asks for more as those
 are answered."""
@@ -734,7 +734,7 @@ class Spillback:
         remote_worker.scheduling_key = demand.key
         remote_worker.idle_since = now
         sharing = sum(each.pooled and each.grantor == node for each in self.remote_workers.values())
-        remote_worker.window_bytes = _IN_FLIGHT_BYTES / sharing
+        remote_worker.window_bytes = _IN_FLIGHT_WINDOWS * WINDOW_BYTES / sharing
         state.running.setdefault(demand.key, OrderedDict())[worker] = remote_worker
         if ends_with(remote_worker.env) in state.ended_jobs and not state.queues.task_count:
             self._return_worker(remote_worker)
@@ -806,7 +806,7 @@ class Spillback:
         measured = {node: self.round_trip_s(node) for node in nodes}
         for worker in workers:
             worker.round_trip_us = measured[worker.grantor or b""] * 1e6
-            worker.window_bytes = _IN_FLIGHT_BYTES / nodes[worker.grantor or b""]
+            worker.window_bytes = _IN_FLIGHT_WINDOWS * WINDOW_BYTES / nodes[worker.grantor or b""]
 
     def job_ended(self, job: str) -> None:
         """Return the remote workers of an ended job, each as soon as it is idle."""

@@ -80,6 +80,7 @@ _MODULES = (
     "util.kv",
 )
 _RECORDS = {value: name for name, value in vars(journal_reader).items() if name.isupper()}
+_LRU_CACHE = type(cache(bool))
 Place = tuple[dict[str, Any], str]
 
 
@@ -385,6 +386,14 @@ def _places_by_value(_module_count: int) -> tuple[dict[int, list[Place]], list[t
     return places, list(thread_locals.values())
 
 
+def _clear_caches(modules: list[ModuleType]) -> None:
+    """Empty the workers' lru_caches, whose keys would keep a whole run and its files alive."""
+    for module in (each for each in modules if each.__name__.startswith("zray.actors.")):
+        for value in vars(module).values():
+            if type(value) is _LRU_CACHE and value.cache_parameters()["maxsize"] is not None:
+                value.cache_clear()
+
+
 def _places_of(module: ModuleType, name: str, places: dict[int, list[Place]]) -> list[Place]:
     """Return the place of a module's variable, and those of the modules that import it."""
     value = vars(module)[name]
@@ -420,6 +429,7 @@ def system(world: World) -> Iterator[Kernel]:
             setattr(owner, name, value)
 
         undo.callback(shutil.rmtree, world.directory)
+        undo.callback(_clear_caches, modules)
         undo.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         undo.callback(sys.path.__setitem__, slice(None), sys.path[:])
         for real, simulated in (*_standard_library(world), *_io_of_zray(world)):
