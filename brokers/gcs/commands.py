@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from zray.errors import RemoteProtocolError
 from zray.protocol import knobs
 from zray.protocol.codec import Decoder, Message, Row, convert, kind_of, kinds_of, name_of
-from zray.protocol.fields import COUNT_MAX, ActorId, Count, Integer, NodeId, ProcessId
+from zray.protocol.fields import COUNT_BOUND, ActorId, Count, Integer, NodeId, ProcessId
 from zray.protocol.journal_records import ENDED, LOST, RECORD_PREFIX
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
@@ -549,8 +549,8 @@ class _Map(Struct, forbid_unknown_fields=True):
 
 
 class _Leases(_Map):
-    lease_s: Annotated[float, Meta(ge=NODE_LEASE_S_MIN, lt=COUNT_MAX)] = 0
-    grace_s: Annotated[float, Meta(gt=0, lt=COUNT_MAX)] = 0
+    lease_s: Annotated[float, Meta(ge=NODE_LEASE_S_MIN, lt=COUNT_BOUND)] = 0
+    grace_s: Annotated[float, Meta(gt=0, lt=COUNT_BOUND)] = 0
 
 
 class _ActorChanges(_Map):

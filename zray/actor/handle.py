@@ -20,9 +20,8 @@ from zray.client.ray_ids import ActorID
 from zray.options.table import MethodOptions
 from zray.protocol import knobs, method_names
 from zray.protocol.deadlines import Deadline
-from zray.protocol.limits import OPTION_BYTES_MAX
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.sizes import check_size
+from zray.protocol.sizes import check_option_size
 from zray.protocol.specs import MethodSpec
 from zray.refs import ObjectRef, restore
 from zray.remote_function import (
@@ -575,7 +574,7 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
     """Return a handle to the live actor with this name, or None."""
     runtime = global_state.runtime()
     strings = [name, namespace]
-    check_size("an actor's name and namespace", strings, OPTION_BYTES_MAX, instead="shorten them")
+    check_option_size("an actor's name and namespace", strings, instead="shorten them")
     effective_namespace = runtime.job.namespace if namespace is None else namespace
     with runtime.actors.reply_holder() as reply_ref:
         reply = find_actor(runtime.rpc, effective_namespace, name, reply_ref)

@@ -192,6 +192,7 @@ def connect(
         hello_fields,
         HELLO_BYTES_MAX - _HELLO_OVERHEAD_BYTES,
         instead="put() the data instead",
+        on_exceeded=lambda: knobs.reached("HELLO_BYTES_MAX"),
     )
     core_worker = Runtime_(
         directory,

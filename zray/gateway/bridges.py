@@ -26,7 +26,7 @@ from zray.net.curve import ClusterKeys
 from zray.net.gateway_router import is_local_only
 from zray.net.poller import READABLE, is_readable, new_poller
 from zray.net.topic_senders import Frames, PubSender, PushSender
-from zray.net.topic_sockets import BoundSocket, ConnectedSocket
+from zray.net.topic_sockets import STEP_MESSAGES_MAX, BoundSocket, ConnectedSocket
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
 from zray.protocol.specs import BRIDGES_NAMESPACE
 from zray.serialization import blob
@@ -44,8 +44,6 @@ _SOCKET_KINDS = {
     PULL: topic_sockets.PULL,
 }
 _log = logging.getLogger("zray.gateway")
-_MESSAGES_MAX = 128
-"""The number of messages that one socket hands over in one iteration."""
 _TICK_S = 0.1
 _WARNING_INTERVAL_S = 10.0
 _DRAIN_S = 2.0
@@ -177,11 +175,11 @@ class _Incoming(_Bridge):
 
     def process(self) -> bool:
         # Always try, because a tick may have consumed the descriptor's event.
-        self._accept(messages := self.socket.receive(0 if self._waiting else _MESSAGES_MAX))
+        self._accept(messages := self.socket.receive(0 if self._waiting else STEP_MESSAGES_MAX))
         has_work = bool(messages or self._waiting)
         self._publish(is_last_chance=False)
         is_paced = self.spec.direction == PULL
-        return has_work and not self._waiting if is_paced else len(messages) == _MESSAGES_MAX
+        return has_work and not self._waiting if is_paced else len(messages) == STEP_MESSAGES_MAX
 
     def _accept(self, messages: list[list[bytes]]) -> None:
         now = time.monotonic()

@@ -19,16 +19,20 @@ from typing import Any, Self
 from zmq.utils import z85
 
 from zray.errors import SecurityError
+from zray.protocol import knobs
 from zray.protocol.roles import Role
 
 PUBLIC_KEY_BYTES = 40
 """The length of a key in its text form: 32 bytes in Z85."""
 
-KEYS_MAX = 10_000
-"""The capacity of the ACL. Beyond it, the oldest retired and revoked keys are dropped."""
+KEYS_MAX = knobs.raises(10_000)
+"""The number of keys of a cluster. A new key replaces the oldest retired or revoked one, and raises
+SecurityError if all are valid."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-_VERSION_MAX = 1 << 53
+_VERSION_MAX = knobs.raises(1 << 53)
+"""The number of changes of a cluster's keys, which JSON must represent exactly. A further change
+raises SecurityError."""
 
 
 class KeyState(enum.StrEnum):
@@ -83,6 +87,9 @@ class Acl:
     by_public: dict[bytes, ListedKey] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        if self.version >= _VERSION_MAX:  # No member could read such a version.
+            knobs.reached("_VERSION_MAX")
+            raise SecurityError("the key list has reached its last version: create new keys")
         object.__setattr__(self, "by_public", {key.public: key for key in self.keys})
 
     # -- queries ---------------------------------------------------------------------------------
@@ -172,6 +179,7 @@ class Acl:
     def _next_version(self, keys: tuple[ListedKey, ...]) -> Self:
         surplus = len(keys) - KEYS_MAX
         if surplus > 0:
+            knobs.reached("KEYS_MAX")
             expired = [key for key in keys if key.state is not KeyState.VALID][:surplus]
             if len(expired) < surplus:
                 raise SecurityError(f"a cluster has at most {KEYS_MAX} keys: revoke some")

@@ -14,6 +14,8 @@ from collections.abc import Callable, Collection
 import zmq
 from msgspec import Struct
 
+from zray.protocol import knobs
+
 from .addresses import advertised, check_binding
 from .curve import PEER_ROLES, ClusterKeys, Role, ZapHandler, secure_server
 from .listeners import Listeners, PathListener
@@ -23,9 +25,11 @@ from .tcp_connections import CONNECTIONS_MAX, Connection, ConnectionTracker
 PEER_PROPERTY = "X-zray"
 """The handshake metadata property that carries a peer's name."""
 
-_PEER_BYTES_MAX = 64
-_NAMES_MAX = 4096
-"""The number of peer names whose owner is remembered."""
+_PEER_BYTES_MAX = knobs.raises(64)
+"""The length of the name that a peer announces. A longer name closes its connection."""
+_NAMES_MAX = knobs.rebuilds(4096)
+"""The number of peer names whose owner is remembered. Beyond it, a name without a connection is
+forgotten, and belongs to the next member that uses it."""
 _KEEPALIVE_IDLE_S = 10
 _KEEPALIVE_INTERVAL_S = 5
 _KEEPALIVE_PROBES = 3
@@ -33,7 +37,8 @@ _UNACKNOWLEDGED_MS = 4000
 """TCP drops a dialled connection whose data stays unacknowledged for this long."""
 _CONNECT_MS = 1800
 _RECONNECT_MS = 50
-_RECONNECT_MS_MAX = 400
+_RECONNECT_MS_MAX = knobs.tunes(400)
+"""The cap of the exponential backoff between two attempts to connect."""
 
 Socket = zmq.Socket[bytes]
 
@@ -77,7 +82,7 @@ class CurveRouter:
             message.
         socket_type: another type than ROUTER, for the bridges of topics.
         is_allowed: returns whether the member with this name may connect.
-        replies_max: the outgoing messages queued per peer.
+        replies_max: the outgoing messages queued per peer. The default suits a silent port.
         keepalive_s: the idle time after which TCP probes a connection.
         is_insecure: whether other hosts may reach the port without keys. Only a bridge may be.
 
@@ -101,7 +106,7 @@ class CurveRouter:
         probes: bool = True,
         socket_type: int = zmq.ROUTER,
         is_allowed: Callable[[str], bool] | None = None,
-        replies_max: int = 1000,
+        replies_max: int = 1,
         keepalive_s: int = _KEEPALIVE_IDLE_S,
         is_insecure: bool = False,
     ) -> None:
@@ -199,6 +204,9 @@ class CurveRouter:
 
     def authorize(self, key: bytes, peer: bytes, address: str) -> PeerInfo | str:
         """Return the holder of an authenticated key under a name, or the reason to refuse it."""
+        if len(peer) > _PEER_BYTES_MAX:
+            knobs.reached("_PEER_BYTES_MAX")
+            return "name too long"
         role, member = Role.NODE, ""
         if self._keys is not None:
             listed_role = self._keys.role_of(key, retired=True)
@@ -212,7 +220,7 @@ class CurveRouter:
         """Bind a peer name to the first member that uses it; return whether the peer may use it.
 
         A node may take a name from a member of another role. A name lasts for one incarnation of a
-        node. If there are too many names, the member with the most loses its oldest one.
+        node.
         """
         claimant = peer_info.member, peer_info.role
         owner = self._name_owners.setdefault(peer_info.peer, claimant)
@@ -222,11 +230,17 @@ class CurveRouter:
                 return False
             self.reserve_name(peer_info.peer, peer_info.key)
         if len(self._name_owners) > _NAMES_MAX:
-            greediest, _count = Counter(self._name_owners.values()).most_common(1)[0]
-            del self._name_owners[
-                next(name for name, each in self._name_owners.items() if each == greediest)
-            ]
+            self._forget_a_name(keep=peer_info.peer)
         return True
+
+    def _forget_a_name(self, *, keep: bytes) -> None:
+        """Forget the oldest name without a connection, of the member that has the most of those."""
+        knobs.reached("_NAMES_MAX")
+        is_open = self._connections.is_open
+        in_use = {keep, *(info.peer for each, info in self._peers.values() if is_open(each))}
+        unused = {name: owner for name, owner in self._name_owners.items() if name not in in_use}
+        for greediest, _count in Counter(unused.values()).most_common(1):
+            del self._name_owners[next(name for name in unused if unused[name] == greediest)]
 
     def reserve_name(self, peer: bytes, key: bytes) -> None:
         """Reserve a peer name for the owner of ``key``, and disconnect any impostor."""
@@ -349,7 +363,6 @@ def announce(socket: Socket, peer: bytes) -> None:
 def _announced_name(frame: zmq.Frame) -> bytes:
     """Return the name in the handshake's metadata, or b"". Earlier releases add a suffix."""
     try:
-        name = bytes.fromhex(str(frame.get(PEER_PROPERTY)).partition(".")[0])
+        return bytes.fromhex(str(frame.get(PEER_PROPERTY)).partition(".")[0])
     except (zmq.ZMQError, ValueError):
         return b""  # A third-party client need not have a name.
-    return name if len(name) <= _PEER_BYTES_MAX else b""

@@ -14,6 +14,7 @@ from functools import partial
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically, called, run_all
+from zray.protocol import knobs
 from zray.protocol.buffers import LONG_BYTES, Buffer
 from zray.protocol.limits import DIRECT_MESSAGE_BYTES_MAX
 
@@ -22,10 +23,10 @@ from .send_buffer import READ_BYTES, READ_LONG_BYTES, SendBuffer
 from .zmtp import COMMAND, LENGTH, LONG, MORE, Message
 
 _GREETING_BYTES = 64
-_READY_BYTES_MAX = 512
-"""The size limit of a frame from an unauthenticated peer."""
-_FRAMES_MAX = 1024
-"""The limit on the frames of one message."""
+_READY_BYTES_MAX = knobs.raises(512)
+"""The size of the first frame of a direct channel. A larger one closes the channel."""
+_FRAMES_MAX = knobs.raises(1024)
+"""The number of frames of one message on a direct channel. More close the channel."""
 
 MessageBuilder = Callable[["DirectChannel", list[bytes], Buffer], Message | None]
 """Builds a message from its leading frames and its last frame, or returns None to drop it."""
@@ -161,6 +162,7 @@ class DirectChannel:
             (length,) = LENGTH.unpack_from(data, _GREETING_BYTES + 1)
             start = _GREETING_BYTES + 9
         if length > _READY_BYTES_MAX:
+            knobs.reached("_READY_BYTES_MAX")
             raise RemoteProtocolError(f"a first frame of {length} bytes")
         if len(data) < start + length:
             return None
@@ -198,6 +200,7 @@ class DirectChannel:
                     (length,) = LENGTH.unpack_from(data, at + 1)
                     start = at + 9
                     if length > DIRECT_MESSAGE_BYTES_MAX:
+                        knobs.reached("DIRECT_MESSAGE_BYTES_MAX")
                         raise RemoteProtocolError(f"a frame of {length} bytes on a direct channel")
                 if end - start < length:
                     if length > READ_BYTES:
@@ -211,7 +214,7 @@ class DirectChannel:
                 at = start + length
                 if flags & MORE:
                     if len(frames) >= _FRAMES_MAX:
-                        raise RemoteProtocolError(f"a message of more than {_FRAMES_MAX} frames")
+                        raise _too_many_frames()
                     if frames is inbound.frames:
                         frames = [*frames]  # The original must stay unchanged until the commit.
                     frames.append(data[start:at])
@@ -238,6 +241,8 @@ class DirectChannel:
             return
         body = memoryview(inbound.large)
         if inbound.flags & MORE:
+            if len(inbound.frames) >= _FRAMES_MAX:
+                raise _too_many_frames()
             self._commit(arrived, [], Inbound([], [*inbound.frames, bytes(body)]))
             return
         message = deliver(self, inbound.frames, body)
@@ -245,6 +250,11 @@ class DirectChannel:
 
     def _commit(self, arrived: deque[Message], messages: list[Message], rest: Inbound) -> None:
         atomically(partial(arrived.extend, messages), partial(setattr, self, "inbound", rest))
+
+
+def _too_many_frames() -> RemoteProtocolError:
+    knobs.reached("_FRAMES_MAX")
+    return RemoteProtocolError(f"a message of more than {_FRAMES_MAX} frames")
 
 
 def _join_reads(received: list[bytes]) -> list[tuple[bytes, int]]:

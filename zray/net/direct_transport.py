@@ -29,7 +29,7 @@ from functools import partial
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically, called, move, run_all
 from zray.interrupts.locks import OwnedRLock
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.buffers import Buffer
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES
@@ -46,9 +46,11 @@ from .spin import spinning
 from .unix_stream import Listener, same_user
 from .zmtp import LAST_SHORT, MORE, Message, frame, message_frames, parse_ready, ready
 
-_ACCEPTS_MAX = 64
-_DRAIN_ROUNDS = 2 + 2 * SEND_BYTES // READ_BYTES
-"""Enough poll rounds to drain a channel, including one to accept it and one for its greeting."""
+_ACCEPTS_MAX = knobs.waits(64, tiny=4)
+"""The connections that one poll accepts. Further ones wait for the next poll."""
+_DRAIN_ROUNDS = knobs.waits(2 + 2 * SEND_BYTES // READ_BYTES)
+"""Enough poll rounds to drain a channel, including one to accept it and one for its greeting. Later
+bytes wait for the next poll."""
 _IN, _OUT = READABLE, WRITABLE
 _FORWARDED = encode(messages.Forwarded())
 _FORWARDED_FIRST = frame(MORE, _FORWARDED)
@@ -229,6 +231,9 @@ class DirectTransport:
             if not events:
                 break
             self._handle_events(events)
+        else:
+            if count:
+                knobs.reached("_DRAIN_ROUNDS")
         for _ in range(count):
             move(self._from_node, self.arrived)
 
@@ -336,7 +341,9 @@ class DirectTransport:
                 return
             accepted.popleft()
             if len(self._unauthenticated) > UNNAMED_CONNECTIONS_MAX:
+                knobs.reached("UNNAMED_CONNECTIONS_MAX")
                 self._refuse(next(iter(self._unauthenticated)))
+        knobs.reached("_ACCEPTS_MAX")
 
     def _expire_handshakes(self) -> None:
         now = time.monotonic()

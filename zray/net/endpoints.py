@@ -2,6 +2,7 @@
 
 import os
 
+from zray.protocol import knobs
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 LISTENER_SUFFIX = ".e"
@@ -12,6 +13,7 @@ def ipc_endpoint(directory: str, name: str) -> str:
     """Return the endpoint ``name`` in a directory. Raise OSError if the path is too long."""
     path = os.path.join(directory, name)
     if len(os.fsencode(path)) > IPC_PATH_BYTES_MAX:
+        knobs.reached("IPC_PATH_BYTES_MAX")
         raise OSError(
             f"socket path longer than {IPC_PATH_BYTES_MAX} bytes: {path}; choose a"
             " shorter directory (--dir or TMPDIR)"

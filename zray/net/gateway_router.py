@@ -16,23 +16,23 @@ import zmq
 from zmq.backend import Socket as _Backend
 
 from zray.errors import OptionError
+from zray.protocol import knobs
 from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 
 from .addresses import is_loopback
 from .curve import ClusterKeys, Role
 from .curve_router import CurveRouter, Socket
-from .tcp_connections import Connection, unsent_bytes
+from .tcp_connections import UNFINISHED_BYTES_MAX, Connection, unsent_bytes
 
-FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""The size limit of a client's frame (ZMQ_MAXMSGSIZE). A larger one closes the connection."""
-
-_LARGE_BYTES_MIN = 64 * 1024
+_LARGE_BYTES_MIN = knobs.tunes(64 * 1024)
 """Frames of at least this size are sent without a copy, and tracked until libzmq has sent them."""
 
-_LARGE_UNSENT_BYTES_MAX = 4 * 1024 * 1024
-"""The limit on the large frames that libzmq holds for one client."""
+_LARGE_UNSENT_BYTES_MAX = knobs.waits(4 * 1024 * 1024, tiny=1)
+"""The limit on the large frames that libzmq holds for one client. Further large replies wait."""
+_UNSENT_MESSAGES_MAX = knobs.waits(1000, tiny=16)
+"""The high-water mark of the replies to one client. Further replies wait in the gateway."""
 
-_FRAMES_MAX = 6
+_FRAMES_MAX = knobs.tunes(6)
 """The frames of a reply without buffers: routing id, delimiter, version, id, status and value."""
 
 # Call pyzmq's C layer directly: its Python layer and its enums cost more than the message.
@@ -68,12 +68,13 @@ class GatewayRouter:
                 keys,
                 host=host,
                 port=port,
-                frame_bytes_max=FRAME_BYTES_MAX,
+                frame_bytes_max=frame_bytes_max(),
                 queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
                 handshake_s=HELLO_TIMEOUT_S,
                 role=server_role(keys),
                 admits=tuple(Role),
                 probes=False,
+                replies_max=_UNSENT_MESSAGES_MAX,
             )
         except BaseException:
             self._context.destroy(0)
@@ -164,12 +165,14 @@ class GatewayRouter:
             len(frames) > _FRAMES_MAX or len(frames[-1]) + len(frames[-2]) >= _LARGE_BYTES_MIN
         )
         if is_large and not self._can_send_large(frames[0]):
+            knobs.reached("_LARGE_UNSENT_BYTES_MAX")
             return False
         socket = self._socket
         self._is_drained = False
         try:
             _send(socket, frames[0], _MORE)
         except zmq.Again:
+            knobs.reached("_UNSENT_MESSAGES_MAX")
             return False
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
@@ -237,6 +240,11 @@ class GatewayRouter:
         """Close the port, and drop the messages that libzmq cannot send within this time."""
         self._port.close(linger_ms)
         self._context.destroy(0)
+
+
+def frame_bytes_max() -> int:
+    """Return the size limit of an outsider's frame (ZMQ_MAXMSGSIZE)."""
+    return UNFINISHED_BYTES_MAX // 2
 
 
 def is_local_only(address: str) -> bool:

@@ -25,20 +25,22 @@ from typing import Annotated
 import msgspec
 
 from zray.errors import NodeStartError, RemoteProtocolError
+from zray.protocol import knobs
 
 from .poller import READABLE, new_poller
 from .unix_stream import Channel, Listener
 
-FRAME_BYTES_MAX = 80 << 20
-"""The size limit of a message: a value of 64 MiB plus overhead."""
+FRAME_BYTES_MAX = knobs.raises(80 << 20)
+"""The size of a message between the GCS and its node: a value of 64 MiB plus overhead. A larger one
+closes the connection."""
 
-_UNSENT_BYTES_MAX = 64 << 20
+_UNSENT_BYTES_MAX = knobs.waits(64 << 20, tiny=65536)
 """The send buffer limit of a connection. Beyond it, send() returns False."""
 
-_UNSENT_LEN_MAX = 2048
-_SMALL_BYTES = 64 << 10
-_READ_BYTES_MAX = 32 << 20
-"""The bytes to read from one connection before the others get their turn."""
+_UNSENT_LEN_MAX = knobs.waits(2048, tiny=16)
+"""The same limit in messages. Priority messages may use twice as many."""
+_SMALL_BYTES = knobs.tunes(64 << 10)
+"""A longer message counts as a sign of life while it arrives."""
 
 _RECONNECT_S = 0.02
 _DESCRIPTOR_RESERVE = 16
@@ -58,7 +60,13 @@ def check_local(endpoint: str) -> None:
 
 
 def _is_full(stream: Channel) -> bool:
-    return stream.outbound_bytes > _UNSENT_BYTES_MAX or len(stream.outbound) >= _UNSENT_LEN_MAX
+    if stream.outbound_bytes > _UNSENT_BYTES_MAX:
+        knobs.reached("_UNSENT_BYTES_MAX")
+    elif len(stream.outbound) >= _UNSENT_LEN_MAX:
+        knobs.reached("_UNSENT_LEN_MAX")
+    else:
+        return False
+    return True
 
 
 def _send(stream: Channel, frames: Sequence[bytes], is_priority: Callable[[bytes], bool]) -> bool:
@@ -73,9 +81,12 @@ def _send(stream: Channel, frames: Sequence[bytes], is_priority: Callable[[bytes
 def _receive(stream: Channel) -> tuple[list[list[bytes]], bool]:
     """Return the received messages, and whether the connection is still usable."""
     try:
-        messages, is_open = stream.drain(bytes_max=_READ_BYTES_MAX)
+        messages, is_open = stream.drain()
         return [*map(_decode, messages)], is_open and not stream.is_broken
-    except (RemoteProtocolError, msgspec.DecodeError):
+    except RemoteProtocolError:
+        knobs.reached("FRAME_BYTES_MAX")
+        return [], False
+    except msgspec.DecodeError:
         return [], False
 
 

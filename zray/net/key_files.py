@@ -17,9 +17,11 @@ from typing import Any
 
 from zray.errors import SecurityError
 from zray.host.fsync import sync_directory
+from zray.protocol import knobs
 
 FILE = "keys.json"
-_FILE_BYTES_MAX = 16 * 1024 * 1024
+_FILE_BYTES_MAX = knobs.raises(16 * 1024 * 1024)
+"""The size of a key file. A larger one raises SecurityError."""
 
 Fingerprint = tuple[int, ...]
 """A fingerprint of the file that changes whenever the file is replaced or written to."""
@@ -67,13 +69,16 @@ def read(directory: str) -> tuple[Any, Fingerprint]:
         with open(path, "rb") as file:
             # Check the descriptor, because the path could be replaced between check and read.
             _check_private(path, os.fstat(file.fileno()), 0o600)
-            text = file.read(_FILE_BYTES_MAX)
+            text = file.read(_FILE_BYTES_MAX + 1)
     except OSError as error:
         raise SecurityError(
             f"no cluster keys in {directory} ({error.strerror}): create them on the head"
             " with `zray-node keys issue`, name another directory with --keys, or create"
             " the keys of a new cluster with `zray-node keygen`"
         ) from None
+    if len(text) > _FILE_BYTES_MAX:
+        knobs.reached("_FILE_BYTES_MAX")
+        raise SecurityError(f"{path} is not a cluster key file: it exceeds {_FILE_BYTES_MAX} bytes")
     try:
         return json.loads(text), version
     except ValueError as error:

@@ -19,8 +19,8 @@ import sys
 import zmq
 
 from .addresses import endpoint, resolve_ip
+from .unix_stream import LISTEN_BACKLOG
 
-_BACKLOG = 1024
 _ATTACH_REUSEPORT_CBPF = 51
 _BPF_RETURN_CONSTANT = 0x06
 _BPF_INSTRUCTION = struct.Struct("=HBBI")
@@ -56,7 +56,7 @@ class Listeners:
             if self.is_ipv6:
                 listener.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
             listener.bind(self._address)
-            listener.listen(_BACKLOG)
+            listener.listen(LISTEN_BACKLOG)
             if reuse:
                 self._steer_to_newest(listener)
             listener.setblocking(False)

@@ -16,6 +16,7 @@ from typing import TypeAlias
 import zmq
 from zmq.backend import Socket as _Backend
 
+from zray.protocol import knobs
 from zray.protocol.limits import RECEIVE_QUEUE_MESSAGES_MAX, SOCKET_MESSAGE_BYTES_MAX
 
 from .endpoints import ipc_endpoint as ipc_endpoint
@@ -29,6 +30,9 @@ _EVENTS = int(zmq.EVENTS)
 _POLLIN = 1
 _SNDMORE = 2
 _DONTWAIT = 1
+_SOCKETS_MAX = knobs.raises(16384)
+"""The number of ZeroMQ sockets of a node, which needs one for each of its processes. A further
+process cannot connect."""
 
 Again = zmq.Again
 Context: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
@@ -37,7 +41,7 @@ Context: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
 def new_context() -> Context:
     """Return a private context, so that zray shares no I/O thread or ZAP handler with user code."""
     context = zmq.Context()
-    context.set(zmq.MAX_SOCKETS, 16384)
+    context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
     context.set(zmq.BLOCKY, 0)
     return context
 
@@ -71,6 +75,9 @@ class NodeRouter:
         try:
             sender = _recv(socket, 0 if blocking else _DONTWAIT)
         except Again:
+            # libzmq does not report a full queue, but only such a burst can have filled one.
+            if burst_length >= RECEIVE_QUEUE_MESSAGES_MAX:
+                knobs.reached("RECEIVE_QUEUE_MESSAGES_MAX")
             return None
         self._burst_length = burst_length + 1
         payloads: list[bytes] = []
@@ -121,6 +128,8 @@ class ProcessDealers:
             try:
                 socket = self._context.socket(zmq.DEALER)
             except zmq.ZMQError as error:
+                if len(self._sockets) + 1 >= _SOCKETS_MAX:
+                    knobs.reached("_SOCKETS_MAX")
                 raise OSError(error.errno, str(error)) from error
             socket.set_hwm(0)
             socket.setsockopt(zmq.LINGER, 0)

@@ -34,29 +34,34 @@ from zray.net.poller import READABLE, new_poller
 from zray.net.resolver import Resolver
 from zray.net.tcp_connections import close_monitored, open_monitor, read_event
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol import knobs
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
-LINK_MESSAGE_BYTES_MAX = 64 * 1024 * 1024
-"""The size limit of a message, over all its frames."""
+LINK_MESSAGE_BYTES_MAX = knobs.raises(64 * 1024 * 1024)
+"""The size of one packet between nodes, over all its frames. A larger one raises
+LocalProtocolError."""
 
-LINK_BACKLOG_BYTES_MAX = 128 * 1024 * 1024
-"""The limit on the bytes buffered for one peer, including large frames that libzmq holds."""
+LINK_BACKLOG_BYTES_MAX = knobs.raises(128 * 1024 * 1024)
+"""The bytes that a node queues for one other node. Senders pause long before that. Beyond it, the
+link ends as if that node were lost."""
 
-LINK_BACKLOG_MESSAGES_MAX = 100_000
-"""The limit on the messages buffered for one peer."""
+LINK_BACKLOG_MESSAGES_MAX = knobs.rebuilds(100_000)
+"""The number of packets buffered for one connection. Further ones are refused, and their stream
+retransmits them."""
 
-LINK_ZERO_COPY_BYTES_MIN = 256 * 1024
+LINK_ZERO_COPY_BYTES_MIN = knobs.tunes(256 * 1024)
 """pyzmq releases a zero-copy frame in another thread, which costs more than a copy of a shorter one
 (scripts/bench/forwarding.py)."""
 
 _SHORT_CONNECTION_S = 1.0
-_SHORT_CONNECTIONS_MAX = 3
-"""A link gives up after this many short-lived connections in a row without a reply, because
-reconnecting at that rate would keep both sides busy."""
-_REPLIES_MAX = 256
-"""The number of replies that one call of events() reads from a connection."""
+_SHORT_CONNECTIONS_MAX = knobs.raises(3)
+"""A node reports that another refuses it after this many short-lived connections in a row without a
+reply."""
+_REPLIES_MAX = knobs.waits(256, tiny=2)
+"""The number of replies that one call of events() reads from a connection. Further ones wait for
+the next call."""
 
-_FLUSH_EVERY = 64
+_FLUSH_EVERY = knobs.tunes(64, tiny=2)
 """The number of messages buffered between two attempts to flush the backlog."""
 
 _SUCCEEDED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
@@ -307,6 +312,7 @@ class PeerDealers:
         if size >= ZERO_COPY_BYTES_MIN:
             check_size(header, payloads, size)
             if link.queued_bytes() + size > self._backlog_bytes_max:
+                knobs.reached("LINK_BACKLOG_BYTES_MAX")
                 return False
         if link.is_up:
             # Keep libzmq busy even if the caller sends a lot without calling events().
@@ -319,10 +325,11 @@ class PeerDealers:
                 self._mark_unread(link)
             if is_sent:
                 return True
-        if (
-            len(link.backlog) >= LINK_BACKLOG_MESSAGES_MAX
-            or link.queued_bytes() + size > self._backlog_bytes_max
-        ):
+        if len(link.backlog) >= LINK_BACKLOG_MESSAGES_MAX:
+            knobs.reached("LINK_BACKLOG_MESSAGES_MAX")
+            return False
+        if link.queued_bytes() + size > self._backlog_bytes_max:
+            knobs.reached("LINK_BACKLOG_BYTES_MAX")
             return False
         link.backlog.append((header, tuple(payloads), size))
         link.backlog_bytes += size
@@ -343,6 +350,7 @@ class PeerDealers:
         except zmq.Again:
             # libzmq checks the reader's progress only once a millisecond, unless it is queried.
             if not int(socket.get(zmq.EVENTS)) & _POLLOUT:
+                knobs.reached("LINK_QUEUE_MESSAGES_MAX")
                 return False
             try:
                 _send(socket, header, _MORE if remaining else _DONTWAIT)
@@ -418,6 +426,8 @@ class PeerDealers:
                 reply.payloads.append(frame.buffer if is_large else frame.bytes)
             self.replies.append(reply)
             link.short_connections = 0
+        else:
+            knobs.reached("_REPLIES_MAX")
         self._mark_unread(link)
 
     def _handle_monitor_events(self, link: _Link, events_out: list[LinkEvent]) -> None:
@@ -450,6 +460,7 @@ class PeerDealers:
         if link.short_connections < _SHORT_CONNECTIONS_MAX:
             self._redial(link, events_out, refresh_keys=True)
             return
+        knobs.reached("_SHORT_CONNECTIONS_MAX")
         link.is_stopped = True
         reason = (
             "it closes every connection at once: it runs an earlier release, or another member has"
@@ -574,6 +585,10 @@ def check_size(header: bytes, payloads: Sequence[Payload], size: int) -> None:
     """Raise LocalProtocolError if a message exceeds a limit."""
     largest = max(len(header), *map(len, payloads)) if payloads else len(header)
     if size > LINK_MESSAGE_BYTES_MAX or largest > LINK_FRAME_BYTES_MAX:
+        if largest > LINK_FRAME_BYTES_MAX:
+            knobs.reached("LINK_FRAME_BYTES_MAX")
+        else:
+            knobs.reached("LINK_MESSAGE_BYTES_MAX")
         raise LocalProtocolError(
             f"a message of {size} bytes with a frame of {largest} bytes exceeds a link's"
             f" limits of {LINK_MESSAGE_BYTES_MAX} and {LINK_FRAME_BYTES_MAX}; send objects"

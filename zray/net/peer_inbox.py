@@ -3,14 +3,19 @@
 A stream ends if either side ends it, if its key is revoked, or if it has had no connection for the
 links' timeout. A bare message, which is not a packet, belongs to no stream and is delivered as it
 comes: Raft does its own retransmission, and other releases must get an error about their version.
+
+An ended stream leaves a tombstone, as in TCP's TIME_WAIT. It lasts longer than its sender may
+retransmit the first message, so no stream opens twice.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter, OrderedDict, deque
+from typing import NamedTuple
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol import link_packets as packets
 from zray.protocol.ids import NodeId
 from zray.protocol.link_batches import unpack_batch
@@ -20,15 +25,19 @@ from zray.protocol.link_streams import OVERHEAD_BYTES, ReceiveStream
 from zray.protocol.roles import Role
 
 from .link_routes import Route, Routes
-from .peer_links import TICK_S_MAX, PeerLinks, ReturnPath
+from .peer_links import OPENING_S, TICK_S_MAX, PeerLinks, ReturnPath
 from .peer_router import LinkMessage, Payload, Sender
 
-_ENDED_MAX = 4096
-"""The number of ended streams that are remembered, so that a retransmission cannot reopen one."""
-_STREAMS_PER_PEER_MAX = 32
-"""A peer has several streams only while it dials this node by several addresses."""
-_SKIPPED_MAX = 256
-"""The number of packets without a message for the caller that one call handles."""
+_ENDED_MAX = knobs.waits(65_536)
+"""The number of tombstones of one member. Its new streams wait until one has expired."""
+_TOMBSTONE_S = knobs.rebuilds(2 * OPENING_S)
+"""The lifetime of a tombstone. The second half covers packets that are still in transit."""
+_STREAMS_PER_PEER_MAX = knobs.waits(32)
+"""The number of streams of one peer, which has several only while it dials this node by several
+addresses. Further ones wait."""
+_SKIPPED_MAX = knobs.waits(256, tiny=2)
+"""The number of packets without a message for the caller that one call handles. Further ones wait
+for the next call."""
 _PREFIX_BYTES = PREFIX.size
 
 
@@ -43,6 +52,12 @@ class _Incoming:
         self.epoch = 0
         self.silent_s = 0.0
         self.is_rejected = False
+
+
+class _Tombstone(NamedTuple):
+    route: Route
+    member: str
+    expires_at: float
 
 
 class PeerInbox:
@@ -66,7 +81,11 @@ class PeerInbox:
         """The messages of the last packet that receive() has not returned yet."""
         self._streams: dict[bytes, _Incoming] = {}
         self._by_peer: dict[NodeId, list[_Incoming]] = {}
-        self._ended: OrderedDict[bytes, Route] = OrderedDict()
+        self._ended: OrderedDict[bytes, _Tombstone] = OrderedDict()
+        self._ended_counts: Counter[str] = Counter()
+        """The number of tombstones of each member."""
+        self._uptime_s = 0.0
+        """The clock of the tombstones. It omits stalls, during which old packets stay queued."""
         self._resets: list[tuple[Route, bytes]] = []
         self._ticked_at = time.monotonic()
 
@@ -128,6 +147,7 @@ class PeerInbox:
                     return None
             elif header and not (route.is_dialled or header.startswith(packets.OWN_VERSION_NOTICE)):
                 return sender, header, payloads
+        knobs.reached("_SKIPPED_MAX")
         self._routes.has_unread = True
         self._routes.dealers.wake()
         return None
@@ -225,6 +245,10 @@ class PeerInbox:
             if other.sender.member != sender.member:  # A node has taken its name from a client.
                 self.end(other.sender.stream)
         if len(self._by_peer.get(source, ())) >= _STREAMS_PER_PEER_MAX:
+            knobs.reached("_STREAMS_PER_PEER_MAX")
+            return None
+        if self._ended_counts[sender.member] >= _ENDED_MAX:
+            knobs.reached("_ENDED_MAX")
             return None
         named = Sender(source, sender.role, sender.key, sender.address, stream_id, sender.member)
         incoming = self._streams[stream_id] = _Incoming(named, route)
@@ -237,9 +261,9 @@ class PeerInbox:
         del self._streams[sender.stream]
         if self._batch and self._batch[0][0].stream == sender.stream:
             self._batch.clear()
-        self._ended[sender.stream] = incoming.path.route
-        if len(self._ended) > _ENDED_MAX:
-            self._ended.popitem(last=False)
+        expires_at = self._uptime_s + _TOMBSTONE_S
+        self._ended[sender.stream] = _Tombstone(incoming.path.route, sender.member, expires_at)
+        self._ended_counts[sender.member] += 1
         others = self._by_peer[sender.peer]
         others.remove(incoming)
         if not others:
@@ -259,7 +283,8 @@ class PeerInbox:
         incoming = self._streams.get(sender.stream)
         if incoming is not None:
             return incoming.path.route
-        return self._ended.get(sender.stream) or Route(sender.stream, False)
+        tombstone = self._ended.get(sender.stream)
+        return Route(sender.stream, False) if tombstone is None else tombstone.route
 
     def reject(self, sender: Sender, reason: str) -> None:
         """Tell a sender why it is not admitted. This needs no new connection."""
@@ -281,6 +306,8 @@ class PeerInbox:
         """End the streams that have timed out or lost their key. The errors are PeerRouter's."""
         now = time.monotonic()
         elapsed_s, self._ticked_at = min(now - self._ticked_at, TICK_S_MAX), now
+        self._uptime_s += elapsed_s
+        self._expire_tombstones()
         while self._resets:
             route, stream_id = self._resets.pop()
             self._reply(route, packets.RESET, stream_id)
@@ -294,6 +321,14 @@ class PeerInbox:
         for stream_id, incoming in list(self._streams.items()):
             if self._router.holder_of(incoming.sender.key) is None:
                 self.end(stream_id)
+
+    def _expire_tombstones(self) -> None:
+        while self._ended and next(iter(self._ended.values())).expires_at <= self._uptime_s:
+            knobs.reached("_TOMBSTONE_S")
+            _stream_id, tombstone = self._ended.popitem(last=False)
+            self._ended_counts[tombstone.member] -= 1
+            if not self._ended_counts[tombstone.member]:
+                del self._ended_counts[tombstone.member]
 
     def close(self) -> None:
         self._router.close()

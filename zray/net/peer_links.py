@@ -7,6 +7,7 @@ event, only in these cases:
 - The receiver's process has exited: its port refuses connections, and its own connections to this
   node are closed too. A firewall can refuse and reset connections as well, but not an idle one.
 - The receiver has been unreachable for ``timeout_s``.
+- The first message would have to be retransmitted after OPENING_S.
 
 The link then starts a new stream, and the undelivered messages of the old one are lost.
 
@@ -25,6 +26,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 
 from zray.errors import SecurityError
+from zray.protocol import knobs
 from zray.protocol import link_packets as packets
 from zray.protocol.ids import NodeId
 from zray.protocol.link_batches import BATCH_BYTES, pack_batch
@@ -40,8 +42,11 @@ from .tcp_probe import Prober
 
 LINK_TIMEOUT_S_MIN = 10.0
 """A link waits at least this long for its peer, even if leases are shorter."""
-TICK_S_MAX = 1.0
+TICK_S_MAX = knobs.tunes(1.0)
 """A longer time between two ticks is a stall of this process, which is not held against a peer."""
+OPENING_S = knobs.raises(300.0)
+"""The time for which a node retransmits the first message of a link. If no acknowledgement has come
+by then, the link ends."""
 
 _KEEPALIVE_S = 1.0
 _FORWARDER_SILENT_S = 3.0
@@ -82,6 +87,23 @@ class _Link:
         self.route_age_s = 0.0
         self.round_trip = RoundTrip()
         self.probed_at = 0.0
+        self.opened_at: float | None = None
+        """The time at which the first message was first transmitted."""
+        self.is_expired = False
+
+
+def _may_open(link: _Link) -> bool:
+    """Return whether the first message may be transmitted, which opens the stream at its receiver.
+
+    A receiver that has ended the stream forgets it in the end, and would deliver it all again.
+    """
+    now = time.clock_gettime(time.CLOCK_BOOTTIME)  # This clock also runs while a laptop sleeps.
+    if link.opened_at is None:
+        link.opened_at = now
+    elif now - link.opened_at > OPENING_S:
+        knobs.reached("OPENING_S")
+        link.is_expired = True
+    return not link.is_expired
 
 
 class PeerLinks:
@@ -289,7 +311,10 @@ class PeerLinks:
         message, stream = Message(header, payloads, nbytes), link.stream
         if not stream.admit(message):
             self.has_backlog = True
-            return stream.enqueue(message, lane)
+            if not stream.enqueue(message, lane):
+                knobs.reached("LINK_BACKLOG_BYTES_MAX")
+                return False
+            return True
         self._add_to_batch(link, stream.sent - 1, message, flush_by)
         return True
 
@@ -301,6 +326,7 @@ class PeerLinks:
         link.batch.append(message)
         link.batch_bytes += message.nbytes
         if link.batch_bytes >= BATCH_BYTES:
+            knobs.reached("BATCH_BYTES")
             self._send_batch(link)
 
     def flush(self, now: float = math.inf) -> float:
@@ -317,7 +343,7 @@ class PeerLinks:
     def _send_batch(self, link: _Link) -> None:
         batch, link.batch, link.batch_bytes = link.batch, [], 0
         self._flush_at.pop(link, None)
-        if batch and link.route is not None:
+        if batch and link.route is not None and (link.batch_start or _may_open(link)):
             body, frames = pack_batch(batch)
             prefix = self._prefix(link, packets.DATA, link.batch_start)
             self._routes.send(link.route, prefix + body, frames)
@@ -512,6 +538,9 @@ class PeerLinks:
             is_direct = link.route is not None and not link.route.hop
             is_waiting = link.peer != packets.ANY_NODE or link.route is not None
             link.silent_s = link.silent_s + elapsed_s if is_waiting and not is_direct else 0.0
+            if link.is_expired:
+                self._end_stream(link, f"it has acknowledged no message for {OPENING_S:.0f} s")
+                continue
             if link.silent_s > self.timeout_s:
                 self._end_stream(link, f"it has been unreachable for {link.silent_s:.0f} s")
                 continue

@@ -16,21 +16,24 @@ from zmq.backend import Socket as _Backend
 from zray.net.curve import ClusterKeys, Role
 from zray.net.curve_router import CurveRouter
 from zray.net.tcp_connections import CONNECTIONS_MAX, Connection
+from zray.protocol import knobs
 from zray.protocol.limits import HELLO_TIMEOUT_S
 
-LINK_FRAME_BYTES_MAX = 32 * 1024 * 1024
-"""The size limit of a frame (ZMQ_MAXMSGSIZE). Objects travel in chunks through the bulk port."""
+LINK_FRAME_BYTES_MAX = knobs.raises(32 * 1024 * 1024)
+"""The size of one frame between nodes (ZMQ_MAXMSGSIZE). A larger frame closes its connection, so
+nodes fragment larger messages."""
 
-LINK_QUEUE_MESSAGES_MAX = 1000
+LINK_QUEUE_MESSAGES_MAX = knobs.waits(1000, tiny=8)
 """The high-water mark of a link in each direction, at which libzmq applies backpressure."""
 
-ZERO_COPY_BYTES_MIN = 64 * 1024
+ZERO_COPY_BYTES_MIN = knobs.tunes(64 * 1024)
 """Below this size, a copy costs less than keeping the memory alive."""
 
-_CONTROL_EVERY = 256
+_CONTROL_EVERY = knobs.tunes(256, tiny=2)
 """Under sustained traffic, handshakes are served once per this many messages."""
-_REPLIES_MAX = 65_536
-"""The replies queued for one connection, which is several windows. Further ones are dropped."""
+_REPLIES_MAX = knobs.rebuilds(65_536)
+"""The high-water mark of the packets queued for one accepted connection, which is several windows.
+Further ones are dropped, and their stream retransmits them."""
 # Call pyzmq's C layer directly: its Python layer costs more than the message.
 _recv = _Backend.recv
 _send = _Backend.send
@@ -114,6 +117,7 @@ class PeerRouter:
             replies_max=_REPLIES_MAX,
         )
         self._socket = self._port.socket
+        self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # libzmq then reports a full queue.
         self.port = self._port.port
         self.address = self._port.address(advertise)
         """The advertised endpoint, as "tcp://HOST:PORT"."""
@@ -217,15 +221,22 @@ class PeerRouter:
         if not self.is_open(routing_id):
             return False
         socket, remaining = self._socket, len(payloads)
-        _send(socket, routing_id, _MORE)
-        _send(socket, header, _MORE if remaining else _DONTWAIT)
-        for payload in payloads:
-            remaining -= 1
-            flags = _MORE if remaining else _DONTWAIT
-            if len(payload) < ZERO_COPY_BYTES_MIN:
-                _send(socket, payload, flags)
-            else:
-                _send(socket, payload, flags, False)
+        try:
+            _send(socket, routing_id, _MORE)
+        except zmq.Again:
+            knobs.reached("_REPLIES_MAX")
+        except zmq.ZMQError as error:
+            if error.errno != zmq.EHOSTUNREACH:  # The connection may just have closed.
+                raise
+        else:
+            _send(socket, header, _MORE if remaining else _DONTWAIT)
+            for payload in payloads:
+                remaining -= 1
+                flags = _MORE if remaining else _DONTWAIT
+                if len(payload) < ZERO_COPY_BYTES_MIN:
+                    _send(socket, payload, flags)
+                else:
+                    _send(socket, payload, flags, False)
         return bool(int(_get(socket, _EVENTS)) & _POLLIN)
 
     def is_open(self, routing_id: bytes) -> bool:

@@ -13,12 +13,15 @@ import os
 import socket
 import threading
 
+from zray.protocol import knobs
+
 from .addresses import resolve_ip
 from .listeners import check_path_is_free
 
 Address = tuple[str, int]
 """A host and a port, or the path of a unix socket and 0."""
-_CHUNK_BYTES = 64 * 1024
+_CHUNK_BYTES = knobs.tunes(64 * 1024)
+"""The size of one read."""
 _RETRY_S = 0.1
 _CONNECT_S = 5.0
 _KEEPALIVE_S = 10

@@ -12,6 +12,8 @@ import errno
 import socket
 from collections.abc import Callable, Sequence
 
+from zray.protocol import knobs
+
 from . import tokens
 from .endpoints import listener_path
 from .peer_router import Payload
@@ -21,7 +23,8 @@ from .send_buffer import SEND_BYTES
 from .unix_stream import Channel, connect
 from .zmtp import MORE, frame, prefix, ready
 
-_READ_BYTES = 4096
+_READ_BYTES = knobs.tunes(4096)
+"""The size of one read."""
 _NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 
 

@@ -12,11 +12,15 @@ import threading
 import time
 from collections.abc import Callable
 
+from zray.protocol import knobs
+
 from .addresses import endpoint
 
 _REFRESH_S = 1.0
 """The least time between two lookups of one name."""
-_NAMES_MAX = 4096
+_NAMES_MAX = knobs.rebuilds(4096)
+"""The number of host names whose addresses are cached. One more evicts the name with the oldest
+lookup."""
 
 _last_answers: dict[tuple[str, bool], str] = {}
 """The last address of each name. All resolvers share it, so that any connection to a known peer
@@ -49,9 +53,12 @@ class Resolver:
         return "" if ip is None else endpoint(ip, int(port))
 
     def _start_lookup(self, host: str) -> None:
-        if len(self._refresh_at) >= _NAMES_MAX:
-            self._refresh_at.clear()
-            _last_answers.clear()
+        if len(self._refresh_at) >= _NAMES_MAX and host not in self._refresh_at:
+            knobs.reached("_NAMES_MAX")
+            refresh_at = self._refresh_at.copy()  # The lookup threads change the original.
+            oldest = min(refresh_at, key=refresh_at.__getitem__)
+            del self._refresh_at[oldest]
+            _last_answers.pop((oldest, self._prefers_ipv6), None)
         self._refresh_at[host] = float("inf")
         try:
             threading.Thread(

@@ -14,6 +14,7 @@ from functools import partial
 
 from zray.errors import RemoteProtocolError
 from zray.interrupts.atomic import atomically
+from zray.protocol import knobs
 from zray.protocol.buffers import Buffer, BufferChain, concatenate
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
@@ -22,8 +23,8 @@ from .retry import retry_on_resource_error
 from .send_buffer import READ_BYTES, SEND_BYTES, Piece, SendBuffer
 
 _LENGTH = struct.Struct("<I")
-_PARTS_MAX = 256
-"""The buffers that are gathered for one write."""
+_PARTS_MAX = knobs.waits(256, tiny=4)
+"""The buffers that are gathered for one write. Further ones go into the next write."""
 
 
 class RpcStream:
@@ -61,6 +62,7 @@ class RpcStream:
             else:
                 parts += (_LENGTH.pack(len(message)), message)
             if len(parts) >= _PARTS_MAX:
+                knobs.reached("_PARTS_MAX")
                 pieces.append((concatenate(parts), []))
                 parts = []
         if parts:
@@ -100,6 +102,7 @@ class RpcStream:
         while len(data) - at >= 4:
             (length,) = _LENGTH.unpack_from(data, at)
             if length > CHANNEL_MESSAGE_BYTES_MAX:
+                knobs.reached("CHANNEL_MESSAGE_BYTES_MAX")
                 raise RemoteProtocolError(f"a reply of {length} bytes")
             if len(data) - at - 4 < length:
                 needed = 4 + length

@@ -9,18 +9,19 @@ from __future__ import annotations
 import socket
 from collections import deque
 
+from zray.protocol import knobs
 from zray.protocol.buffers import BufferChain
 
-READ_BYTES = 64 * 1024
+READ_BYTES = knobs.tunes(64 * 1024)
 """The size of a read. From 128 KiB, malloc() may call the kernel, which turned 4 us into 20."""
-READ_LONG_BYTES = 1024 * 1024
+READ_LONG_BYTES = knobs.tunes(1024 * 1024)
 """The size of a read after a full one. Reading a large message in small parts costs more copies."""
 
-SEND_BYTES = 512 * 1024
+SEND_BYTES = knobs.tunes(512 * 1024)
 """SO_SNDBUF. The kernel doubles it if net.core.wmem_max allows, which fits a dozen results of 40
 kB. Any excess waits for the next poll, and threads that run user code poll rarely."""
-GATHERED_MAX = 512
-"""The number of buffers that one system call sends."""
+GATHERED_MAX = knobs.waits(512, tiny=2)
+"""The number of buffers that one system call sends. Further ones go into the next call."""
 
 Piece = tuple[bytes | BufferChain, list[int]]
 """A buffer, and the number of bytes that each send() accepted."""

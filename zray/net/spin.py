@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable
 
 from zray.host.syscalls import libc
+from zray.protocol import knobs
 
 SPIN_S = 100e-6
 """The longest spin."""
@@ -25,8 +26,11 @@ SHORT_WAIT_S = 0.001
 """The longest wait after which the next one may spin."""
 TIME_SLICE_S = 0.001
 """A yield that takes this long has met a thread that computes."""
-_SKIPS_MAX = 64
-_PAUSE_MIN_S, _PAUSE_MAX_S = 0.002, 1.0
+_SKIPS_MAX = knobs.tunes(64)
+"""The cap of the exponential backoff after spins in vain."""
+_PAUSE_MIN_S = 0.002
+_PAUSE_MAX_S = knobs.tunes(1.0)
+"""The cap of the pause on a busy machine."""
 _CALM_HITS = 200
 """The successful spins after which the pause is short again."""
 _LOAD_INTERVAL_S = 0.02

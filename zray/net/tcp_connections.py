@@ -20,22 +20,25 @@ from collections import Counter, deque
 import zmq
 from zmq.backend import Socket as _Backend
 
+from zray.protocol import knobs
 from zray.protocol.limits import UNNAMED_CONNECTIONS_MAX
 
-CONNECTIONS_MAX = 2048
-"""The limit on the open connections of one port."""
+CONNECTIONS_MAX = knobs.raises(2048)
+"""The number of open connections of one TCP port. The port closes further ones, and counts them."""
 
-ADDRESS_CONNECTIONS_MAX = 1024
-"""The limit on the connections from one IP address. A whole cluster may be behind one NAT."""
+ADDRESS_CONNECTIONS_MAX = knobs.raises(1024)
+"""The same limit for one IP address. A whole cluster may be behind one NAT."""
 
-ADDRESS_UNAUTHENTICATED_MAX = 128
-"""The limit on the unauthenticated connections from one address. Its oldest one is evicted."""
+ADDRESS_UNAUTHENTICATED_MAX = knobs.raises(128)
+"""The number of unauthenticated connections from one address. One more closes the oldest."""
 
-UNAUTHENTICATED_BYTES_MAX = 16 * 1024
-"""The bytes that an unauthenticated connection may send. A CURVE handshake takes 600."""
+UNAUTHENTICATED_BYTES_MAX = knobs.raises(16 * 1024)
+"""The port closes a connection that sends more than this before it is authenticated. A CURVE
+handshake takes 600 bytes."""
 
-UNFINISHED_BYTES_MAX = 128 * 1024 * 1024
-"""The bytes that a connection may send without completing a message: twice the largest one."""
+UNFINISHED_BYTES_MAX = knobs.raises(128 * 1024 * 1024)
+"""The port closes a connection that sends more than this without completing a message. A gateway
+also closes one that sends a frame of more than half of it."""
 
 _WELCOMED_BYTES = 234
 """The size of the greeting and WELCOME, which libzmq sends before it knows the peer's key."""
@@ -56,8 +59,9 @@ _FAILED = {
     int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "handshake broken off",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "handshake refused",
 }
-_CONNECTIONS_PER_TICK = 128
-"""The number of authenticated connections that one tick checks."""
+_CONNECTIONS_PER_TICK = knobs.waits(128, tiny=1)
+"""The number of authenticated connections that one tick checks. The others wait for the next
+tick."""
 
 monitor_numbers = itertools.count()
 
@@ -128,9 +132,6 @@ class ConnectionTracker:
     """The connections of one socket. Create it before the bind, and set ``port`` afterwards.
 
     Args:
-        unauthenticated_max: the limit on unauthenticated connections. The oldest is evicted.
-        address_connections_max: the limit on the connections from one IP address.
-        address_unauthenticated_max: the limit on the unauthenticated ones among those.
         probes: whether peers send an empty message right after the handshake. If not, a valid peer
             may stay unidentified for hours, so only the overall limits apply.
         has_keys: whether peers must present a key.
@@ -142,9 +143,6 @@ class ConnectionTracker:
         socket: zmq.Socket[bytes],
         *,
         connections_max: int = CONNECTIONS_MAX,
-        unauthenticated_max: int = UNNAMED_CONNECTIONS_MAX,
-        address_connections_max: int = ADDRESS_CONNECTIONS_MAX,
-        address_unauthenticated_max: int = ADDRESS_UNAUTHENTICATED_MAX,
         probes: bool = True,
         has_keys: bool = True,
     ) -> None:
@@ -155,11 +153,7 @@ class ConnectionTracker:
         """The routing ids of closed connections. The caller removes them."""
         self.refused: Counter[str] = Counter()
         self._connections_max = connections_max
-        self._unauthenticated_max = unauthenticated_max if probes else connections_max
-        self._address_connections_max = address_connections_max
-        self._address_unauthenticated_max = (
-            address_unauthenticated_max if probes else address_connections_max
-        )
+        self._probes = probes
         self._has_keys = has_keys
         self._unauthenticated: dict[int, str] = {}
         """The address of each unauthenticated connection, by descriptor, oldest first."""
@@ -204,16 +198,22 @@ class ConnectionTracker:
         _count(self._count_by_address, address, 1)
         _count(self._unauthenticated_by_address, address, 1)
         if len(self) > self._connections_max:
+            knobs.reached("CONNECTIONS_MAX")
             self.disconnect(descriptor, "too many connections")
-        elif self._count_by_address[address] > self._address_connections_max:
+        elif self._count_by_address[address] > ADDRESS_CONNECTIONS_MAX:
+            knobs.reached("ADDRESS_CONNECTIONS_MAX")
             self.disconnect(descriptor, "too many connections from one address")
-        elif self._unauthenticated_by_address[address] > self._address_unauthenticated_max:
+        elif not self._probes:
+            return
+        elif self._unauthenticated_by_address[address] > ADDRESS_UNAUTHENTICATED_MAX:
+            knobs.reached("ADDRESS_UNAUTHENTICATED_MAX")
             # A genuine handshake takes milliseconds, so the oldest one is the most suspect.
             oldest = next(
                 each for each, source in self._unauthenticated.items() if source == address
             )
             self.disconnect(oldest, "too many handshakes from one address")
-        elif len(self._unauthenticated) > self._unauthenticated_max:
+        elif len(self._unauthenticated) > UNNAMED_CONNECTIONS_MAX:
+            knobs.reached("UNNAMED_CONNECTIONS_MAX")
             self.disconnect(next(iter(self._unauthenticated)), "too many handshakes")
 
     def _forget_unauthenticated(self, descriptor: int) -> None:
@@ -288,8 +288,10 @@ class ConnectionTracker:
                 continue
             # A member may have finished its handshake and sent a backlog that is still unread.
             if self._has_keys and acknowledged <= _WELCOMED_BYTES + _ERROR_BYTES:
+                knobs.reached("UNAUTHENTICATED_BYTES_MAX")
                 self.disconnect(descriptor, "too many bytes without a key")
             elif drained and received > UNFINISHED_BYTES_MAX:
+                knobs.reached("UNFINISHED_BYTES_MAX")
                 self.disconnect(descriptor, "message without end")
         if not drained or not self._authenticated:
             return
@@ -300,12 +302,15 @@ class ConnectionTracker:
         self._check_cursor = start + _CONNECTIONS_PER_TICK
         if self._check_cursor >= len(self._authenticated):
             self._check_cursor = 0
+        else:
+            knobs.reached("_CONNECTIONS_PER_TICK")
         for connection in chosen:
             _acknowledged, received = _traffic(connection.descriptor)
             if connection.messages != connection.messages_seen:
                 connection.messages_seen = connection.messages
                 connection.bytes_at_last_message = received
             elif received - connection.bytes_at_last_message > UNFINISHED_BYTES_MAX:
+                knobs.reached("UNFINISHED_BYTES_MAX")
                 self.disconnect(connection.descriptor, "message without end")
 
     def close(self, linger_ms: int = 0) -> None:

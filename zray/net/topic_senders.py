@@ -15,17 +15,30 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
+from zray.protocol import knobs
+
 from .curve_router import Socket
 from .tcp_connections import Connection, unsent_bytes
-from .topic_sockets import PUB, PUSH, UNREAD_MESSAGES_MAX, BoundSocket, ConnectedSocket
+from .topic_sockets import (
+    PUB_MESSAGES_MAX,
+    PUSH_MESSAGES_MAX,
+    STEP_MESSAGES_MAX,
+    BoundSocket,
+    ConnectedSocket,
+)
 
 Frames = Sequence[bytes | memoryview]
 OnLoss = Callable[[int, str], None]
 """Takes the number of lost messages and the reason."""
 
-_LARGE_BYTES_MIN = 16 * 1024
-_PUB_BYTES_MAX, _PUSH_BYTES_MAX = 256 * 1024 * 1024, 64 * 1024 * 1024
-_ABSENCE_S = 300.0
+_LARGE_BYTES_MIN = knobs.tunes(16 * 1024)
+"""Messages of at least this size are tracked until libzmq has sent them."""
+_PUB_BYTES_MAX = knobs.counts(256 * 1024 * 1024)
+"""The unsent bytes of a PUB socket. Beyond it, the slowest SUB socket is disconnected, and its
+losses are counted."""
+_PUSH_BYTES_MAX = knobs.waits(64 * 1024 * 1024, tiny=65536)
+"""The unsent bytes of a PUSH socket. The bridge then applies backpressure."""
+_ABSENCE_S = knobs.rebuilds(300.0)
 """How long a disconnected SUB socket counts as missing messages, unless one connects."""
 _CAUGHT_UP_S = 0.05
 """A slow reader's connection is writable after each read, until libzmq has filled it again."""
@@ -137,6 +150,7 @@ class PubSender:
             self._sample(nbytes)
             self._limit_bytes()
         if not self._unsent.send(frames, nbytes):
+            knobs.reached("PUB_MESSAGES_MAX")
             # libzmq now skips the full subscriber, without notice, until it has caught up.
             self._mark_skipped()
             socket.setsockopt(zmq.XPUB_NODROP, 0)
@@ -144,14 +158,14 @@ class PubSender:
             socket.setsockopt(zmq.XPUB_NODROP, 1)
         self._sent += 1
         if self._skipped:
-            behind = UNREAD_MESSAGES_MAX[PUB]
+            behind = PUB_MESSAGES_MAX
             self._on_loss(self._skipped, f"a SUB socket is {behind} messages behind")
         if self._absent_until:
             self._on_loss(len(self._absent_until), _TOO_FAR_BEHIND)
 
     def flush(self) -> None:
         """Notice the SUB sockets that have come or gone, and the messages that libzmq has freed."""
-        has_subscriptions = bool(self._bound.receive(128))
+        has_subscriptions = bool(self._bound.receive(STEP_MESSAGES_MAX))
         if has_subscriptions or self.is_full or len(self._readers) != len(self._bound.connections):
             self._sample(0)
         if self.is_full:
@@ -160,6 +174,7 @@ class PubSender:
     def tick(self) -> None:
         self._sample(0)
         while self._absent_until and self._absent_until[0] < time.monotonic():
+            knobs.reached("_ABSENCE_S")
             self._absent_until.popleft()
 
     def _live(self) -> dict[Connection, _Reader]:
@@ -187,7 +202,7 @@ class PubSender:
         readers = self._live().values()
         oldest = min((reader.caught_up for reader in readers), default=0)
         for reader in readers:
-            is_behind = self._sent - reader.caught_up >= UNREAD_MESSAGES_MAX[PUB] // 2
+            is_behind = self._sent - reader.caught_up >= PUB_MESSAGES_MAX // 2
             reader.is_skipped = reader.is_skipped or is_behind or reader.caught_up == oldest
         self._skipped = max(1, sum(reader.is_skipped for reader in readers))
 
@@ -207,6 +222,7 @@ class PubSender:
             return
         live = self._live()
         for connection in self._culprits():
+            knobs.reached("_PUB_BYTES_MAX")
             self._released_by = time.monotonic() + _RELEASE_S
             self._bound.disconnect(connection)
             self._readers[connection] = None
@@ -216,7 +232,7 @@ class PubSender:
         self._skipped = sum(reader.is_skipped for reader in self._live().values())
 
     def _queued_for(self, reader: _Reader) -> int:
-        return min(self._sent - reader.caught_up, UNREAD_MESSAGES_MAX[PUB] + _BATCH_BYTES // 2)
+        return min(self._sent - reader.caught_up, PUB_MESSAGES_MAX + _BATCH_BYTES // 2)
 
     def close(self) -> None:
         self._sample(0)
@@ -248,7 +264,11 @@ class PushSender:
 
     def _try_send(self, frames: Frames) -> bool:
         nbytes = sum(map(len, frames))
-        if self._unsent.exceeds(_PUSH_BYTES_MAX) or not self._unsent.send(frames, nbytes):
+        if self._unsent.exceeds(_PUSH_BYTES_MAX):
+            knobs.reached("_PUSH_BYTES_MAX")
+            return False
+        if not self._unsent.send(frames, nbytes):
+            knobs.reached("PUSH_MESSAGES_MAX")
             return False
         self.sent += 1
         self._message_bytes_min = min(self._message_bytes_min, nbytes + 2 * len(frames))
@@ -271,7 +291,7 @@ class PushSender:
             self.flush()
         lost, peers = len(self._queue), max(1, len(self._socket))
         if not self._socket.close(max(deadline - time.monotonic(), _PUB_LINGER_S)):
-            for_each = UNREAD_MESSAGES_MAX[PUSH] + _BATCH_BYTES // self._message_bytes_min + 1
+            for_each = PUSH_MESSAGES_MAX + _BATCH_BYTES // self._message_bytes_min + 1
             lost += min(self.sent, peers * for_each)
         if lost:
             self._on_loss(lost, "the gateway has stopped before a PULL socket had taken them")

@@ -20,27 +20,37 @@ from typing import NamedTuple
 import zmq
 
 from zray.errors import SecurityError
+from zray.protocol import knobs
 from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 
 from .acl import check_key
 from .addresses import endpoint
 from .curve import ClusterKeys, KeyPair, Role, secure_client
 from .curve_router import CurveRouter, Socket, enable_keepalive
-from .gateway_router import FRAME_BYTES_MAX, is_local_only, parse_address, server_role
+from .gateway_router import frame_bytes_max, is_local_only, parse_address, server_role
 from .pull_relay import Address, PullRelay
 from .tcp_connections import Connection, close_monitored, open_monitor, read_event
 
 PUB, SUB, PUSH, PULL = int(zmq.XPUB), int(zmq.SUB), int(zmq.PUSH), int(zmq.PULL)
-UNREAD_MESSAGES_MAX = {PUB: 10_000, PUSH: 64}
-"""The high-water mark for each peer, above which a PUB socket drops and a PUSH socket refuses."""
-_PREFIX_BYTES_MAX = 1024
-"""The limit on a subscriber's frames, which are the prefixes that it subscribes to."""
+PUB_MESSAGES_MAX = knobs.counts(10_000)
+"""The high-water mark for each SUB socket. It misses further messages, which the bridge counts."""
+PUSH_MESSAGES_MAX = knobs.waits(64, tiny=2)
+"""The high-water mark for each PULL socket. The bridge then applies backpressure."""
+STEP_MESSAGES_MAX = knobs.waits(128, tiny=2)
+"""The number of messages that one socket hands over in one iteration."""
+_PREFIX_BYTES_MAX = knobs.raises(1024)
+"""The size of a prefix to which a SUB socket subscribes at a bridge. A longer one closes its
+connection."""
 _QUIET_S = 0.2
 """A socket without a message for this time has none in transit."""
 _DRAIN_S = 1.0
 _RELAY_DRAIN_S = 10.0
 """The time for reading what is in transit. Without a relay, a peer reconnects and never ends."""
-_DRAIN_MESSAGES_MAX, _DRAIN_BYTES_MAX = 20_000, 256 * 1024 * 1024
+_DRAIN_MESSAGES_MAX = knobs.waits(20_000)
+"""A stopping bridge cuts its peers off after this many messages. A PUSH socket keeps the rest for
+the next bridge."""
+_DRAIN_BYTES_MAX = knobs.waits(256 * 1024 * 1024)
+"""The same limit in bytes."""
 _HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -96,6 +106,8 @@ class BridgeSocket(ABC):
                 received.append([frame.bytes for frame in frames])
                 if self._is_draining:
                     self._sources.add(int(frames[-1].get(zmq.SRCFD)))
+        if len(received) == STEP_MESSAGES_MAX:
+            knobs.reached("STEP_MESSAGES_MAX")
         return received
 
     def drain(self) -> Drained:
@@ -106,13 +118,17 @@ class BridgeSocket(ABC):
         messages, nbytes, was_cut_off = list[list[bytes]](), 0, False
         self._is_draining, deadline = True, time.monotonic() + _DRAIN_S
         while self.socket.poll(int(_QUIET_S * 1000)):
-            for frames in self.receive(RECEIVE_QUEUE_MESSAGES_MAX // 8):
+            for frames in self.receive(STEP_MESSAGES_MAX):
                 messages.append(frames)
                 nbytes += sum(map(len, frames))
             is_late = time.monotonic() >= deadline
             if not was_cut_off and (
                 is_late or len(messages) > _DRAIN_MESSAGES_MAX or nbytes > _DRAIN_BYTES_MAX
             ):
+                if len(messages) > _DRAIN_MESSAGES_MAX:
+                    knobs.reached("_DRAIN_MESSAGES_MAX")
+                if nbytes > _DRAIN_BYTES_MAX:
+                    knobs.reached("_DRAIN_BYTES_MAX")
                 was_cut_off = True
                 if int(self.socket.get(zmq.TYPE)) != PULL:
                     break
@@ -177,6 +193,7 @@ class BoundSocket(BridgeSocket):
         host, port = parse_address(address)
         is_path = host.startswith("/")
         super().__init__()
+        self._takes_data = kind in (SUB, PULL)
         try:
             # A port that other machines reach needs the limits of its own TCP connections.
             own_host = self._private_path() if kind == PULL and is_local_only(address) else host
@@ -185,7 +202,7 @@ class BoundSocket(BridgeSocket):
                 keys,
                 host=own_host,
                 port=port,
-                frame_bytes_max=FRAME_BYTES_MAX if kind in (SUB, PULL) else _PREFIX_BYTES_MAX,
+                frame_bytes_max=frame_bytes_max() if self._takes_data else 2 * _PREFIX_BYTES_MAX,
                 queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
                 handshake_s=HELLO_TIMEOUT_S,
                 role=server_role(keys),
@@ -193,7 +210,7 @@ class BoundSocket(BridgeSocket):
                 probes=False,
                 socket_type=kind,
                 is_allowed=is_allowed,
-                replies_max=UNREAD_MESSAGES_MAX.get(kind, 1),
+                replies_max={PUB: PUB_MESSAGES_MAX, PUSH: PUSH_MESSAGES_MAX}.get(kind, 1),
                 is_insecure=is_insecure,
             )
             if own_host != host:
@@ -246,6 +263,11 @@ class BoundSocket(BridgeSocket):
                 return False
             self.connections[descriptor] = connection
         connection.messages += 1
+        # A subscription is a flag and a prefix. libzmq closes in silence at twice the limit.
+        if not self._takes_data and len(frame) - 1 > _PREFIX_BYTES_MAX:
+            knobs.reached("_PREFIX_BYTES_MAX")
+            self._port.disconnect(connection, "prefix too long")
+            return False
         return True
 
     def disconnect(self, connection: Connection) -> None:
@@ -282,7 +304,7 @@ class ConnectedSocket(BridgeSocket):
         self.address = target = f"ipc://{host}" if host.startswith("/") else endpoint(host, port)
         try:
             socket = self.socket = self._context.socket(kind)
-            socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
+            socket.setsockopt(zmq.MAXMSGSIZE, frame_bytes_max())
             socket.setsockopt(zmq.RCVHWM, RECEIVE_QUEUE_MESSAGES_MAX)
             socket.setsockopt(zmq.IPV6, ":" in host)
             enable_keepalive(socket)
@@ -291,7 +313,7 @@ class ConnectedSocket(BridgeSocket):
             if kind == SUB:
                 socket.subscribe(b"")
             elif kind == PUSH:
-                socket.setsockopt(zmq.SNDHWM, UNREAD_MESSAGES_MAX[PUSH])
+                socket.setsockopt(zmq.SNDHWM, PUSH_MESSAGES_MAX)
             else:
                 path = self._private_path()
                 self._open_relay((path, 0), (host, port), peers_connect=False)

@@ -23,13 +23,15 @@ from msgspec import Struct
 from zmq.backend import Socket as _Backend
 
 from zray.host.syscalls import libc
-from zray.protocol.limits import HELLO_TIMEOUT_S
+from zray.protocol import knobs
+from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 from zray.protocol.link_packets import is_outbound_only
 from zray.protocol.transfer_messages import CHUNK_BYTES
 
 from .curve import ClusterKeys, Role, secure_client
 from .curve_router import CurveRouter, PeerInfo, announce, redial_quickly
 from .node_sockets import new_context
+from .peer_router import LINK_FRAME_BYTES_MAX
 from .resolver import Resolver
 from .tcp_connections import CONNECTIONS_MAX, Connection
 
@@ -39,14 +41,9 @@ _recv_into = _Backend.recv_into
 _SNDMORE = 2
 _DONTWAIT = 1
 
-_MESSAGE_BYTES_MAX = 16 * CHUNK_BYTES
-"""The largest frames are chunks, and the list of available chunks of a terabyte object."""
-
-_QUEUED_MESSAGES_MAX = 64
-"""The messages queued per node before TCP applies backpressure."""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
-_HEAP_RETAINED_BYTES = 16 * CHUNK_BYTES
+_HEAP_RETAINED_BYTES = knobs.tunes(16 * CHUNK_BYTES)
 """Two transfer windows (brokers/transfer/pull_manager.py), for two concurrent sources."""
 
 _KEEPALIVE_S = 240
@@ -132,8 +129,8 @@ class TransferSockets:
                 keys,
                 host=host,
                 port=port,
-                frame_bytes_max=_MESSAGE_BYTES_MAX,
-                queue_messages_max=_QUEUED_MESSAGES_MAX,
+                frame_bytes_max=LINK_FRAME_BYTES_MAX,
+                queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
                 handshake_s=HELLO_TIMEOUT_S,
                 connections_max=connections_max,
                 role=role,

@@ -13,6 +13,7 @@ import os
 import select
 import socket
 import struct
+import sys
 from collections import deque
 from functools import partial
 from itertools import islice
@@ -24,14 +25,20 @@ from zray.net.fds import is_scarce
 from zray.net.poller import READABLE, WRITABLE
 from zray.net.retry import is_resource_error, is_transient, retry_on_resource_error
 from zray.net.send_buffer import GATHERED_MAX, READ_BYTES, READ_LONG_BYTES
+from zray.protocol import knobs
 from zray.protocol.buffers import LONG_BYTES, Buffer, BufferChain
 from zray.protocol.limits import CHANNEL_MESSAGE_BYTES_MAX
 
 _LENGTH = struct.Struct("<I")
-_DRAIN_BYTES_MAX = 64 << 20
+_DRAIN_BYTES_MAX = knobs.waits(64 << 20)
 """The limit for one drain(). It far exceeds a socket's buffer, so all earlier messages are read,
 yet it ends the loop if the peer writes as fast as this process reads."""
-_DESCRIPTORS_MAX = 8
+_DESCRIPTORS_MAX = knobs.raises(8)
+"""The number of file descriptors in one message between local processes. More are a protocol
+error."""
+LISTEN_BACKLOG = knobs.tunes(1024)
+"""The connections that the kernel completes before accept(). Later ones wait in connect()
+instead."""
 _EMPTY = memoryview(b"")
 _first = itemgetter(0)
 _stream_of = partial(socket.SocketType, socket.AF_UNIX, socket.SOCK_STREAM, 0)
@@ -169,6 +176,8 @@ class Channel:
         outbound = self.outbound
         while outbound:
             try:
+                if len(outbound) > GATHERED_MAX:
+                    knobs.reached("GATHERED_MAX")
                 sent = self.socket.sendmsg(islice(outbound, GATHERED_MAX))
             except OSError as error:
                 sent = self._on_send_error(error, self.outbound_bytes)
@@ -196,22 +205,18 @@ class Channel:
         """The number of received bytes that have not been returned as messages."""
         return len(self._inbound) - self._parsed + self._filled
 
-    def drain(
-        self, messages_max: int = 1 << 30, bytes_max: int = _DRAIN_BYTES_MAX
-    ) -> tuple[list[bytes], bool]:
+    def drain(self, messages_max: int = sys.maxsize) -> tuple[list[bytes], bool]:
         """Read without blocking. Return the messages, and whether the stream is still open.
 
         Messages beyond messages_max stay buffered, and the descriptor does not signal them. Raises
         RemoteProtocolError if a message is larger than message_bytes_max.
         """
-        messages, alive = self.drain_buffers(messages_max, bytes_max)
+        messages, alive = self.drain_buffers(messages_max)
         return list(map(bytes, messages)), alive
 
-    def drain_buffers(
-        self, messages_max: int = 1 << 30, bytes_max: int = _DRAIN_BYTES_MAX
-    ) -> tuple[list[Buffer], bool]:
+    def drain_buffers(self, messages_max: int = sys.maxsize) -> tuple[list[Buffer], bool]:
         """Do as drain() does, but return a long message as a view of the buffer that was read."""
-        alive, budget = True, bytes_max
+        alive, budget = True, _DRAIN_BYTES_MAX
         if not (self._inbound or self._filled or self._takes_descriptors):
             try:
                 data = self.socket.recv(self._read_bytes)
@@ -240,6 +245,8 @@ class Channel:
                 nbytes, wanted = self._read()
             except OSError as error:
                 return messages, is_transient(error)
+            if nbytes == wanted >= budget:
+                knobs.reached("_DRAIN_BYTES_MAX")
             alive, budget = nbytes > 0, budget - nbytes if nbytes == wanted else 0
 
     def _read(self) -> tuple[int, int]:
@@ -259,7 +266,7 @@ class Channel:
         return len(data), wanted
 
     def _receive(self) -> bytes:
-        data, ancillary, _flags, _address = self.socket.recvmsg(
+        data, ancillary, flags, _address = self.socket.recvmsg(
             self._read_bytes, socket.CMSG_SPACE(_DESCRIPTORS_MAX * 4), _CLOSE_ON_EXEC
         )
         for level, kind, payload in ancillary:
@@ -267,6 +274,9 @@ class Channel:
                 received = array.array("i")
                 received.frombytes(payload[: len(payload) - len(payload) % 4])
                 self.descriptors.extend(received)
+                if flags & socket.MSG_CTRUNC and len(received) >= _DESCRIPTORS_MAX:
+                    knobs.reached("_DESCRIPTORS_MAX")
+                    raise RemoteProtocolError(f"more than {_DESCRIPTORS_MAX} descriptors arrived")
         return data
 
     def _pop_message(self) -> Buffer | None:
@@ -336,7 +346,7 @@ class Listener:
         except OSError:
             self.socket.close()
             raise
-        self.socket.listen(1024)
+        self.socket.listen(LISTEN_BACKLOG)
         self.socket.setblocking(False)
         # This descriptor is released briefly when none is free. Without it a connection could not
         # even be refused, and the poll would spin on it forever.

@@ -5,7 +5,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 
-from zray.errors import RemoteProtocolError
+from zray.errors import LocalProtocolError, RemoteProtocolError
+from zray.protocol import knobs
+from zray.protocol.limits import SOCKET_MESSAGE_BYTES_MAX
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
 MORE, LONG, COMMAND = 1, 2, 4
@@ -24,6 +26,12 @@ def prefix(flags: int, length: int) -> bytes:
     """Return the wire prefix of a frame of this length."""
     if length < 256:
         return bytes((flags, length))
+    if length > SOCKET_MESSAGE_BYTES_MAX:  # The receiver would close the connection in silence.
+        knobs.reached("SOCKET_MESSAGE_BYTES_MAX")
+        raise LocalProtocolError(
+            f"a frame has {length} bytes, but the limit is {SOCKET_MESSAGE_BYTES_MAX}: put() the"
+            " data, and pass its reference"
+        )
     return bytes((flags | LONG,)) + LENGTH.pack(length)
 
 

@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Self, TypeVar, cast
 
 from zray.errors import OptionError, OptionTypeError
 from zray.protocol.accelerators import DEVICE_RESOURCES
-from zray.protocol.limits import GENERATOR_BACKLOG_MAX, OPTION_BYTES_MAX
-from zray.protocol.sizes import check_size, size_of
+from zray.protocol.limits import GENERATOR_BACKLOG_MAX
+from zray.protocol.sizes import check_option_size, size_of
 from zray.protocol.specs import ActorSpec, default_concurrency
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
@@ -825,7 +825,7 @@ def _validated(option: Option, cls: type[_Options], value: Any) -> Any:
         kind = OptionTypeError if isinstance(wrong, WrongTypeError) else OptionError
         raise kind(f"{context}: {wrong}", option=option.name) from None
     # The limit applies to the size of the value itself, and not to an amount that it states.
-    check_size(f"{cls.target} option {option.name}", size_of(checked), OPTION_BYTES_MAX)
+    check_option_size(f"{cls.target} option {option.name}", size_of(checked))
     return checked
 
 

@@ -7,13 +7,14 @@ its resource as a prefix, such as "TPU:0".
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
+from . import knobs
 from .units import GPU
 
 NOSET_PREFIX = "RAY_EXPERIMENTAL_NOSET_"
 """If a variable's name with this prefix is true, a worker leaves that variable unchanged."""
 OVERRIDE_ON_ZERO = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 """This variable decides whether a worker hides all devices from work that holds none."""
-DEVICES_MAX = 1024
+DEVICES_MAX = knobs.tunes(1024)
 """A custom resource that is named after a device type counts as a plain amount above this."""
 
 Probe = Literal["nvidia-procfs", "nvidia-smi", "kfd-sysfs"]

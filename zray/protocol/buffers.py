@@ -6,9 +6,11 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 
+from . import knobs
+
 Buffer = bytes | memoryview
 
-LONG_BYTES = 8 * 1024
+LONG_BYTES = knobs.tunes(8 * 1024)
 """A buffer of this size is passed on by reference. A shorter one is cheaper to copy."""
 
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from zray.errors import LocalProtocolError, RemoteProtocolError
 
+from . import knobs
 from .limits import CHANNEL_MESSAGE_BYTES_MAX
 from .sizes import check_size
 
@@ -78,6 +79,7 @@ def encode(message: Message) -> bytes:
     """
     header = encode_unbounded(message)
     if len(header) > CHANNEL_MESSAGE_BYTES_MAX:
+        knobs.reached("CHANNEL_MESSAGE_BYTES_MAX")
         name = name_of(type(message))
         check_size(name, len(header), CHANNEL_MESSAGE_BYTES_MAX, error_type=LocalProtocolError)
     return header

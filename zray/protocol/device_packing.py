@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from . import knobs
 from .accelerators import DEVICE_RESOURCES, DEVICES_MAX
 from .units import RESOURCE_UNITS
 
-SEARCH_STEPS_MAX = 5000
+SEARCH_STEPS_MAX = knobs.waits(5000)
+"""The steps of one backtracking search. Requests for which it finds no packing stay pending."""
 
 
 class Budget:
@@ -99,6 +101,8 @@ def pack(
         if state not in seen and count_fitting(left, sizes[-1]) >= len(sizes) - len(stack):
             seen.add(state)
             stack.append((left, choices(left, sizes[depth + 1])))
+    if stack:
+        knobs.reached("SEARCH_STEPS_MAX")
     return None
 
 

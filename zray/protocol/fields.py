@@ -7,18 +7,21 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from . import knobs
 from .ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, PROCESS_ID_BYTES, TASK_NUMBER_MAX
 from .units import RESOURCE_UNITS_MAX
 
-COUNT_MAX = 1 << 62
+COUNT_BOUND = 1 << 62
 """Integers stay below this, so that sums of them fit a header."""
+LABELS_MAX = knobs.raises(256)
+"""The number of labels of a node. A node with more does not start."""
 
-Count = Annotated[int, Meta(ge=0, lt=COUNT_MAX)]
-Positive = Annotated[int, Meta(gt=0, lt=COUNT_MAX)]
-CountOrMinusOne = Annotated[int, Meta(ge=-1, lt=COUNT_MAX)]
-Integer = Annotated[int, Meta(gt=-COUNT_MAX, lt=COUNT_MAX)]
+Count = Annotated[int, Meta(ge=0, lt=COUNT_BOUND)]
+Positive = Annotated[int, Meta(gt=0, lt=COUNT_BOUND)]
+CountOrMinusOne = Annotated[int, Meta(ge=-1, lt=COUNT_BOUND)]
+Integer = Annotated[int, Meta(gt=-COUNT_BOUND, lt=COUNT_BOUND)]
 TaskNumber = Annotated[int, Meta(ge=0, le=TASK_NUMBER_MAX)]
-Seconds = Annotated[float, Meta(ge=0, lt=COUNT_MAX)]
+Seconds = Annotated[float, Meta(ge=0, lt=COUNT_BOUND)]
 """A duration, or a time on the sender's clock."""
 
 ProcessId = Annotated[bytes, Meta(min_length=PROCESS_ID_BYTES, max_length=PROCESS_ID_BYTES)]

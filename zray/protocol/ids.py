@@ -8,13 +8,22 @@ An object number is ``return index (24 bits) << 40 | task number (40 bits)``. Th
 of a task has the task's own number, so a batch of tasks is a range of numbers.
 """
 
+from zray.errors import UserError
+
+from . import knobs
+
 PROCESS_ID_BYTES = 8
 NODE_PREFIX_BYTES = 4
 OBJECT_ID_BYTES = 16
 GROUP_ID_BYTES = 16
 TASK_NUMBER_BITS = 40
 _INDEX_BYTES = 3
-TASK_NUMBER_MAX = (1 << TASK_NUMBER_BITS) - 1
+TASK_NUMBER_MAX = knobs.raises((1 << TASK_NUMBER_BITS) - 1)
+"""The number of tasks, calls and objects that one process can create. Further ones raise
+UserError."""
+RETURN_INDEX_MAX = knobs.raises((1 << 24) - 1)
+"""The last item of a generator that can be an object. A later item raises UserError if it is too
+large for a message, or if its ref is passed on."""
 JOB_VARIABLE = "ZRAY_JOB_ID"
 """The environment variable with a worker's job: the id of the driver in hex."""
 OWNER_VARIABLE = "ZRAY_OWNER_ID"
@@ -74,7 +83,16 @@ def is_external_process(process: ProcessId) -> bool:
 
 def object_id(process: ProcessId, number: int) -> ObjectId:
     """Return the 16-byte id of an object, given its owner and its object number."""
-    return process + number.to_bytes(8, "big")
+    try:
+        return process + number.to_bytes(8, "big")
+    except OverflowError:
+        if number < 0:
+            raise
+        knobs.reached("RETURN_INDEX_MAX")
+        raise UserError(
+            f"item {number >> TASK_NUMBER_BITS} of a generator cannot be an object, because ids end"
+            f" at item {RETURN_INDEX_MAX}: end the generator before that, and call it again"
+        ) from None
 
 
 def owner_of(any_id: ObjectId) -> ProcessId:

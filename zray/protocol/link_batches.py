@@ -14,12 +14,16 @@ import msgspec
 
 from zray.errors import RemoteProtocolError
 
+from . import knobs
 from .buffers import LONG_BYTES, Buffer
 from .link_streams import Message
 
-BATCH_BYTES = 256 * 1024
-"""A batch is full once its messages are charged this much."""
-_BODY_BYTES_MAX = 4 * BATCH_BYTES
+BATCH_BYTES = knobs.waits(256 * 1024, tiny=2048)
+"""A batch is full once its messages are charged this much. Further messages go into the next
+packet."""
+_BODY_BYTES_MAX = knobs.raises(1 << 20)
+"""The size of the short frames in one packet between nodes, which is four full batches. A larger
+packet ends its link."""
 
 _Frames = Annotated[list[bytes | None], msgspec.Meta(min_length=1)]
 _encode = msgspec.msgpack.Encoder().encode
@@ -44,6 +48,7 @@ def pack_batch(messages: Sequence[Message]) -> tuple[bytes, list[Buffer]]:
 def unpack_batch(body: bytes, following: list[Buffer]) -> list[list[Buffer]]:
     """Return the frames of each message of a packet, or raise RemoteProtocolError."""
     if len(body) > _BODY_BYTES_MAX:
+        knobs.reached("_BODY_BYTES_MAX")
         raise RemoteProtocolError(f"a batch of {len(body)} bytes")
     try:
         rows = _decode(body)

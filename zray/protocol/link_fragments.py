@@ -13,12 +13,15 @@ import msgspec
 
 from zray.errors import RemoteProtocolError
 
+from . import knobs
 from .buffers import Buffer
 from .link_packets import Lane
 from .link_streams import FRAGMENTED_BYTES_MAX, OVERHEAD_BYTES, Message
+from .relay import FRAMES_MAX
 
-_FRAGMENT_BYTES = 1 << 20
-_Frames = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=65_536)]
+_FRAGMENT_BYTES = knobs.waits(1 << 20)
+"""The size of a fragment. Other lanes take their turns between two fragments."""
+_Frames = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=FRAMES_MAX)]
 _decode = msgspec.msgpack.Decoder(_Frames).decode
 
 
@@ -29,6 +32,8 @@ def split_message(frames: Sequence[Buffer], lane: Lane) -> list[Message]:
         data = body[start : start + _FRAGMENT_BYTES]
         tag = bytes((list(Lane).index(lane), start + len(data) < len(body)))
         fragments.append(Message(b"", (tag, data), OVERHEAD_BYTES + len(tag) + len(data)))
+    if len(fragments) > 1:
+        knobs.reached("_FRAGMENT_BYTES")
     return fragments
 
 
@@ -47,6 +52,7 @@ class Reassembler:
         try:
             (lane, has_more), data = payloads
             if sum(map(len, self._partial.values())) + len(data) > FRAGMENTED_BYTES_MAX:
+                knobs.reached("FRAGMENTED_BYTES_MAX")
                 raise RemoteProtocolError(f"fragments exceed {FRAGMENTED_BYTES_MAX} bytes")
             self._partial.setdefault(lane, bytearray()).extend(data)
             return [] if has_more else [*_decode(self._partial.pop(lane))]

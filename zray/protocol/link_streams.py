@@ -29,11 +29,13 @@ OVERHEAD_BYTES = 512
 """Each message is charged this much more than its frames, which also bounds their number."""
 ACKS_PER_WINDOW = 8
 """The receiver acknowledges this often in a full window, without waiting for a probe."""
-FRAGMENTED_BYTES_MAX = 1 << 30
-"""The limit on the fragments of large messages at each end of a stream (link_fragments.py)."""
+FRAGMENTED_BYTES_MAX = knobs.raises(1 << 30)
+"""The size of the fragments of large messages at each end of a link between nodes. Beyond it, the
+link ends."""
 ROUND_TRIP_WINDOW_S = 1.0
 """A sample of the round trip counts until there is one that is this much newer."""
-_SAMPLES_MAX = 32
+_SAMPLES_MAX = knobs.rebuilds(32, tiny=1)
+"""The number of samples of the round trip. A new one replaces the oldest."""
 
 
 class Message(Struct, gc=False):
@@ -94,6 +96,7 @@ class SendStream:
         """Queue all fragments of a message for fill_window(), or none if they exceed the limit."""
         nbytes = sum(each.nbytes for each in fragments)
         if self._fragment_bytes + nbytes > FRAGMENTED_BYTES_MAX:
+            knobs.reached("FRAGMENTED_BYTES_MAX")
             return False
         self._backlogs.setdefault(lane, deque()).extend(fragments)
         self._backlog_bytes[lane] += nbytes
@@ -197,6 +200,8 @@ class RoundTrip:
         """Record the reply to a probe."""
         if not 0 <= sent_at <= now:
             return
+        if len(self._samples) == _SAMPLES_MAX:
+            knobs.reached("_SAMPLES_MAX")
         self._samples.append((sent_at, now - sent_at))
         oldest = sent_at - ROUND_TRIP_WINDOW_S
         self.seconds = min(seconds for at, seconds in self._samples if at >= oldest)

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta
 
+from . import knobs
 from .codec import Message
 from .end_reasons import EndReason
 from .fields import (
@@ -805,9 +806,14 @@ class Events(Rpc, tag=62):
     """
 
     sender = "worker"
-    events: Annotated[bytes, Meta(max_length=EVENTS_BATCH_BYTES_MAX)]
+    events: bytes
     stats: TaskStats
     request: Count | None = None
+
+    def __post_init__(self) -> None:
+        if len(self.events) > EVENTS_BATCH_BYTES_MAX:
+            knobs.reached("EVENTS_BATCH_BYTES_MAX")
+            raise ValueError(f"the events exceed {EVENTS_BATCH_BYTES_MAX} bytes")
 
 
 class LineageRecords(Rpc, tag=75):

@@ -11,10 +11,13 @@ import msgpack
 
 from zray.errors import RemoteProtocolError
 
+from . import knobs
+
 _Packer: Any = msgpack.Packer
 _LENGTH32 = struct.Struct(">BI")
 """The msgpack header of an array or a byte string, with a 32-bit length."""
-_LONG_BYTES_MIN = 1024
+_LONG_BYTES_MIN = knobs.tunes(1024)
+"""A list whose first value is shorter is packed by msgpack."""
 
 
 def packb(value: Any) -> bytes:

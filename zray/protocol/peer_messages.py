@@ -16,6 +16,7 @@ from msgspec import Meta, Struct, field
 from . import messages, outcome
 from .codec import Message, Row, convert, kind_of
 from .fields import (
+    LABELS_MAX,
     ActorId,
     Amounts,
     Count,
@@ -104,7 +105,7 @@ class LoadReport(Row):
     revision: Count
     total: Amounts
     available: Amounts
-    labels: Annotated[dict[str, str], Meta(max_length=256)]
+    labels: Annotated[dict[str, str], Meta(max_length=LABELS_MAX)]
     queue_tasks: Count
     wait_us: Count
     store_bytes: Count

@@ -18,6 +18,7 @@ import msgspec
 
 from zray.errors import RemoteProtocolError
 
+from . import knobs
 from .buffers import LONG_BYTES, Buffer, BufferChain, concatenate
 from .codec import encode
 from .ids import NODE_PREFIX_BYTES, PROCESS_ID_BYTES, NodeId, ProcessId
@@ -41,7 +42,8 @@ _ARRAY_HEADER_BYTES = {0xDC: 3, 0xDD: 5}
 _LENGTH32 = struct.Struct(">BI")
 """The msgpack header of an array or a byte string, with a 32-bit length."""
 _ARRAY32, _BIN32 = 0xDD, 0xC6
-_FRAMES_MAX = 65_536
+FRAMES_MAX = knobs.raises(65_536)
+"""The number of frames in a fragmented message between nodes. More are a protocol error."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[bytes], msgspec.Meta(min_length=1)]).decode
 
@@ -68,6 +70,8 @@ def pack_forwards(
         length = _LENGTH32.pack(_BIN32, _HEADER_BYTES + stop - start)
         header = _HEADER.pack(destination, source, number << 1 | (stop < len(body)))
         forwards.append(concatenate((FORWARD + length + header, *body.views(start, stop))))
+    if len(forwards) > 1:
+        knobs.reached("ENVELOPE_BYTES_MAX")
     return forwards
 
 
@@ -173,6 +177,7 @@ class Reassembly:
             self._completed.append(source)
             return source, *_unpack_fragments(BufferChain(fragments))
         if sum(map(len, fragments)) > DIRECT_MESSAGE_BYTES_MAX:
+            knobs.reached("DIRECT_MESSAGE_BYTES_MAX")
             self._partial.pop(source, None)
             raise RemoteProtocolError(f"a message of more than {DIRECT_MESSAGE_BYTES_MAX} bytes")
         self._partial[source] = fragments
@@ -207,7 +212,9 @@ def _unpack_fragments(body: BufferChain) -> tuple[bytes, list[bytes]]:
         return int.from_bytes(header[1:], "big")
 
     count, end = length_at(0, _ARRAY32), _LENGTH32.size
-    if not 0 < count <= _FRAMES_MAX:
+    if not 0 < count <= FRAMES_MAX:
+        if count:
+            knobs.reached("FRAMES_MAX")
         raise RemoteProtocolError(f"a message of {count} frames")
     frames: list[bytes] = []
     for _ in range(count):

@@ -11,6 +11,9 @@ from typing import Any
 
 from zray.errors import OptionError
 
+from . import knobs
+from .limits import OPTION_BYTES_MAX
+
 
 def size_of(value: Any) -> int:
     """Estimate the packed size of a value that consists of strings, bytes, lists and dicts."""
@@ -30,6 +33,7 @@ def check_size(
     *,
     instead: str = "put() the data, and pass its reference",
     error_type: Callable[[str], Exception] = OptionError,
+    on_exceeded: Callable[[], None] = lambda: None,
 ) -> None:
     """Raise an error if a value is larger than ``bytes_max``.
 
@@ -41,7 +45,19 @@ def check_size(
     """
     nbytes = value if type(value) is int else size_of(value)
     if nbytes > bytes_max:
+        on_exceeded()
         raise error_type(f"{name} has {nbytes} bytes, but the limit is {bytes_max}: {instead}")
+
+
+def check_option_size(name: str, value: Any, **options: Any) -> None:
+    """Do as check_size() does, with the limit of options, names and keys."""
+    check_size(
+        name,
+        value,
+        OPTION_BYTES_MAX,
+        on_exceeded=lambda: knobs.reached("OPTION_BYTES_MAX"),
+        **options,
+    )
 
 
 def truncated(

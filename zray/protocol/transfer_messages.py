@@ -16,22 +16,25 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from . import knobs
 from .codec import Decoder, Message
 from .fields import Count, ObjectId
+from .sizes import truncated
 
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = knobs.tunes(1 << 20)
 """The unit of transfer. Larger chunks cause head-of-line blocking, and smaller ones add
 overhead."""
 
-ASK_CHUNKS_MAX = 4096
-"""The maximum number of chunks in one ASK. A longer list is a protocol error."""
+ASK_CHUNKS_MAX = knobs.raises(4096)
+"""The number of chunks that one request of an object transfer names. More are a protocol error."""
 
-_CHUNKS_MAX = 1 << 40
-_HAVE_CHUNKS_MAX = 1 << 20
-_REASON_CHARACTERS_MAX = 1000
+_HAVE_CHUNKS_MAX = knobs.raises(1 << 20)
+"""The number of chunks that a node announces at once while it receives an object. More are a
+protocol error."""
+_REASON_CHARACTERS_MAX = knobs.counts(1000, tiny=40)
+"""The length of the reason in GONE. A longer one ends with an ellipsis."""
 
-_ChunkNumber = Annotated[int, Meta(ge=0, le=_CHUNKS_MAX)]
-Runs = list[tuple[_ChunkNumber, Count]]
+Runs = list[tuple[Count, Count]]
 """Chunk numbers in run-length encoding: each run is [first, count]."""
 
 
@@ -50,11 +53,14 @@ class Ask(_OfPull, tag=1):
     """
 
     object: ObjectId
-    nbytes: Annotated[int, Meta(ge=0, le=_CHUNKS_MAX * CHUNK_BYTES)]
+    nbytes: Count
     priority: Annotated[int, Meta(ge=0, le=2)]
-    chunks: Annotated[list[_ChunkNumber], Meta(max_length=ASK_CHUNKS_MAX)]
+    chunks: list[Count]
 
     def __post_init__(self) -> None:
+        if len(self.chunks) > ASK_CHUNKS_MAX:
+            knobs.reached("ASK_CHUNKS_MAX")
+            raise ValueError(f"a request has more than {ASK_CHUNKS_MAX} chunks")
         if self.chunks and max(self.chunks) >= chunk_count(self.nbytes):
             raise ValueError("a chunk lies beyond the end of the object")
 
@@ -62,7 +68,7 @@ class Ask(_OfPull, tag=1):
 class Chunk(_OfPull, tag=2):
     """The header of a chunk, whose data is in the next frame."""
 
-    chunk: _ChunkNumber
+    chunk: Count
 
 
 class Have(_OfPull, tag=3):
@@ -80,6 +86,7 @@ class Have(_OfPull, tag=3):
         # The limit keeps two numbers from expanding to terabytes.
         for runs in (self.refused, self.gained):
             if sum(count for _first, count in runs) > _HAVE_CHUNKS_MAX:
+                knobs.reached("_HAVE_CHUNKS_MAX")
                 raise ValueError("the runs have more chunks than an object can have")
 
 
@@ -89,7 +96,9 @@ class Gone(_OfPull, tag=4):
     reason: str
 
     def __post_init__(self) -> None:
-        self.reason = self.reason[:_REASON_CHARACTERS_MAX]
+        self.reason = truncated(
+            self.reason, _REASON_CHARACTERS_MAX, lambda: knobs.reached("_REASON_CHARACTERS_MAX")
+        )
 
 
 class Drop(_OfPull, tag=5):

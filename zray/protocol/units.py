@@ -7,9 +7,12 @@ counts as more than the user asked for.
 import math
 from typing import Any
 
+from . import knobs
+
 RESOURCE_UNITS = 10_000
-RESOURCE_UNITS_MAX = 2**62
-"""Amounts stay below this, so that their sums fit the integers of a message header."""
+RESOURCE_UNITS_MAX = knobs.raises(2**62)
+"""The largest amount of a resource, in units of 1/10000, so that sums fit the integers of a
+message. A larger amount is rejected."""
 
 CPU = "CPU"
 GPU = "GPU"
@@ -34,6 +37,7 @@ def to_units(amount: float) -> int:
     if units == 0 and amount > 0:
         raise ValueError(f"{amount} is smaller than {1 / RESOURCE_UNITS}, the smallest share")
     if units > RESOURCE_UNITS_MAX:
+        knobs.reached("RESOURCE_UNITS_MAX")
         raise ValueError(f"{amount} is larger than {RESOURCE_UNITS_MAX // RESOURCE_UNITS}")
     return units
 

@@ -12,10 +12,10 @@ from itertools import accumulate
 
 import msgpack
 
-from zray.errors import RemoteProtocolError
+from zray.errors import RemoteProtocolError, UserError
 from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, messages
-from zray.protocol.ids import ObjectId, ProcessId, return_number, task_number_of
+from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, ProcessId, return_number, task_number_of
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX, WORKER_WAKEUP_US
 from zray.protocol.packing import pack_bytes, packb
 from zray.protocol.rows import Batch
@@ -66,6 +66,12 @@ class TaskSubmitter:
     def take_numbers(self, count: int = 1) -> int:
         """Reserve `count` task numbers and return the first."""
         first = self.next_number
+        if first + count > TASK_NUMBER_MAX:
+            knobs.reached("TASK_NUMBER_MAX")
+            raise UserError(
+                f"this process has used all its {TASK_NUMBER_MAX} ids for tasks, calls and objects:"
+                " restart it"
+            )
         self.next_number = first + count
         return first
 
@@ -86,8 +92,7 @@ class TaskSubmitter:
         if not calls:
             # Reserve a block of numbers. The rest is returned on close, unless later ones are
             # taken.
-            task_class.open_first = self.next_number
-            self.next_number += BATCH_TASKS_MAX
+            task_class.open_first = self.take_numbers(BATCH_TASKS_MAX)
             self.open[task_class.number] = task_class
         number = task_class.open_first + len(calls)
         task_class.open_bytes += len(arguments)

@@ -14,8 +14,8 @@ from zray.client import global_state
 from zray.client.method_signature import check_arguments
 from zray.groups.fan_out import observe, session
 from zray.options.timeout import seconds
-from zray.protocol.limits import OPTION_BYTES_MAX, TOPIC_BACKLOG_MAX
-from zray.protocol.sizes import check_size
+from zray.protocol.limits import TOPIC_BACKLOG_MAX
+from zray.protocol.sizes import check_option_size
 from zray.protocol.specs import is_anonymous
 from zray.serialization import earlier_run
 
@@ -41,7 +41,7 @@ def topic(name: str, *, namespace: str | None = None) -> Topic:
     unchecked = namespace
     if not isinstance(unchecked, str | None):
         raise errors.OptionTypeError(f"namespace={namespace!r}: give a string", option="namespace")
-    check_size("a topic's name", [name, namespace], OPTION_BYTES_MAX, instead="shorten it")
+    check_option_size("a topic's name", [name, namespace], instead="shorten it")
     return Topic(name, namespace or session().job.namespace)
 
 

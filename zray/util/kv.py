@@ -6,23 +6,20 @@ survive a restart of the node in the same directory.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from zray.client import global_state
 from zray.errors import GcsError
 from zray.protocol import messages
-from zray.protocol.limits import KV_VALUE_BYTES_MAX, OPTION_BYTES_MAX
-from zray.protocol.sizes import check_size
-
-_check = partial(check_size, error_type=GcsError)
+from zray.protocol.limits import KV_VALUE_BYTES_MAX
+from zray.protocol.sizes import check_option_size, check_size
 
 
 def _request(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     """Check the size of the key and the namespace, and send a request to the node."""
     advice = "store a hash of a longer name instead"
-    _check("a key of the key-value table", key, OPTION_BYTES_MAX, instead=advice)
-    _check("a namespace", namespace, OPTION_BYTES_MAX, instead=advice)
+    check_option_size("a key of the key-value table", key, instead=advice, error_type=GcsError)
+    check_option_size("a namespace", namespace, instead=advice, error_type=GcsError)
     packed = key.encode() if isinstance(key, str) else key
     return global_state.runtime().rpc.request(messages.Kv(op, [namespace, packed, *rest]))
 
@@ -41,7 +38,7 @@ def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool 
     """
     if not isinstance(value, bytes):
         raise TypeError(f"a value of the key-value table is bytes, not {type(value).__name__}")
-    _check("a value of the key-value table", value, KV_VALUE_BYTES_MAX)
+    check_size("a value of the key-value table", value, KV_VALUE_BYTES_MAX, error_type=GcsError)
     new: bool = _request("put", key, namespace, value, overwrite)
     return new
 

@@ -23,8 +23,7 @@ from zray.options.placement import label_selector
 from zray.options.timeout import seconds
 from zray.options.validators import WrongValueError, amount
 from zray.protocol import messages
-from zray.protocol.limits import OPTION_BYTES_MAX
-from zray.protocol.sizes import check_size
+from zray.protocol.sizes import check_option_size
 from zray.protocol.units import RESOURCE_UNITS, to_units
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -167,7 +166,7 @@ def placement_group(
     if not isinstance(name, str):
         raise errors.OptionError("name must be a string", option="name")
     rows = _parse_bundles(bundles, bundle_label_selector)
-    check_size("a placement group", [name, rows], OPTION_BYTES_MAX, instead="make several")
+    check_option_size("a placement group", [name, rows], instead="make several")
     runtime = global_state.runtime()
     detached = lifetime == "detached"
     fields = [name, runtime.job.namespace, strategy, rows, detached]
@@ -239,7 +238,7 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
     name: Any = placement_group_name
     if not isinstance(name, str):
         raise TypeError(f"get_placement_group() takes a name, not {name!r}")
-    check_size("a placement group's name", name, OPTION_BYTES_MAX, instead="shorten it")
+    check_option_size("a placement group's name", name, instead="shorten it")
     reply = runtime.rpc.request(
         messages.Group("find", [placement_group_name, runtime.job.namespace])
     )

@@ -134,7 +134,6 @@ def test_a_malformed_or_oversized_batch_is_rejected(catalog, batch):
     "fields",
     [
         ("text", NOTHING, None),
-        (bytes(EVENTS_BATCH_BYTES_MAX + 1), NOTHING, None),
         (b"", [-1, [], [], 0], None),
         (b"", [1.0, [], [], 0], None),
         (b"", [0, [["work", False, 1, 0]], [], 0], None),
@@ -148,3 +147,12 @@ def test_the_fields_of_an_events_message_are_validated(fields):
     message = encode(messages.Events(*fields))
     with pytest.raises(RemoteProtocolError, match="EVENTS with a malformed"):
         decode(message)
+
+
+@pytest.mark.reaches("EVENTS_BATCH_BYTES_MAX")
+def test_an_events_message_beyond_its_size_limit_is_rejected():
+    message = messages.Events(bytes(EVENTS_BATCH_BYTES_MAX), NOTHING)
+    assert decode(encode(message)).events == message.events
+    message.events += b"x"
+    with pytest.raises(RemoteProtocolError, match="the events exceed"):
+        decode(encode(message))

@@ -117,3 +117,10 @@ def test_a_call_to_a_new_named_actor_wakes_the_idle_io_thread(own_node, tmp_path
         wait_until((tmp_path / name).exists, 10)
         zray.get(ref)
         del actor, ref
+
+
+@pytest.mark.reaches("HELLO_BYTES_MAX")
+def test_init_names_the_data_that_exceeds_the_first_message(own_nodes, no_leaks):
+    with pytest.raises(zray.exceptions.OptionError, match="the data sent by init"):
+        zray.init(num_cpus=1, namespace="x" * (1 << 20))
+    assert not zray.is_initialized()

@@ -14,15 +14,14 @@ from zray.net.direct_transport import DirectTransport
 from zray.net.rpc_stream import RpcStream
 from zray.net.unix_stream import Channel
 from zray.protocol.ids import node_id, process_id
-from zray.protocol.limits import RECEIVE_QUEUE_MESSAGES_MAX
 
 NODE = node_id(b"home")
 PROCESS = process_id(NODE, b"-one")
 BODY = bytes(64 * 1024)
-COUNT = 4 * RECEIVE_QUEUE_MESSAGES_MAX
+COUNT = 200
 
 
-@pytest.mark.slow
+@pytest.mark.reaches("RECEIVE_QUEUE_MESSAGES_MAX", 8)
 def test_messages_beyond_the_high_water_mark_stay_with_the_sender() -> None:
     context = node_sockets.new_context()
     with tempfile.TemporaryDirectory() as directory:
@@ -37,7 +36,7 @@ def test_messages_beyond_the_high_water_mark_stay_with_the_sender() -> None:
             for number in range(COUNT):
                 process.send(NODE, b"%d" % number, [BODY])
             # The kernel buffers a few more messages.
-            assert process.backlog_bytes > (COUNT - 2 * RECEIVE_QUEUE_MESSAGES_MAX) * len(BODY)
+            assert process.backlog_bytes > COUNT // 2 * len(BODY)
             heard: list[bytes] = []
 
             def all_heard() -> bool:
@@ -59,6 +58,7 @@ def test_messages_beyond_the_high_water_mark_stay_with_the_sender() -> None:
             context.destroy(0)
 
 
+@pytest.mark.reaches("net.rpc_stream._PARTS_MAX", 4)
 def test_an_rpc_sender_blocks_until_the_node_reads_and_loses_nothing() -> None:
     ours, theirs = socket.socketpair()
     calls, node = RpcStream(ours), Channel(theirs)

@@ -1,5 +1,6 @@
 """Tests cluster key files: permissions, validation, rotation and revocation."""
 
+import dataclasses
 import json
 import os
 import stat
@@ -355,8 +356,8 @@ def test_a_name_has_one_role(keys, tmp_path):
         keys.issue("one", Role.NODE, str(tmp_path / "again"))
 
 
-def test_a_full_acl_evicts_revoked_keys(keys, monkeypatch):
-    monkeypatch.setattr(acl, "KEYS_MAX", 5)
+@pytest.mark.reaches("net.acl.KEYS_MAX", 5)
+def test_a_full_acl_evicts_revoked_keys(keys):
     stranger = make_pair().public
     keys.admit(stranger, Role.CLIENT, "gone")
     keys.revoke("gone")
@@ -381,3 +382,32 @@ def test_a_concurrent_replacement_of_the_key_file_is_not_overwritten(keys, tmp_p
     assert not key_files.write(keys.directory, {}, replaces=seen)
     assert ClusterKeys.load(keys.directory).acl.role_of_member("laptop") is Role.CLIENT
     assert os.listdir(keys.directory) == ["keys.json"]
+
+
+@pytest.mark.xfail(reason="a full ACL drops a revoked key, which an old backup then makes valid")
+@pytest.mark.reaches("net.acl.KEYS_MAX", 5)
+def test_an_old_acl_does_not_revive_a_revoked_key_of_a_full_one(keys):
+    stolen = make_pair().public
+    keys.admit(stolen, Role.CLIENT, "stolen")
+    backup = keys.propose(None)
+    keys.revoke("stolen")
+    for name in "one", "two":
+        keys.admit(make_pair().public, Role.CLIENT, name)
+    keys.revoke("one")
+    keys.apply_agreed(backup)
+    assert keys.role_of(stolen) is None
+
+
+@pytest.mark.reaches("net.acl._VERSION_MAX")
+def test_the_last_version_of_an_acl_refuses_a_change_and_stays_readable(keys):
+    keys.apply_agreed(dataclasses.replace(keys.propose(None), version=2**53 - 1))
+    with pytest.raises(SecurityError, match="last version"):
+        keys.admit(make_pair().public, Role.CLIENT, "late")
+    assert ClusterKeys.load(keys.directory).server_keys() == keys.server_keys()
+
+
+@pytest.mark.reaches("net.key_files._FILE_BYTES_MAX")
+def test_an_oversized_key_file_is_rejected_by_its_size(keys):
+    os.truncate(_file(keys), (16 << 20) + 1)
+    with pytest.raises(SecurityError, match="it exceeds"):
+        ClusterKeys.load(keys.directory)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.waiting import wait_until
+from zray.errors import LocalProtocolError
 from zray.net import direct_channel, direct_transport, node_sockets, tokens
 from zray.net.direct_channel import DirectChannel, MessageBuilder
 from zray.net.direct_transport import DirectTransport
@@ -247,6 +248,7 @@ def test_an_oversized_frame_closes_the_channel(ends: Ends) -> None:
     assert not two.knows(TWO)
 
 
+@pytest.mark.reaches("net.direct_channel._FRAMES_MAX")
 def test_a_message_with_too_many_frames_closes_the_channel(ends: Ends) -> None:
     one = ends(ONE)
     with ends.connect(ONE) as sock:
@@ -578,3 +580,76 @@ def test_the_backlog_of_a_dead_peer_is_released(ends: Ends) -> None:
     two.close()
     wait_until(lambda: one.receive() is None and one.backlog_bytes == 0)
     assert one.backlogged_channels == 0
+
+
+# -- limits --------------------------------------------------------------------------------------
+
+
+@pytest.mark.reaches("net.direct_channel._READY_BYTES_MAX")
+def test_an_oversized_greeting_closes_the_channel(ends: Ends) -> None:
+    one = ends(ONE)
+    with ends.connect(ONE) as sock:
+        sock.sendall(STRANGERS["a long READY"])
+        wait_until(lambda: one.receive() is None and one.malformed == 1)
+
+
+@pytest.mark.reaches("net.direct_channel._FRAMES_MAX", 1)
+def test_large_frames_count_towards_the_frames_of_a_message(ends: Ends) -> None:
+    one, two = ends(ONE), ends(TWO)
+    two.connect(ONE, one.endpoint)
+    two.send(ONE, b"header", [bytes(3 << 20), b"last"])
+    wait_until(lambda: two.receive() is one.receive() is None and one.malformed == 1)
+
+
+@pytest.mark.reaches("SOCKET_MESSAGE_BYTES_MAX", 1000)
+def test_an_oversized_frame_raises_in_its_sender_and_keeps_the_channel(ends: Ends) -> None:
+    one, two = ends(ONE), ends(TWO)
+    two.connect(ONE, one.endpoint)
+    with pytest.raises(LocalProtocolError, match="1001 bytes"):
+        two.send(ONE, b"header", [bytes(1001)])
+    two.send(ONE, b"header", [bytes(1000)])
+    assert arrives(one, two) == (TWO, b"header", [bytes(1000)])
+
+
+@pytest.mark.reaches("net.direct_transport._ACCEPTS_MAX", 1)
+def test_connections_beyond_one_poll_are_accepted_in_the_next(ends: Ends) -> None:
+    one = ends(ONE)
+    for process in TWO, THREE:
+        sender = ends(process)
+        sender.connect(ONE, one.endpoint)
+        sender.send(ONE, b"hello")
+    assert {arrives(one)[0], arrives(one)[0]} == {TWO, THREE}
+
+
+@pytest.mark.reaches("net.direct_transport._DRAIN_ROUNDS", 1)
+def test_a_peer_that_keeps_writing_does_not_hold_up_a_node_message(ends: Ends) -> None:
+    one, two = ends(ONE), ends(TWO)
+    node = node_sockets.ProcessDealers(ends.context, tokens.routing_id(SECRET, NODE))
+    ends.peers.append(node)
+    node.connect(b"one", one.endpoint + LISTENER_SUFFIX)
+    node.send(b"one", b"there", [])
+    assert arrives(one) == (NODE, b"there", [])
+    two.connect(ONE, one.endpoint)
+    two.send(ONE, b"later")
+    node.send(b"one", b"notice", [])
+    wait_until(lambda: len(one._epoll.poll(0)) == 2)
+    assert {arrives(one)[1], arrives(one)[1]} == {b"notice", b"later"}
+
+
+@pytest.mark.reaches("net.node_sockets._SOCKETS_MAX", 2)
+def test_a_node_without_a_free_socket_raises(ends: Ends) -> None:
+    node = node_sockets.ProcessDealers(ends.context, NODE)
+    ends.peers.append(node)
+    endpoint = node_sockets.ipc_endpoint(ends.directory, "process")
+    node.connect(ONE, endpoint)
+    node.connect(TWO, endpoint)
+    with pytest.raises(OSError, match="Too many open files"):
+        node.connect(THREE, endpoint)
+    assert not node.knows(THREE)
+
+
+@pytest.mark.reaches("IPC_PATH_BYTES_MAX")
+def test_a_socket_path_that_the_kernel_would_refuse_raises() -> None:
+    assert node_sockets.ipc_endpoint("/", "x" * 106) == "ipc:///" + "x" * 106
+    with pytest.raises(OSError, match="choose a shorter directory"):
+        node_sockets.ipc_endpoint("/", "x" * 107)

@@ -128,3 +128,23 @@ def test_a_client_that_reuses_a_routing_id_gets_no_replies_of_the_other(
         assert first.poll(10_000)
         assert first.recv() == b"%d" % number
     assert not second.poll(0)
+
+
+def assert_replies_wait_and_then_arrive(port: GatewayRouter, connect: Connect, nbytes: int) -> None:
+    client = connect(RCVHWM=1, RCVTIMEO=30_000)
+    client.send(b"hello")
+    routing_id, sent = receive(port)[0][0], 0
+    while port.send([routing_id, b"%d" % sent, bytes(nbytes)]):
+        sent += 1
+    assert [int(client.recv_multipart()[0]) for _ in range(sent)] == [*range(sent)]
+    wait_until(lambda: port.send([routing_id, b"again", bytes(nbytes)]))
+
+
+@pytest.mark.reaches("net.gateway_router._UNSENT_MESSAGES_MAX", 2)
+def test_small_replies_wait_at_the_high_water_mark(port: GatewayRouter, connect: Connect):
+    assert_replies_wait_and_then_arrive(port, connect, 30_000)
+
+
+@pytest.mark.reaches("net.gateway_router._LARGE_UNSENT_BYTES_MAX", 1)
+def test_large_replies_wait_at_the_limit_in_bytes(port: GatewayRouter, connect: Connect):
+    assert_replies_wait_and_then_arrive(port, connect, 1 << 20)

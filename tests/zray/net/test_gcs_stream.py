@@ -94,6 +94,7 @@ def test_a_large_message_passes_through_a_small_buffer(
     assert passed(endpoint, peer) == [large, b"end"]
 
 
+@pytest.mark.reaches("net.gcs_stream._UNSENT_BYTES_MAX")
 def test_a_peer_that_does_not_read_causes_backpressure_and_loses_nothing(
     endpoint: GcsEndpoint, peer: GcsPeer
 ) -> None:
@@ -214,3 +215,23 @@ def test_non_ipc_and_invalid_addresses_are_not_bound(run_folder: Path) -> None:
         GcsEndpoint(f"ipc://{run_folder}/{'x' * 120}")
     with pytest.raises(NodeStartError, match="exists"):
         GcsEndpoint(f"ipc://{run_folder}/nowhere/gcs.sock")
+
+
+@pytest.mark.reaches("net.gcs_stream._UNSENT_LEN_MAX", 3)
+def test_a_buffer_of_many_messages_causes_backpressure(
+    endpoint: GcsEndpoint, peer: GcsPeer
+) -> None:
+    sent = 0
+    while peer.send(b"%d" % sent, bytes(10_000)):
+        sent += 1
+    assert [int(passed(endpoint, peer)[0]) for _ in range(sent)] == [*range(sent)]
+    assert peer.send(b"again")
+
+
+@pytest.mark.reaches("net.gcs_stream.FRAME_BYTES_MAX", 100)
+def test_an_oversized_message_closes_its_connection(endpoint: GcsEndpoint, peer: GcsPeer) -> None:
+    peer.send(b"short")
+    assert passed(endpoint, peer) == [b"short"]
+    peer.send(bytes(100))
+    assert wait_until(lambda: broken(endpoint)) == [b"peer"]
+    assert endpoint.receive() is None

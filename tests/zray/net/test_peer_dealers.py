@@ -359,3 +359,13 @@ def test_a_port_in_use_raises_and_leaks_nothing(ends, keys, no_leaks):
             PeerRouter(context, keys, port=ends.inbox.port)
     finally:
         context.destroy(0)
+
+
+@pytest.mark.reaches("net.peer_dealers.LINK_BACKLOG_MESSAGES_MAX", 3)
+@pytest.mark.reaches("net.peer_router.LINK_QUEUE_MESSAGES_MAX", 2)
+def test_full_queues_refuse_a_message_and_lose_no_accepted_one(ends, link):
+    body = [bytes(50_000)]
+    accepted = next(n for n in itertools.count() if not link.send(THERE, b"%d" % n, body))
+    assert link.queued(THERE)[0] == 3
+    ends.until(lambda: len(ends.messages) == accepted)
+    assert ends.headers() == [b"%d" % number for number in range(accepted)]

@@ -17,6 +17,7 @@ from zray.net.peer_dealers import LinkState, PeerDealers
 from zray.net.peer_inbox import PeerInbox
 from zray.net.peer_links import PeerLinks
 from zray.net.peer_router import PeerRouter
+from zray.net.resolver import Resolver
 from zray.protocol import link_packets as packets
 from zray.protocol.link_packets import Lane
 from zray.protocol.link_streams import WINDOW_BYTES, RoundTrip
@@ -97,6 +98,7 @@ def numbered(count):
     return [b"%d" % number for number in range(count)]
 
 
+@pytest.mark.reaches("protocol.link_batches.BATCH_BYTES")
 def test_resets_in_mid_transfer_lose_repeat_and_reorder_nothing(peers, keys):
     one, two = peers.add(keys), peers.add(keys)
     with Forwarder(two.inbox.port) as forwarder:
@@ -113,6 +115,7 @@ def test_resets_in_mid_transfer_lose_repeat_and_reorder_nothing(peers, keys):
     assert not one.ends
 
 
+@pytest.mark.reaches("net.peer_dealers.LINK_BACKLOG_BYTES_MAX")
 def test_a_full_link_is_bounded_and_does_not_delay_a_lease(peers, keys):
     one, two = peers.add(keys, limit=4 << 20), peers.add(keys)
     one.link(two)
@@ -295,3 +298,113 @@ def test_the_rest_of_a_packet_is_dropped_with_its_stream(peers):
     assert not two.inbox.is_drained()
     two.inbox.end(sender.stream)
     assert two.inbox.receive() is None
+
+
+@pytest.mark.reaches("protocol.link_streams._SAMPLES_MAX", 2)
+def test_the_round_trip_is_the_minimum_of_the_newest_samples():
+    round_trip = RoundTrip()
+    for seconds in 1, 3, 2:
+        round_trip.on_echo(0, seconds)
+    assert round_trip.seconds == 2
+
+
+def open_stream(sender, receiver, name):
+    sender.links.connect(name, receiver.inbox.address)
+    assert sender.links.send(name, name)
+
+
+def has_retransmitted(peer, name):
+    return peer.links._links[name].stream.epoch > 2
+
+
+@pytest.mark.reaches("net.peer_inbox._ENDED_MAX", 2)
+@pytest.mark.reaches("net.peer_inbox._TOMBSTONE_S")
+def test_a_full_table_of_tombstones_delays_new_streams_and_reopens_no_old_one(peers):
+    one, two = peers.add(None), peers.add(None)
+    first_packets = []
+    for name in b"a", b"b":
+        open_stream(one, two, name)
+        peers.until(lambda name=name: name in two.headers)
+        link = one.links._links[name]
+        first_packets.append(one.links._prefix(link, packets.DATA, 0) + packb([[name]]))
+        one.links.drop(name)
+    peers.until(lambda: len(two.inbox._ended) == 2)
+    open_stream(one, two, b"c")
+    peers.until(lambda: has_retransmitted(one, b"c"))
+    for packet in first_packets:
+        one.routes.send(Route(b"c", True), packet)
+    one.routes.send(Route(b"c", True), b"bare")
+    peers.until(lambda: b"bare" in two.headers)
+    assert two.headers == [b"a", b"b", b"bare"]
+    two.inbox._uptime_s += 600
+    peers.until(lambda: b"c" in two.headers)
+    assert not two.inbox._ended_counts
+
+
+@pytest.mark.reaches("net.peer_links.OPENING_S", 0.0)
+def test_a_sender_ends_a_stream_whose_tombstone_may_have_expired(peers):
+    one, two = peers.add(None), peers.add(None)
+    one.link(two)
+    peers.until(lambda: one.links.is_connected(two.id))
+    one.links.send(two.id, b"once")
+    one.links.flush()
+    one.is_running = False  # It does not read the acknowledgement.
+    peers.until(lambda: two.headers)
+    two.inbox._close(*two.inbox._streams.values())
+    two.inbox._uptime_s += 600
+    two.inbox.tick()
+    link = one.links._links[two.id]
+    link.route = None  # A new route makes the link retransmit.
+    one.links.tick()
+    assert "acknowledged no message" in one.links.events()[-1].reason
+    one.is_running = True
+    peers.say(one, two, b"anew")
+    assert two.headers == [b"once", b"anew"]
+
+
+@pytest.mark.reaches("net.peer_inbox._STREAMS_PER_PEER_MAX", 1)
+def test_a_further_stream_of_a_peer_waits_until_another_has_ended(peers):
+    one, two = peers.add(None), peers.add(None)
+    open_stream(one, two, b"a")
+    peers.until(lambda: two.headers)
+    open_stream(one, two, b"b")
+    peers.until(lambda: has_retransmitted(one, b"b"))
+    assert two.headers == [b"a"]
+    one.links.drop(b"a")
+    peers.until(lambda: two.headers == [b"a", b"b"])
+
+
+@pytest.mark.reaches("net.peer_inbox._SKIPPED_MAX", 1)
+@pytest.mark.reaches("net.peer_dealers._REPLIES_MAX", 1)
+def test_packets_beyond_one_step_are_handled_in_the_next(peers):
+    one, two = peers.add(None), peers.add(None)
+    one.link(two)
+    for header in numbered(10):
+        one.links.probe(two.id)
+        peers.say(one, two, header)
+    peers.until(lambda: one.links._links[two.id].stream.acked == 10)
+    assert two.headers == numbered(10)
+
+
+@pytest.mark.reaches("net.peer_router._REPLIES_MAX", 1)
+def test_packets_that_a_full_port_has_dropped_are_retransmitted(peers):
+    node, driver = peers.add(None), peers.add(None, Role.CLIENT)
+    driver.link(node)
+    node.link(driver)
+    peers.say(driver, node, b"hello")
+    for header in numbered(30):
+        assert node.links.send(driver.id, header, [bytes(20_000)])
+        node.links.flush()
+    peers.until(lambda: len(driver.headers) >= 30)
+    assert driver.headers == numbered(30)
+
+
+@pytest.mark.reaches("net.resolver._NAMES_MAX", 2)
+def test_a_full_cache_of_host_names_evicts_only_one(monkeypatch):
+    answer = [(0, 0, 0, "", ("127.0.0.7", 0))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_arguments, **_options: answer)
+    resolver = Resolver(lambda: None, prefers_ipv6=False)
+    for name in "abc":
+        wait_until(lambda name=name: resolver.resolve(f"tcp://{name}.test:1"))
+    assert len(resolver._refresh_at) == 2
+    assert resolver.resolve("tcp://b.test:1") == "tcp://127.0.0.7:1"

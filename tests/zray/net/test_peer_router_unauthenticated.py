@@ -7,9 +7,10 @@ import struct
 import psutil
 import pytest
 
+from tests.knobs import shrunk
 from tests.zray.net.link_ends import HERE, OTHER, THERE, key_of_caller
 from zray.errors import LocalProtocolError
-from zray.net import curve_router, peer_dealers, peer_router, tcp_connections
+from zray.net import peer_dealers, peer_router, tcp_connections
 from zray.net.curve import ClusterKeys, Role, make_pair
 from zray.net.peer_dealers import LinkState, PeerDealers
 
@@ -128,6 +129,7 @@ def many_descriptors():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.reaches("net.tcp_connections.ADDRESS_UNAUTHENTICATED_MAX")
 def test_a_thousand_idle_connections_do_not_lock_out_a_legitimate_peer(ends, many_descriptors):
     before = psutil.Process().memory_info().rss
     for count in range(1000):
@@ -140,6 +142,7 @@ def test_a_thousand_idle_connections_do_not_lock_out_a_legitimate_peer(ends, man
     assert psutil.Process().memory_info().rss - before < 100 * 2**20
 
 
+@pytest.mark.reaches("net.tcp_connections.CONNECTIONS_MAX")
 def test_members_count_towards_the_connection_limit(make_ends):
     ends = make_ends(connections_max=5)
     made = [ends.links(bytes([n])) for n in range(8)]
@@ -149,8 +152,8 @@ def test_members_count_towards_the_connection_limit(make_ends):
     ends.until(lambda: sum(each.is_connected(THERE) for each in made) == 5)
 
 
-def test_connections_per_address_are_limited(make_ends, monkeypatch):
-    monkeypatch.setattr(tcp_connections.ConnectionTracker.__init__, "__kwdefaults__", _SMALL)
+@pytest.mark.reaches("net.tcp_connections.ADDRESS_CONNECTIONS_MAX", 4)
+def test_connections_per_address_are_limited(make_ends):
     ends = make_ends()
     made = [ends.links(bytes([n])) for n in range(6)]
     for each in made:
@@ -161,12 +164,7 @@ def test_connections_per_address_are_limited(make_ends, monkeypatch):
     ends.until(lambda: sum(each.is_connected(THERE) for each in made) == 4, "another one's turn")
 
 
-_SMALL = {
-    **(tcp_connections.ConnectionTracker.__init__.__kwdefaults__ or {}),
-    "address_connections_max": 4,
-}
-
-
+@pytest.mark.reaches("net.tcp_connections.UNAUTHENTICATED_BYTES_MAX")
 def test_an_unauthenticated_peer_that_keeps_sending_is_disconnected(ends):
     hostile = ends.tcp()
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
@@ -205,8 +203,8 @@ def test_a_member_whose_first_messages_are_unread_stays_connected(make_ends, key
 # -- members that misbehave ------------------------------------------------------------------------
 
 
-def test_an_endless_message_closes_the_connection(make_ends, monkeypatch):
-    monkeypatch.setattr(tcp_connections, "UNFINISHED_BYTES_MAX", 4 * 2**20)
+@pytest.mark.reaches("net.tcp_connections.UNFINISHED_BYTES_MAX", 4194304)
+def test_an_endless_message_closes_the_connection(make_ends):
     ends = make_ends(None)
     hostile = ends.tcp()
     hostile.sendall(b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32))
@@ -235,9 +233,9 @@ def test_an_endless_message_closes_the_connection(make_ends, monkeypatch):
     ends.assert_alive()
 
 
-def test_a_frame_over_the_limit_ends_its_connection_only(make_ends, keys, monkeypatch):
-    monkeypatch.setattr(peer_router, "LINK_FRAME_BYTES_MAX", 2**20)
-    ends = make_ends()
+def test_a_frame_over_the_limit_ends_its_connection_only(make_ends, keys):
+    with shrunk({"net.peer_router.LINK_FRAME_BYTES_MAX": 2**20}):
+        ends = make_ends()
     hostile = ends.raw(keys.pair(Role.CLIENT), RECONNECT_IVL=-1)
     hostile.send(b"hello")
     ends.until(lambda: ends.messages)
@@ -247,6 +245,8 @@ def test_a_frame_over_the_limit_ends_its_connection_only(make_ends, keys, monkey
     assert len(ends.messages) == 2
 
 
+@pytest.mark.reaches("net.peer_router.LINK_FRAME_BYTES_MAX")
+@pytest.mark.reaches("net.peer_dealers.LINK_MESSAGE_BYTES_MAX")
 def test_an_oversized_message_is_rejected_before_it_is_sent(ends, link):
     with pytest.raises(LocalProtocolError, match="bulk port"):
         link.send(THERE, b"h", [bytes(peer_dealers.LINK_FRAME_BYTES_MAX + 1)])
@@ -277,6 +277,7 @@ def test_a_node_takes_its_name_back_from_a_client(ends, keys):
     assert [sender.role for sender in ends.until(lambda: ends.departed)] == [Role.CLIENT]
 
 
+@pytest.mark.reaches("net.peer_dealers._SHORT_CONNECTIONS_MAX")
 def test_a_node_cannot_impersonate_another_node(ends, keys, link, tmp_path):
     link.send(THERE, b"I am here")
     ends.until(lambda: ends.messages)
@@ -299,10 +300,8 @@ def test_a_node_cannot_impersonate_another_node(ends, keys, link, tmp_path):
     assert ends.headers() == [b"I am here"]
 
 
-def test_a_flood_of_invented_names_does_not_evict_other_members(
-    ends, keys, link, tmp_path, monkeypatch
-):
-    monkeypatch.setattr(curve_router, "_NAMES_MAX", 5)
+@pytest.mark.reaches("net.curve_router._NAMES_MAX", 5)
+def test_a_flood_of_invented_names_does_not_evict_other_members(ends, keys, link, tmp_path):
     link.send(THERE, b"I am here")
     ends.until(lambda: ends.messages)
     liar = keys.issue("liar", Role.NODE, str(tmp_path / "liar"))
@@ -330,9 +329,44 @@ def test_a_routing_id_does_not_determine_identity(ends, keys):
     assert heard.get(b"2", Role.GATEWAY) is Role.GATEWAY
 
 
-@pytest.mark.parametrize("name", [b"zz", b"abc", b"." * 10, b"61" * 65, b"\xff\xfe"])
+@pytest.mark.parametrize("name", [b"zz", b"abc", b"." * 10, b"\xff\xfe"])
 def test_a_malformed_name_is_treated_as_no_name(ends, keys, name):
     raw = ends.raw(keys.pair(Role.CLIENT), name)
     raw.send(b"hello")
     ends.until(lambda: ends.messages)
     assert ends.messages[0][0].peer == b""
+
+
+@pytest.mark.reaches("net.curve_router._NAMES_MAX", 3)
+def test_a_connected_node_keeps_its_name_while_others_with_its_key_come_and_go(ends, keys, link):
+    link.send(THERE, b"I am here")
+    ends.until(lambda: ends.messages)
+    for number in range(5):
+        passing = ends.links(bytes([number]))
+        passing.connect(THERE, ends.inbox.address)
+        ends.until(lambda passing=passing: passing.is_connected(THERE))
+        passing.send(THERE, b"hello")
+        ends.until(lambda number=number: len(ends.messages) == number + 2)
+        passing.drop(THERE)
+        ends.until(lambda number=number: len(ends.departed) == number + 1)
+    assert len(ends.inbox._port._name_owners) == 3
+    assert ends.inbox.holder_of(keys.pair(Role.CLIENT).public, HERE) is None
+
+
+@pytest.mark.reaches("net.curve_router._PEER_BYTES_MAX")
+def test_a_name_that_is_too_long_is_refused(ends, keys):
+    ends.raw(keys.pair(Role.CLIENT), b"61" * 65).send(b"hello")
+    ends.until(lambda: ends.inbox.refused["name too long"])
+    assert not ends.messages
+
+
+@pytest.mark.reaches("net.tcp_connections._CONNECTIONS_PER_TICK", 2)
+def test_ticks_check_all_connections_in_turn(ends, keys):
+    for _ in range(3):
+        ends.raw(keys.pair(Role.NODE)).send(b"hello")
+    ends.until(lambda: len(ends.messages) == 3)
+    tracker, checked = ends.inbox._port._connections, []
+    for _ in range(2):
+        tracker.tick(drained=True)
+        checked.append(sum(each.messages_seen == 1 for each in tracker._authenticated.values()))
+    assert checked == [2, 3]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections.abc import Iterator
@@ -104,6 +105,7 @@ def test_descriptors_for_a_dead_peer_are_dropped_with_their_message():
     stream.close()
 
 
+@pytest.mark.reaches("net.send_buffer.GATHERED_MAX", 2)
 def test_long_and_short_messages_survive_partial_writes_and_reads() -> None:
     sent = [os.urandom(size) for size in (5, 9000, 65_532, 0, 1_200_000, 70_000, 1, 300_000)]
     ours, theirs = socket.socketpair()
@@ -120,3 +122,22 @@ def test_long_and_short_messages_survive_partial_writes_and_reads() -> None:
     assert received == sent
     assert [type(each) is memoryview for each in received] == [len(each) > 5 for each in sent]
     assert reader.inbound_bytes == writer.outbound_bytes == 0
+
+
+@pytest.mark.reaches("net.unix_stream._DRAIN_BYTES_MAX", 100_000)
+def test_bytes_beyond_one_drain_stay_for_the_next(ends):
+    sock, channel = ends
+    sent = [b"%1000d" % number for number in range(150)]
+    sock.sendall(b"".join(map(framed, sent)))
+    first, _alive = channel.drain()
+    assert len(first) < len(sent)
+    assert first + channel.drain()[0] == sent
+
+
+@pytest.mark.reaches("net.unix_stream._DESCRIPTORS_MAX")
+def test_descriptors_that_do_not_fit_are_not_dropped_in_silence():
+    ours, theirs = socket.socketpair()
+    with ours, open(os.devnull, "rb") as file, contextlib.closing(Channel(theirs)) as channel:
+        socket.send_fds(ours, [framed(b"nine")], [file.fileno()] * 9)
+        with pytest.raises(RemoteProtocolError, match="more than 8 descriptors"):
+            channel.receive()

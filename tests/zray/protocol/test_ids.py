@@ -4,7 +4,19 @@ from __future__ import annotations
 
 import os
 
-from zray.protocol.ids import external_process_id, node_id, node_of, object_id, worker_id
+import pytest
+
+from zray.errors import UserError
+from zray.protocol.ids import (
+    RETURN_INDEX_MAX,
+    external_process_id,
+    node_id,
+    node_of,
+    object_id,
+    return_number,
+    task_of,
+    worker_id,
+)
 
 NODE = node_id(b"\x01\x02\x03\x04")
 
@@ -27,3 +39,11 @@ def test_a_random_guest_id_never_collides_with_a_worker_id() -> None:
         guest = external_process_id(NODE, random)
         assert len(guest) == 8
         assert guest >= worker_id(NODE, 1 << 31)
+
+
+@pytest.mark.reaches("protocol.ids.RETURN_INDEX_MAX")
+def test_an_item_beyond_the_width_of_the_return_index_raises_a_typed_error() -> None:
+    last = object_id(NODE, return_number(5, RETURN_INDEX_MAX))
+    assert task_of(last) == object_id(NODE, 5)
+    with pytest.raises(UserError, match="item 16777216 of a generator"):
+        object_id(NODE, return_number(5, RETURN_INDEX_MAX + 1))

@@ -41,3 +41,9 @@ def test_a_malformed_batch_is_rejected(rows, frames):
 def test_a_chain_is_sliced_as_its_concatenation_is(buffers, start, length):
     views = BufferChain(buffers).views(start, start + length)
     assert b"".join(views) == b"".join(buffers)[start : start + length]
+
+
+@pytest.mark.reaches("protocol.link_batches._BODY_BYTES_MAX", 100)
+def test_an_oversized_body_is_rejected():
+    with pytest.raises(RemoteProtocolError, match="a batch of"):
+        unpack_batch(packb([[bytes(100)]]), [])

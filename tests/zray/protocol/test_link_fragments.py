@@ -10,6 +10,7 @@ from zray.protocol.link_packets import Lane
 from zray.protocol.link_streams import Message, SendStream
 
 
+@pytest.mark.reaches("protocol.link_fragments._FRAGMENT_BYTES")
 def test_messages_beyond_the_backlog_limit_arrive_whole_from_interleaved_lanes():
     stream, reassembler, arrived = SendStream(1000, 1000), Reassembler(), []
     sent = {lane: [b"header", os.urandom(3 << 20), b""] for lane in (Lane.WORK, Lane.GCS)}
@@ -27,3 +28,12 @@ def test_messages_beyond_the_backlog_limit_arrive_whole_from_interleaved_lanes()
 def test_a_malformed_fragment_is_a_protocol_error(payloads):
     with pytest.raises(RemoteProtocolError):
         Reassembler().add(payloads)
+
+
+@pytest.mark.reaches("protocol.link_streams.FRAGMENTED_BYTES_MAX", 1000)
+def test_both_ends_refuse_a_message_whose_fragments_exceed_the_limit():
+    stream, fragments = SendStream(1000), split_message([bytes(1000)], Lane.WORK)
+    assert not stream.enqueue_fragments(fragments, Lane.WORK)
+    assert not stream.has_backlog
+    with pytest.raises(RemoteProtocolError, match="exceed 1000 bytes"):
+        Reassembler().add(fragments[0].payloads)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.knobs import shrunk
 from zray.errors import RemoteProtocolError
 from zray.protocol import relay
 from zray.protocol.ids import node_id, process_id
-from zray.protocol.limits import ENVELOPE_BYTES_MAX
 from zray.protocol.relay import Reassembly, check_envelope, destination_of, seal
 
 HERE, THERE = node_id(b"here"), node_id(b"away")
@@ -30,8 +30,7 @@ def opened(reassembly: Reassembly, *sealed: bytes) -> list[tuple[bytes, list[byt
 @pytest.fixture(scope="module", autouse=True)
 def short_pieces() -> object:
     """Use tiny fragments. The behavior does not depend on their size."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(relay, "ENVELOPE_BYTES_MAX", 16)
+    with shrunk({"ENVELOPE_BYTES_MAX": 16}):
         yield
 
 
@@ -87,8 +86,8 @@ def test_the_partial_message_of_a_dead_process_is_discarded():
         reassembly.add(begun[1])
 
 
-def test_an_endless_message_is_discarded(monkeypatch):
-    monkeypatch.setattr(relay, "DIRECT_MESSAGE_BYTES_MAX", 100)
+@pytest.mark.reaches("DIRECT_MESSAGE_BYTES_MAX", 100)
+def test_an_endless_message_is_discarded():
     reassembly = Reassembly()
     for number in range(6):
         assert reassembly.add(TO + ONE + struct.pack("<I", number << 1 | 1) + bytes(16)) is None
@@ -121,14 +120,14 @@ def test_an_envelope_must_come_from_its_source():
             check_envelope(malformed, ONE)
 
 
-def test_most_messages_take_one_envelope(monkeypatch):
-    monkeypatch.setattr(relay, "ENVELOPE_BYTES_MAX", ENVELOPE_BYTES_MAX)
-    assert len(seal(TO, ONE, [b"h", b"x" * (ENVELOPE_BYTES_MAX - 20)])) == 1
-    assert len(seal(TO, ONE, [b"h", b"x" * (ENVELOPE_BYTES_MAX + 1)])) == 2
+@pytest.mark.reaches("ENVELOPE_BYTES_MAX", 1048576)
+def test_most_messages_take_one_envelope():
+    assert len(seal(TO, ONE, [b"h", b"x" * ((1 << 20) - 20)])) == 1
+    assert len(seal(TO, ONE, [b"h", b"x" * ((1 << 20) + 1)])) == 2
 
 
-def test_a_long_frame_is_forwarded_by_reference(monkeypatch):
-    monkeypatch.setattr(relay, "ENVELOPE_BYTES_MAX", ENVELOPE_BYTES_MAX)
+@pytest.mark.reaches("ENVELOPE_BYTES_MAX", 1048576)
+def test_a_long_frame_is_forwarded_by_reference():
     payload = bytes(range(250)) * 10_000
     forwards = relay.pack_forwards(TO, ONE, [b"header", payload])
     assert [each.buffers[-1].obj is payload for each in forwards] == [True] * 3
@@ -137,9 +136,9 @@ def test_a_long_frame_is_forwarded_by_reference(monkeypatch):
 
 
 @pytest.mark.parametrize("payloads", [[], [b"x"] * 20, [bytes(10_000)]])
-def test_the_kind_is_found_in_every_layout(payloads, monkeypatch):
-    monkeypatch.setattr(relay, "ENVELOPE_BYTES_MAX", ENVELOPE_BYTES_MAX)
-    assert relay.kind_of(*seal(TO, ONE, [b"\x91\x07", *payloads])) == 7
+def test_the_kind_is_found_in_every_layout(payloads):
+    with shrunk({"ENVELOPE_BYTES_MAX": 1 << 20}):
+        assert relay.kind_of(*seal(TO, ONE, [b"\x91\x07", *payloads])) == 7
 
 
 @pytest.mark.parametrize("change", [lambda last: last[:-1], lambda last: last + b"x"])
@@ -147,3 +146,10 @@ def test_fragments_must_end_with_their_message(change):
     *first, last = seal(TO, ONE, [b"x" * 100])
     with pytest.raises(RemoteProtocolError, match="in fragments of"):
         opened(Reassembly(), *first, change(last))
+
+
+@pytest.mark.reaches("protocol.relay.FRAMES_MAX", 3)
+def test_a_message_with_too_many_frames_is_rejected():
+    assert opened(Reassembly(), *seal(TO, ONE, [bytes(20)] * 3)) == [(ONE, [bytes(20)] * 3)]
+    with pytest.raises(RemoteProtocolError, match="4 frames"):
+        opened(Reassembly(), *seal(TO, ONE, [bytes(20)] * 4))

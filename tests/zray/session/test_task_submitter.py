@@ -9,7 +9,7 @@ import pytest
 
 from tests.task_client import ERROR, ME, NODE, ONE, TWO, Client
 from tests.wire import plain
-from zray.errors import RemoteProtocolError
+from zray.errors import RemoteProtocolError, UserError
 from zray.protocol import messages, outcome
 from zray.protocol.limits import BATCH_TASKS, BATCH_TASKS_MAX
 from zray.session.batches import MODE_MAP
@@ -195,3 +195,14 @@ def test_unfinished_lists_the_ranges_without_a_result(client: Client) -> None:
     batch = client.submit(5)
     client.arrive(batch, 1, ONE, ONE)
     assert client.tasks.unfinished() == [(1, 0, 1), (1, 3, 5)]
+
+
+@pytest.mark.reaches("protocol.ids.TASK_NUMBER_MAX")
+def test_a_task_number_never_overflows_into_the_return_index(client: Client) -> None:
+    client.tasks.next_number = 2**40 - 2
+    assert client.tasks.take_numbers() == 2**40 - 2
+    with pytest.raises(UserError, match="restart it"):
+        client.tasks.take_numbers(2)
+    with pytest.raises(UserError, match="restart it"):
+        client.submit(1)
+    assert not client.tasks.open
