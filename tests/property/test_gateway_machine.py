@@ -7,15 +7,15 @@ fail, and calls return, raise, yield or die. The limits are small so that the te
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import ExitStack
 from typing import Any
-from unittest import mock
 
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from tests.knobs import shrunk
 from zray import errors
-from zray.gateway import calls, clients
 from zray.gateway.calls import Gateway
 from zray.gateway.clients import Call, Frames
 from zray.gateway.exports import Exports
@@ -39,14 +39,9 @@ class Connection:
 class Clients(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.limits = [
-            mock.patch.object(calls, "GATEWAY_CLIENT_CALLS_MAX", CALLS_MAX),
-            mock.patch.object(calls, "GATEWAY_UNREAD_BYTES_MAX", UNREAD_BYTES_MAX),
-            mock.patch.object(clients, "WINDOW_MIN", 2),
-            mock.patch.object(clients, "GATEWAY_UNREAD_BYTES_MAX", UNREAD_BYTES_MAX),
-        ]
-        for limit in self.limits:
-            limit.start()
+        self.limits = ExitStack()
+        small = {"GATEWAY_CLIENT_CALLS_MAX": CALLS_MAX, "gateway.clients.WINDOW_MIN": 2}
+        self.limits.enter_context(shrunk(small | {"GATEWAY_UNREAD_BYTES_MAX": UNREAD_BYTES_MAX}))
         self.gateway = Gateway(Exports(["shop", "bank"]), timeout_s=TIMEOUT_S)
         self.connections: dict[bytes, Connection] = {}
         self.running: list[Call] = []
@@ -165,8 +160,7 @@ class Clients(RuleBasedStateMachine):
         try:
             self.settle()
         finally:
-            for limit in self.limits:
-                limit.stop()
+            self.limits.close()
 
     def settle(self) -> None:
         """Complete all calls, let all clients read, and check that every call is answered."""

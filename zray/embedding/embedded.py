@@ -41,6 +41,7 @@ from zray.interrupts.locks import OwnedRLock
 from zray.net.poller import READABLE, is_readable, new_poller
 from zray.net.timerfd import Timer
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol import knobs
 
 from .admission import Admission
 from .callbacks import Callbacks
@@ -54,12 +55,13 @@ _READ_S = 0.0005
 """The part of that budget for reading, which leaves time to run the calls that were read."""
 _PERIODIC_DELAY_S = 0.01
 """The delay allowed for periodic work while calls arrive singly. It costs as much as a call."""
-_NESTING_MAX = 16
+_NESTING_MAX = knobs.waits(16)
 """Deeper calls of process() run no user code, so that a queue of them cannot overflow the stack."""
 _DRAIN_POLL_S = 0.005
 """The interval at which a drain checks for work that has ended without a message."""
-_CLOSE_ROUNDS_MAX = 100
-"""How often callbacks may react to a cancellation with a new call before .remote() raises."""
+_CLOSE_ROUNDS_MAX = knobs.raises(100)
+"""How often the callbacks of a closing embed() may react to a cancellation with a new call, before
+.remote() raises."""
 _LOOP_GRACE_S = 2.0
 """How long close() waits for an asyncio loop in another thread, which may be waiting for it."""
 _RESUME_ITERATIONS = 4
@@ -274,6 +276,7 @@ class Embedded:
                 if self._depth <= _NESTING_MAX:
                     self._process(time.monotonic())
                 else:
+                    knobs.reached("_NESTING_MAX")
                     self._runtime.receiver.read_pending()
                     self._poll_others()
         except BaseException:
@@ -631,6 +634,8 @@ class Embedded:
             refused_before = admission.refused
             for _ in range(_CLOSE_ROUNDS_MAX):
                 self.callbacks.run_queued()
+            if len(self.callbacks):
+                knobs.reached("_CLOSE_ROUNDS_MAX")
             self._cancelled += admission.refused - refused_before if self.is_connected else 0
             settle_arrived()
         finally:

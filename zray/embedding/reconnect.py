@@ -21,11 +21,14 @@ from zray.client.runtime_env import set_job_env
 from zray.host import node_directory
 from zray.launch import discovery, node_address
 from zray.launch.nodes import OwnNode
+from zray.protocol import knobs
 
 from .serving import ServedObjects
 
 _log = logging.getLogger("zray")
-_DELAY_MIN_S, _DELAY_MAX_S = 0.05, 1.0
+_DELAY_MIN_S = 0.05
+_DELAY_MAX_S = knobs.tunes(1.0)
+"""The cap of the exponential backoff between two attempts."""
 
 
 class NewSession:

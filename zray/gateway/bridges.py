@@ -27,6 +27,7 @@ from zray.net.gateway_router import is_local_only
 from zray.net.poller import READABLE, is_readable, new_poller
 from zray.net.topic_senders import Frames, PubSender, PushSender
 from zray.net.topic_sockets import STEP_MESSAGES_MAX, BoundSocket, ConnectedSocket
+from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
 from zray.protocol.specs import BRIDGES_NAMESPACE
 from zray.serialization import blob
@@ -418,6 +419,8 @@ def _decode(frames: list[bytes], *, is_raw: bool) -> tuple[str | bytes, Any]:
     if is_raw:
         value = rest[0] if len(rest) == 1 else rest
     elif not 1 <= len(rest) <= 1 + GATEWAY_BUFFERS_MAX:
+        if rest:
+            knobs.reached("GATEWAY_BUFFERS_MAX")
         raise errors.SerializationError(
             f"a message has a frame for its key and one for its value, and not {len(frames)}"
             " frames: for any number of frames, add ?raw to the endpoint"

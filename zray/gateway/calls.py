@@ -14,6 +14,7 @@ from itertools import count, islice
 from typing import Any
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.limits import (
     GATEWAY_BACKLOG_BYTES_MAX,
     GATEWAY_CALLEES_MAX,
@@ -24,25 +25,27 @@ from zray.protocol.limits import (
 
 from . import majordomo
 from .clients import Actor, Call, Client, Frames, Method, Send, key_of
-from .exports import Exports, split_key, split_target, split_timeout
+from .exports import Exports, excerpt, split_key, split_target, split_timeout
 from .values import ResultEncoder, call_blob, error_map
 
 VERSION, FAMILY = b"ZR1", b"ZR"
 OK, ERROR, ITEM = b"ok", b"error", b"item"
 
 _PROTOCOLS = (VERSION, majordomo.MDP_01, majordomo.MDP_02)
-_ENVELOPE_FRAMES_MAX = 32
+_ENVELOPE_FRAMES_MAX = knobs.raises(32)
+"""The number of frames in the envelope of a gateway call, to which each proxy adds one. The gateway
+rejects and logs a message with more."""
 
-_LOG_LINES_MAX = 16
+_LOG_LINES_MAX = knobs.counts(16, tiny=2)
 """The limit on the log lines about one client. All rejected messages are still counted."""
 
-_ITEM_BYTES_MAX = 1024 * 1024
+_ITEM_BYTES_MAX = knobs.waits(1024 * 1024, tiny=1)
 """The generator items buffered for one client before a send shows whether it is reading."""
 
-_FLUSH_CLIENTS_MAX = 64
+_FLUSH_CLIENTS_MAX = knobs.waits(64, tiny=1)
 """The number of clients that one call of flush_backlogs() tries."""
 
-_SMALL_BYTES_MAX = GATEWAY_BACKLOG_BYTES_MAX // GATEWAY_CLIENT_CALLS_MAX
+_SMALL_BYTES_MAX = knobs.tunes(GATEWAY_BACKLOG_BYTES_MAX // GATEWAY_CLIENT_CALLS_MAX)
 """A reply up to this size opens the window by one call."""
 
 _CAUGHT_UP_S = 1.0
@@ -60,6 +63,8 @@ def _message_offset(frames: Sequence[bytes]) -> int:
         for index, frame in enumerate(frames[:_ENVELOPE_FRAMES_MAX]):
             if not frame:
                 return index + 1
+        if len(frames) > _ENVELOPE_FRAMES_MAX:
+            knobs.reached("_ENVELOPE_FRAMES_MAX")
     return 1
 
 
@@ -217,6 +222,7 @@ class Gateway:
         """
         callees = call.client.callees
         if len(callees) >= GATEWAY_CALLEES_MAX and callee not in callees:
+            knobs.reached("GATEWAY_CALLEES_MAX")
             raise errors.PendingCallsLimitError(
                 f"this connection has called {len(callees)} actors and keys that await its end,"
                 " which is the limit: open another connection",
@@ -303,6 +309,7 @@ class Gateway:
                 target, timeout_s = split_timeout(target)
                 method = client.methods.get(target)
             if len(calls) >= GATEWAY_CLIENT_CALLS_MAX:
+                knobs.reached("GATEWAY_CLIENT_CALLS_MAX")
                 raise errors.PendingCallsLimitError(
                     f"{len(calls)} calls of this client have no answer yet, which is the"
                     " limit: wait for some first",
@@ -310,7 +317,7 @@ class Gateway:
                 )
             if key_of(head) in calls:
                 raise errors.RemoteProtocolError(
-                    f"a call with the id {call_id[:100]!r} has no answer yet: give each"
+                    f"a call with the id {excerpt(call_id)!r} has no answer yet: give each"
                     " call its own id"
                 )
             data = call_blob(arguments, frames[offset + 4 :])
@@ -363,7 +370,7 @@ class Gateway:
                 self._cancel(call)
         elif version != VERSION and version.startswith(FAMILY) and rest:
             error = errors.RemoteProtocolError(
-                f"this gateway speaks {VERSION.decode()}, and not {version[:16]!r}"
+                f"this gateway speaks {VERSION.decode()}, and not {excerpt(version)!r}"
             )
             self._refuse(client, (*frames[:offset], VERSION, rest[0]), error)
         elif request := majordomo.call_frames(frames, offset, next(self._request_numbers)):
@@ -374,7 +381,7 @@ class Gateway:
         else:
             reason = "too few frames" if version == VERSION else "another protocol"
             self.refused[reason] += 1
-            self._log(client, f"{reason}: a message that begins with {version[:16]!r}")
+            self._log(client, f"{reason}: a message that begins with {excerpt(version)!r}")
 
     def _handle_mmi(self, client: Client, head: tuple[bytes, ...], target: bytes) -> None:
         """Handle a request to the Majordomo management interface (RFC 8)."""
@@ -387,6 +394,7 @@ class Gateway:
             client.calls[call.key] = call
             self._resolve_target(call, target, None)
         else:
+            knobs.reached("GATEWAY_CLIENT_CALLS_MAX")
             error = errors.PendingCallsLimitError(
                 "too many calls have no answer yet", limit=GATEWAY_CLIENT_CALLS_MAX
             )
@@ -400,6 +408,9 @@ class Gateway:
         """Log a line about a client, without duplicates and up to a limit."""
         if text not in client.logged and len(client.logged) < _LOG_LINES_MAX:
             client.logged.add(text)
+            if len(client.logged) == _LOG_LINES_MAX:
+                knobs.reached("_LOG_LINES_MAX")
+                text += "; further lines about this client are omitted"
             name = client.member or client.routing_id.hex()
             self.commands.log_lines.append(f"client {name}: {text}")
 
@@ -477,7 +488,7 @@ class Gateway:
 
     def _refuse_target(self, call: Call, target: bytes, reason: str) -> None:
         """Reject a call without giving the reason, so that clients cannot probe for names."""
-        name = target[:100].decode(errors="replace")
+        name = excerpt(target).decode(errors="replace")
         self._log(call.client, f"can't call {name!r}: {reason}")
         self.refused["target"] += 1
         self.on_failed(
@@ -681,7 +692,7 @@ class Gateway:
             frames = majordomo.reply_frames(head, majordomo.NOT_FOUND)
         else:
             fields = error_map(error)
-            service = majordomo.service_of(head)[:100]
+            service = excerpt(majordomo.service_of(head))
             self._log(client, f"no reply of {service!r}: {fields['type']}: {fields['message']}")
             return
         self._replies.append((client, frames))
@@ -696,6 +707,7 @@ class Gateway:
             if client.is_connected and (client.backlog or not send(frames)):
                 self._backlogged[client.routing_id] = client
                 if not client.buffer(frames, self._now):
+                    knobs.reached("GATEWAY_UNREAD_BYTES_MAX")
                     reason = f"it has not read {GATEWAY_UNREAD_BYTES_MAX} bytes of replies"
                     self._disconnect(client, reason)
         while self._releasable:
@@ -722,6 +734,8 @@ class Gateway:
         Each call tries only a few clients, because a failed send costs as much as a successful one.
         """
         has_advanced = False
+        if len(self._backlogged) > _FLUSH_CLIENTS_MAX:
+            knobs.reached("_FLUSH_CLIENTS_MAX")
         for routing_id in list(islice(self._backlogged, _FLUSH_CLIENTS_MAX)):
             client = self._backlogged.pop(routing_id)
             has_advanced |= client.flush(send, self._now)
@@ -733,7 +747,10 @@ class Gateway:
 
     def must_pause(self, call: Call) -> bool:
         """Return whether a generator call must pause because its client has a backlog."""
-        return bool(call.client.backlog) or call.client.new_bytes >= _ITEM_BYTES_MAX
+        if call.client.new_bytes >= _ITEM_BYTES_MAX:
+            knobs.reached("_ITEM_BYTES_MAX")
+            return True
+        return bool(call.client.backlog)
 
     # -- invariants --------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_BACKLOG_BYTES_MAX, GATEWAY_UNREAD_BYTES_MAX
 
 from .values import Buffer
@@ -28,7 +29,8 @@ CallKey = bytes | tuple[bytes, ...]
 _HEAD_LEN_DIRECT = 4
 """The longest head without a return address: routing id, empty frame, version and call id."""
 
-WINDOW_MIN = 32
+WINDOW_MIN = knobs.waits(32, tiny=2)
+"""The window of a client that is new or has fallen behind. Further calls wait in the gateway."""
 
 
 def key_of(head: tuple[bytes, ...]) -> CallKey:
@@ -87,12 +89,19 @@ class Client:
     @property
     def is_full(self) -> bool:
         """Whether the client must read before the gateway takes another of its results."""
-        return self.backlog_bytes + self.new_bytes >= GATEWAY_BACKLOG_BYTES_MAX
+        if self.backlog_bytes + self.new_bytes < GATEWAY_BACKLOG_BYTES_MAX:
+            return False
+        knobs.reached("GATEWAY_BACKLOG_BYTES_MAX")
+        return True
 
     @property
     def has_room(self) -> bool:
         """Whether the window admits another call."""
-        return len(self.calls) - len(self.held) < self.window
+        if len(self.calls) - len(self.held) < self.window:
+            return True
+        if self.window == WINDOW_MIN:
+            knobs.reached("WINDOW_MIN")
+        return False
 
     def buffer(self, frames: Frames, now: float) -> bool:
         """Append a message to the backlog, and return whether the backlog is within its limit."""

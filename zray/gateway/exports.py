@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import AnyStr
 
 from zray.errors import OptionError
+from zray.protocol import knobs
 
 CALL = "__call__"
 _TIMEOUT = b"?timeout="
+_EXCERPT_LEN_MAX = knobs.counts(100)
+"""The length of a client's text that an error or a log line quotes."""
 
 
 class Exports:
@@ -72,18 +76,28 @@ def split_key(target: str) -> tuple[str, str, str | None]:
     return (name, method, key[:-1]) if bracket and key.endswith("]") else (actor, method, None)
 
 
+def excerpt(text: AnyStr) -> AnyStr:
+    """Return a client's text for an error or a log line, with an ellipsis if it is too long."""
+    if len(text) <= _EXCERPT_LEN_MAX:
+        return text
+    knobs.reached("_EXCERPT_LEN_MAX")
+    if isinstance(text, bytes):
+        return text[:_EXCERPT_LEN_MAX] + b"..."
+    return text[:_EXCERPT_LEN_MAX] + "..."
+
+
 def split_timeout(target: bytes) -> tuple[bytes, float | None]:
     """Return a target without its timeout, and the timeout. Raise OptionError if it is invalid."""
     name, marker, text = target.rpartition(_TIMEOUT)
     if not marker or b"]" in text:  # A key may contain the marker.
         return target, None
     try:
-        timeout_s = float(text[:100])
+        timeout_s = float(text)
     except ValueError:
         timeout_s = math.nan
     if not 0 <= timeout_s < math.inf:
         raise OptionError(
-            f"timeout={text[:100].decode(errors='replace')}: give seconds, as in ?timeout=0.2",
+            f"timeout={excerpt(text).decode(errors='replace')}: give seconds, as in ?timeout=0.2",
             option="timeout",
         )
     return name, timeout_s

@@ -12,6 +12,8 @@ from zray.errors import OptionError
 from zray.keyed_actors import KeyedActors, find_keyed
 from zray.serialization.routing_keys import pack_key
 
+from .exports import excerpt
+
 
 class KeyedTarget(NamedTuple):
     """One method of all keys."""
@@ -55,7 +57,7 @@ def _parse_key(text: str) -> bytes:
         return pack_key(_key_from(json.loads(text)))
     except (ValueError, TypeError, RecursionError):
         raise OptionError(
-            f'[{text[:100]}] is no key: give a JSON string or integer, {{"uuid": "..."}},'
+            f'[{excerpt(text)}] is no key: give a JSON string or integer, {{"uuid": "..."}},'
             ' {"hex": "..."} for bytes, or an array of those',
             option="key",
         ) from None

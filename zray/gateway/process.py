@@ -16,6 +16,7 @@ from zray.embedding.embedded import Embedded
 from zray.net.curve import ClusterKeys
 from zray.net.gateway_router import GatewayRouter
 from zray.net.poller import READABLE, new_poller
+from zray.net.topic_sockets import STEP_MESSAGES_MAX
 from zray.net.wakeup_fd import WakeupFd
 from zray.protocol.limits import GATEWAY_REDEPLOY_S
 from zray.protocol.specs import GATEWAYS_NAMESPACE
@@ -24,9 +25,6 @@ from .actor_calls import ActorCalls
 from .bridges import Bridges
 from .calls import Gateway
 from .exports import Exports
-
-_MESSAGES_MAX = 128
-"""The number of client messages handled in one iteration."""
 
 _RETRY_S, _READING_RETRY_S = 0.01, 0.001
 """The interval between attempts to flush the backlogs, and the same while a client is reading."""
@@ -164,7 +162,7 @@ class GatewayProcess:
             calls.evict_dead_actors(only_if_changed=True)
         if has_more or messages in ready:
             # For latency, submit a single call before checking for more.
-            self._receive(_MESSAGES_MAX if has_more else 1)
+            self._receive(STEP_MESSAGES_MAX if has_more else 1)
         if connections in ready:
             port.serve()
         calls.settle()

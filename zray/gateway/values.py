@@ -15,7 +15,9 @@ from typing import Any, NoReturn
 import msgpack
 
 from zray.errors import SerializationError, TaskError
+from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX
+from zray.protocol.sizes import truncated
 from zray.serialization.safe_codec import NotData, data_blob
 
 Buffer = bytes | memoryview
@@ -32,8 +34,10 @@ _WRAPPERS = {
 }
 """The wrapper for each first byte of a MessagePack array or map."""
 
-_PACKER_BYTES_MAX = 1 << 20
-_MESSAGE_CHARACTERS_MAX = 10_000
+_PACKER_BYTES_MAX = knobs.rebuilds(1 << 20, tiny=64)
+"""After a larger result, the packer and its buffer are replaced."""
+_MESSAGE_CHARACTERS_MAX = knobs.counts(10_000)
+"""The length of an error's message for a client. A longer one ends with an ellipsis."""
 
 
 def call_blob(arguments: bytes, buffers: Sequence[Buffer] = ()) -> bytes:
@@ -50,6 +54,7 @@ def call_blob(arguments: bytes, buffers: Sequence[Buffer] = ()) -> bytes:
             f" with {bytes(arguments[:1])!r}"
         )
     if len(buffers) > GATEWAY_BUFFERS_MAX:
+        knobs.reached("GATEWAY_BUFFERS_MAX")
         raise SerializationError(
             f"a call has {len(buffers)} buffers, and the limit is {GATEWAY_BUFFERS_MAX}:"
             " stack the arrays"
@@ -84,6 +89,7 @@ class ResultEncoder:
             self.buffers = []
             raise SerializationError(f"the result can't be sent as data: {error}") from error
         if len(packed) > _PACKER_BYTES_MAX:  # The packer's buffer never shrinks.
+            knobs.reached("_PACKER_BYTES_MAX")
             self.pack = self._packer()
         if not self.buffers:
             return (packed,)
@@ -151,4 +157,7 @@ def error_map(error: BaseException) -> dict[str, str]:
 
 def _sendable(text: str) -> str:
     """Return the text truncated, and as valid UTF-8."""
-    return text[:_MESSAGE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    text = truncated(
+        text, _MESSAGE_CHARACTERS_MAX, lambda: knobs.reached("_MESSAGE_CHARACTERS_MAX")
+    )
+    return text.encode(errors="backslashreplace").decode()

@@ -6,13 +6,15 @@ raises an error that names the value instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 from zray.errors import OptionError
 
 from . import knobs
 from .limits import OPTION_BYTES_MAX
+
+T = TypeVar("T")
 
 
 def size_of(value: Any) -> int:
@@ -68,3 +70,10 @@ def truncated(
         return text
     on_truncated()
     return "…" + text[len(text) - length_max + 1 :] if keeps_end else text[: length_max - 1] + "…"
+
+
+def first_items(items: Sequence[T], count_max: int, on_cut: Callable[[], None]) -> list[T]:
+    """Return at most ``count_max`` items of a list that is shown to a user."""
+    if len(items) > count_max:
+        on_cut()
+    return list(items[:count_max])

@@ -13,7 +13,7 @@ from tests.zray.gateway.world import World
 from zray import errors
 from zray.gateway.calls import Gateway
 from zray.gateway.clients import WINDOW_MIN
-from zray.gateway.exports import Exports
+from zray.gateway.exports import Exports, split_timeout
 from zray.protocol.limits import GATEWAY_BUFFERS_MAX, GATEWAY_STALL_S, GATEWAY_UNREAD_BYTES_MAX
 
 TEA, RICE = b"tea's client", b"rice's client"
@@ -113,6 +113,7 @@ def test_a_queued_reply_is_not_sent_to_a_new_client_with_the_same_routing_id(wor
 # -- clients that do not read ----------------------------------------------------------------------
 
 
+@pytest.mark.reaches("GATEWAY_UNREAD_BYTES_MAX")
 def test_a_client_that_fills_its_backlog_with_errors_is_disconnected(world: World):
     world.takes = lambda routing_id: routing_id != TEA
     for _ in range((GATEWAY_UNREAD_BYTES_MAX >> 20) + 3):
@@ -129,6 +130,7 @@ def test_a_client_that_fills_its_backlog_with_errors_is_disconnected(world: Worl
     assert statuses(world.hear(TEA)) == [(b"1", b"ok")]
 
 
+@pytest.mark.reaches("GATEWAY_BACKLOG_BYTES_MAX")
 def test_a_full_backlog_disconnects_its_client_only_if_it_does_not_advance(world: World):
     world.takes = lambda routing_id: False
     world.say(TEA, *[call("shop.much", 20 << 20, identity=b"%d" % number) for number in range(3)])
@@ -144,6 +146,7 @@ def test_a_full_backlog_disconnects_its_client_only_if_it_does_not_advance(world
     assert world.cuts == [TEA]
 
 
+@pytest.mark.reaches("gateway.clients.WINDOW_MIN")
 def test_the_window_opens_only_while_its_client_keeps_up(world: World):
     world.takes = lambda routing_id: routing_id != TEA
     world.say(TEA, call("shop.sell"))
@@ -205,6 +208,7 @@ def test_a_generator_pauses_while_its_client_has_unread_replies(world: World):
     assert world.gateway.must_pause(running)
 
 
+@pytest.mark.reaches("gateway.calls._ITEM_BYTES_MAX")
 def test_a_generator_pauses_after_a_large_item_until_it_is_delivered(world: World):
     world.say(TEA, call("shop.wait"))
     world.work()
@@ -273,12 +277,14 @@ def test_a_name_that_is_not_utf8_is_rejected(world: World):
     assert kind(answer) == "ActorNotFoundError"
 
 
+@pytest.mark.reaches("gateway.calls._LOG_LINES_MAX")
 def test_a_client_does_not_fill_the_log(world: World):
     for number in range(100):
         wrong = call(f"shop.method_{number}", identity=b"%d" % number)
         world.say(TEA, wrong, [b"GET / HTTP/1.1"])
     assert len(world.hear(TEA)) == 100
     assert len(world.notes) < 20
+    assert world.notes[-1].endswith("further lines about this client are omitted")
     assert world.gateway.refused == {"target": 100, "another protocol": 100}
 
 
@@ -409,6 +415,7 @@ def test_the_arrays_of_a_refused_result_are_not_sent_with_the_error(world: World
         assert len(second) == 5, "one array"
 
 
+@pytest.mark.reaches("GATEWAY_BUFFERS_MAX")
 def test_a_call_with_too_many_arrays_is_rejected(world: World):
     world.say(TEA, [*call("shop.sell"), *[b""] * (GATEWAY_BUFFERS_MAX + 1)])
     (answer,) = world.hear(TEA)
@@ -473,3 +480,65 @@ def test_calls_wait_for_a_redeployed_actor_until_their_deadline_or_the_grace_per
     world.say(TEA, call("shop.sell"))
     assert answers_at(8) == []
     assert answers_at(9) == ["ActorNotFoundError"]
+
+
+# -- limits ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.reaches("GATEWAY_CLIENT_CALLS_MAX", 1)
+def test_a_call_beyond_the_pending_ones_is_rejected_and_does_not_run(world: World):
+    world.say(TEA, call("shop.wait"), call("shop.sell", identity=b"2"))
+    assert [*map(kind, world.hear(TEA))] == ["PendingCallsLimitError"]
+    assert world.actors["shop"].sold == 0
+
+
+@pytest.mark.reaches("GATEWAY_CALLEES_MAX", 1)
+def test_a_full_table_of_callees_refuses_a_new_one_and_still_notifies_the_old(world: World):
+    world.say(TEA, call("shop.wait"))
+    world.work()
+    (running,) = world.running
+    for _ in range(2):
+        world.gateway.add_callee(running, "old", "hook")
+    with pytest.raises(errors.PendingCallsLimitError, match="open another connection"):
+        world.gateway.add_callee(running, "new", "other hook")
+    world.cancel(running)
+    world.gateway.on_disconnected(TEA, 0.0)
+    assert [hook for _client, hook in world.gateway.commands.notices] == ["hook"]
+
+
+@pytest.mark.reaches("gateway.calls._ENVELOPE_FRAMES_MAX")
+def test_a_call_through_too_many_proxies_is_rejected(world: World):
+    world.say(TEA, *[[*[b"hop"] * hops, b"", *call("shop.sell")] for hops in (30, 31)])
+    assert [len(frames) for frames in world.hear(TEA)] == [35]
+    assert world.gateway.refused == {"another protocol": 1}
+
+
+@pytest.mark.reaches("gateway.calls._FLUSH_CLIENTS_MAX", 1)
+def test_backlogs_are_flushed_in_turn(world: World):
+    world.takes = lambda routing_id: False
+    for client in TEA, RICE:
+        world.say(client, call("shop.sell"))
+    world.work()
+    world.takes = lambda routing_id: routing_id == RICE
+    world.gateway.flush_backlogs(world.send)
+    assert not world.got
+    world.gateway.flush_backlogs(world.send)
+    assert list(world.got) == [RICE]
+
+
+@pytest.mark.reaches("gateway.values._PACKER_BYTES_MAX", 10)
+def test_results_stay_whole_after_the_packer_is_replaced(world: World):
+    world.say(TEA, call("shop.much", 100), call("shop.much", 1, identity=b"2"))
+    assert [msgpack.unpackb(frames[3]) for frames in world.hear(TEA)] == [bytes(100), bytes(1)]
+
+
+@pytest.mark.reaches("gateway.exports._EXCERPT_LEN_MAX", 4)
+@pytest.mark.reaches("gateway.values._MESSAGE_CHARACTERS_MAX", 36)
+def test_a_cut_name_and_a_cut_message_end_with_an_ellipsis(world: World):
+    world.say(TEA, call("cellar.sell"))
+    (answer,) = world.hear(TEA)
+    assert msgpack.unpackb(answer[3])["message"] == "there is nothing named 'cell...' th…"
+
+
+def test_a_long_timeout_is_parsed_whole():
+    assert split_timeout(b"a.b?timeout=" + b"0" * 100 + b"5") == (b"a.b", 5)

@@ -111,6 +111,7 @@ def test_a_zeromq_socket_accepts_no_message_from_another_user(folder: Path) -> N
         context.destroy(0)
 
 
+@pytest.mark.usefixtures("own_nodes")
 def test_the_sockets_of_a_node_are_in_a_private_directory() -> None:
     with zray.init(num_cpus=1):
         directory = Path(global_state.runtime().connection.directory)
