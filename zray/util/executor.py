@@ -21,6 +21,7 @@ from zray.client import global_state
 from zray.client.thread_futures import RefFuture
 from zray.options.table import TaskOptions
 from zray.options.timeout import seconds
+from zray.protocol import knobs
 from zray.protocol.units import RESOURCE_UNITS
 from zray.refs import ObjectRef
 from zray.remote_function import RemoteFunction
@@ -36,9 +37,12 @@ _IDLE_S = 0.05
 """The idle time after which the thread exits, so that a missing shutdown() delays nothing."""
 _RESIZE_CHECK_S = 1.0
 """The interval at which to check whether the cluster has grown, while calls are queued."""
-_NAMES_MAX = 256
-_COLLECT_MAX = 256
+_NAMES_MAX = knobs.counts(256)
+"""The number of functions whose tasks get their names. Further ones share the executor's name."""
+_COLLECT_MAX = knobs.waits(256, tiny=1)
 """The maximum number of results to collect before submitting more calls."""
+_WINDOW_MAX = knobs.waits(4096)
+"""The number of submitted calls. Further ones wait in the executor."""
 _UNSUPPORTED = {
     "initializer": (
         "workers are shared with other tasks: pass the initializer's result as an argument or"
@@ -64,11 +68,10 @@ class _Window:
     """
 
     QUICK_S = 0.02
-    COUNT_MAX = 4096
 
     def __init__(self, slots: int) -> None:
         self.slots = slots
-        self.count = min(2 * slots, self.COUNT_MAX)
+        self.count = min(2 * slots, _WINDOW_MAX)
         self._remaining = self.count
         self._since = 0.0
 
@@ -82,7 +85,9 @@ class _Window:
             self.count *= 4
         elif took_s > 4 * self.QUICK_S:
             self.count //= 4
-        self.count = max(min(2 * self.slots, self.COUNT_MAX), min(self.count, self.COUNT_MAX))
+        if self.count > _WINDOW_MAX:
+            knobs.reached("_WINDOW_MAX")
+        self.count = max(min(2 * self.slots, _WINDOW_MAX), min(self.count, _WINDOW_MAX))
         self._remaining = self.count
 
 
@@ -133,7 +138,7 @@ def places_for(request: Mapping[str, int]) -> int:
     """
     totals = cluster_resources()
     fits = [int(totals.get(name, 0) * RESOURCE_UNITS // amount) for name, amount in request.items()]
-    return max(1, min(fits, default=_Window.COUNT_MAX))
+    return max(1, min(fits, default=_WINDOW_MAX))
 
 
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -303,7 +308,10 @@ class Executor(concurrent.futures.Executor):
         name = getattr(named, "__qualname__", type(named).__qualname__)
         task = self._by_name.get(name)
         if task is None:
-            if self._is_named or len(self._by_name) >= _NAMES_MAX:
+            if self._is_named:
+                return self._task
+            if len(self._by_name) >= _NAMES_MAX:
+                knobs.reached("_NAMES_MAX")
                 return self._task
             task = self._by_name[name] = self._task.options(name=name)
         return task
@@ -349,6 +357,8 @@ class Executor(concurrent.futures.Executor):
         """Refill the window, and then resolve the futures of the finished calls."""
         arrived = self._arrived
         with self._changed:
+            if len(arrived) > _COLLECT_MAX:
+                knobs.reached("_COLLECT_MAX")
             count = min(len(arrived), _COLLECT_MAX)
             # When the session ends, both _await_result() and a callback may report a key.
             keys = dict.fromkeys(arrived.popleft() for _ in range(count))

@@ -24,11 +24,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from zray import api, errors, state
+from zray.protocol import knobs
 from zray.serialization import contained_refs
 from zray.serialization.inspect import pickling_error
 from zray.serialization.reducers import by_value_pickler, dump_by_value
 
-_SHARED_BYTES_MIN = 64 * 1024
+_SHARED_BYTES_MIN = knobs.tunes(64 * 1024)
 """Smaller arrays are part of the pickle."""
 _ARRAY_LIBRARIES = ("numpy", "torch", "pyarrow")
 _ByValuePickler: Any = by_value_pickler()

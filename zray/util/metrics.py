@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.client import global_state
+from zray.protocol import knobs
 from zray.protocol.limits import METRIC_BUCKETS_MAX, METRIC_TAGS_MAX, METRIC_TEXT_MAX
 
 _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -43,6 +44,7 @@ class Metric:
                     f"{label!r} is not a valid metric or tag name: use letters, digits and _"
                 )
         if len(keys) > METRIC_TAGS_MAX:
+            knobs.reached("METRIC_TAGS_MAX")
             raise ValueError(f"{name} has {len(keys)} tags: the limit is {METRIC_TAGS_MAX}")
         self._name = name
         self._description = str(description or "")
@@ -132,6 +134,7 @@ class Histogram(Metric):
         if not bounds or not all(bound > 0 for bound in bounds) or bounds != sorted(set(bounds)):
             raise ValueError(f"boundaries must be increasing numbers above 0, not {boundaries!r}")
         if len(bounds) > METRIC_BUCKETS_MAX:
+            knobs.reached("METRIC_BUCKETS_MAX")
             raise ValueError(f"{name} has {len(bounds)} boundaries: {METRIC_BUCKETS_MAX} at most")
         self.boundaries = bounds
 

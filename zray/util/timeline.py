@@ -12,13 +12,15 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, overload
 
+from zray.protocol import knobs
 from zray.state import ask
 
 Span = dict[str, Any]
 
 _NODE_TID = 0
 _ID_DIGITS = 16
-_EVENTS_MAX = 100_000
+_EVENTS_MAX = knobs.counts(100_000)
+"""The number of events in a trace. An event of the trace says that older ones are missing."""
 _CALL = "call_executed"
 _SPANS = {"task_executed": "task", _CALL: "call"}
 """The trace category of each kind of event that has a duration."""
@@ -44,7 +46,7 @@ def timeline(filename: str | None = None) -> list[Span] | None:
     second. A worker that produces more than about 24,000 spans per second reports how many it
     dropped (``"cat": "events_dropped"``). A node that does not reply within 2 s is reported as well
     (``"cat": "missing"``). Each node keeps its newest million events, and the trace contains the
-    newest 100,000 of the cluster.
+    newest 100,000 of the cluster. A further "missing" event says if there were more.
 
     Args:
         filename: if given, write the events to this JSON file, which ui.perfetto.dev can open, and
@@ -53,6 +55,9 @@ def timeline(filename: str | None = None) -> list[Span] | None:
     reply = ask("state", of="events", limit=_EVENTS_MAX)
     spans = trace_events(_correct_skew(reply["rows"], reply["clocks"]))
     spans += [_missing_node_event(node, reason) for node, reason in reply["missing"].items()]
+    if reply["is_truncated"]:
+        knobs.reached("_EVENTS_MAX")
+        spans.append(_missing_node_event("the start", f"a trace has the newest {_EVENTS_MAX}"))
     if filename is None:
         return spans
     with open(filename, "w", encoding="utf-8") as file:

@@ -7,13 +7,15 @@ from typing import Any
 
 from zray import api
 from zray.context import get_runtime_context
+from zray.protocol import knobs
 from zray.util.collective.algorithms import MultiNode, SingleNode
 from zray.util.collective.bootstrap import join
 from zray.util.collective.group import GroupState
 from zray.util.collective.rendezvous import Assignment, get_rendezvous
 from zray.util.collective.types import Backend
 
-_RANKS_MAX = 1024
+_RANKS_MAX = knobs.raises(1024)
+"""The number of ranks of a collective group. A larger world_size raises ValueError."""
 _LIMIT_MS = 30_000
 
 
@@ -159,6 +161,8 @@ def _validate(name: Any, size: Any, ranks: Sequence[Any], limit_ms: Any) -> None
     if not isinstance(name, str) or not name:
         raise ValueError(f"group_name={name!r}: it must be a non-empty string")
     if type(size) is not int or not 1 <= size <= _RANKS_MAX:
+        if type(size) is int and size > 0:
+            knobs.reached("_RANKS_MAX")
         raise ValueError(f"world_size={size!r}: it must be from 1 to {_RANKS_MAX}")
     for rank in ranks:
         if type(rank) is not int or not 0 <= rank < size:

@@ -16,16 +16,17 @@ from typing import Any
 import numpy as np
 
 from zray import api, errors
+from zray.protocol import knobs
 from zray.util.collective.buffers import Array
 from zray.util.collective.group import GroupState
 from zray.util.collective.rendezvous import Membership, RankExit, Refused, is_alive
 from zray.util.collective.shm_algorithms import fold
 
-_INLINE_BYTES = 64 << 10
+_INLINE_BYTES = knobs.tunes(64 << 10)
 """The largest array that is sent inside the call."""
-_ONE_ROUND_BYTES = 4 << 20
+_ONE_ROUND_BYTES = knobs.tunes(4 << 20)
 """The most that a node fetches for a one-round allreduce. A second round costs milliseconds."""
-_PIECE_BYTES = 32 << 20
+_PIECE_BYTES = knobs.tunes(32 << 20)
 """Arrays are reduced in pieces of this size. Each store needs space for two of them."""
 _REPLY_GRACE_S = 5.0
 """Extra time, so that the rendezvous reports the missing ranks before the caller times out."""

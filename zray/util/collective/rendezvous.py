@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 from zray.context import get_runtime_context
 from zray.decorators import remote
+from zray.protocol import knobs
 from zray.util.collective.group import LEFT
 from zray.util.collective.roster import Arrivals
 from zray.util.state import rows
@@ -22,7 +24,9 @@ _JOIN_POLL_S = 0.5
 pending, so a dead rank's long call would block the next rendezvous."""
 _LIVENESS_CHECK_S = 1.0
 """The interval at which an exchange checks whether the missing ranks are alive."""
-_GROUPS_MAX = 1000
+_GROUPS_MAX = knobs.rebuilds(1000, tiny=1)
+"""Beyond this many groups, each new one makes the actor look for groups whose ranks are all gone. A
+group with a living rank stays."""
 
 
 class RankInfo(NamedTuple):
@@ -92,7 +96,7 @@ class _Rendezvous:
         self._joining: dict[str, _Pending] = {}
         self._exchanges: dict[tuple[bytes, Any], _Pending] = {}
         self._members: dict[bytes, dict[int, RankInfo]] = {}
-        """The members of the most recently used groups, by key and rank."""
+        """The members of each group by key and rank, the least recently used group first."""
         self._exits: dict[bytes, dict[int, RankExit]] = {}
         """The ranks of those groups that have aborted or left."""
         self._declared: dict[str, dict[str, Assignment]] = {}
@@ -140,6 +144,7 @@ class _Rendezvous:
                 pending.membership.members.extend(pending.arrivals.all_payloads)
                 self._register(name, pending.membership)
                 pending.complete.set()
+                await self._forget_dead_groups()
         # If all ranks are present and only the liveness check is running, none has timed out.
         wait_s = min(limit_s, _JOIN_POLL_S) if pending.arrivals.missing else _JOIN_POLL_S
         try:
@@ -168,8 +173,19 @@ class _Rendezvous:
         self._current_keys[name] = membership.key
         self._members[membership.key] = {info.rank: info for info in membership.members}
         self._exits[membership.key] = {}
-        while len(self._members) > _GROUPS_MAX:
-            self._forget(next(iter(self._members)))
+
+    async def _forget_dead_groups(self) -> None:
+        """Check the two least recently used groups, so that dead ones go faster than they come."""
+        if len(self._members) <= _GROUPS_MAX:
+            return
+        knobs.reached("_GROUPS_MAX")
+        for key in list(islice(self._members, 2)):
+            for rank in list(self._members.get(key, ())):
+                if rank not in self._exits.get(key, ()):
+                    await self._check_liveness(key, [rank])
+                if key in self._members and rank not in self._exits[key]:
+                    self._members[key] = self._members.pop(key)
+                    break
 
     def _forget(self, key: bytes) -> None:
         del self._members[key], self._exits[key]

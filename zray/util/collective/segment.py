@@ -11,6 +11,7 @@ An eight-byte word is written atomically, and fence() orders it after earlier wr
 
 from __future__ import annotations
 
+import hashlib
 import mmap
 import os
 from collections.abc import Sequence
@@ -18,14 +19,16 @@ from threading import Lock
 
 import numpy as np
 
+from zray.protocol import knobs
 from zray.store.memfd import PAGE_BYTES, commit, memory_file, seal
 from zray.util.collective.buffers import Lanes, PeerReader
 
-LANE_BYTES = 1 << 20
+LANE_BYTES = knobs.tunes(1 << 20)
 """A lane should stay in the cache while one rank writes it and the others read it. On two cores
 with 0.5 MiB of cache each, lanes of 0.5 and 2 MiB took 1.1 to 1.4 times as long."""
-PAIR_LANE_BYTES = 1 << 18
-TEXT_BYTES = 512
+PAIR_LANE_BYTES = knobs.tunes(1 << 18)
+"""The size of a lane between two ranks."""
+TEXT_BYTES = knobs.counts(512)
 """The space for one call description or exit reason."""
 
 
@@ -147,7 +150,13 @@ def new_segment(size: int) -> int:
 
 def encode_text(text: str) -> bytes:
     """Encode text for shared memory: truncated if necessary, and NUL-terminated."""
-    return text.encode()[: TEXT_BYTES - 1] + b"\0"
+    encoded = text.encode()
+    if len(encoded) >= TEXT_BYTES:
+        knobs.reached("TEXT_BYTES")
+        # Ranks compare these texts, so a difference in the omitted part must remain visible.
+        end = f"… ({hashlib.blake2b(encoded, digest_size=8).hexdigest()})".encode()
+        encoded = encoded[: TEXT_BYTES - 1 - len(end)].decode(errors="ignore").encode() + end
+    return encoded + b"\0"
 
 
 def fence() -> None:

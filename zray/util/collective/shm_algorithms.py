@@ -12,15 +12,16 @@ from itertools import pairwise
 
 import numpy as np
 
+from zray.protocol import knobs
 from zray.util.collective.buffers import BYTES, Array, Lanes, PeerReader
 
-FULL_REDUCE_BYTES_MAX = 32 << 10
+FULL_REDUCE_BYTES_MAX = knobs.tunes(32 << 10, tiny=64)
 """Up to this size each rank reduces the whole array, because a second barrier would cost more."""
-PEER_READ_BYTES_MIN = 64 << 20
+PEER_READ_BYTES_MIN = knobs.tunes(64 << 20)
 """From this size on, ranks read each other's memory directly if they can. On two cores that took
 0.7 times as long as lanes with 2 ranks, and 0.3 times with 4. From 1 to 32 MiB it took 1.2 to 2.2
 times as long."""
-_READ_BYTES = 256 << 10
+_READ_BYTES = knobs.tunes(256 << 10)
 """The size of one direct read, which stays in the cache until it is reduced."""
 _INT64 = np.dtype(np.int64)
 

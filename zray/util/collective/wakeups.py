@@ -9,11 +9,12 @@ from __future__ import annotations
 import select
 import socket
 
+from zray.protocol import knobs
 from zray.util.collective.process_vm import peer_pid
 
-_READ_BYTES = 256
+_READ_BYTES = knobs.tunes(256)
 """The size of a read, which also drains the wakeups that arrived while the rank was awake."""
-_SLEEP_S_MAX = 3600.0
+_SLEEP_S_MAX = knobs.tunes(3600.0)
 """epoll counts milliseconds in 32 bits."""
 
 

@@ -31,6 +31,7 @@ from zray import api, errors
 from zray.client import global_state
 from zray.decorators import remote
 from zray.options.timeout import seconds
+from zray.protocol import knobs
 from zray.state import cluster_resources
 from zray.util.gymnasium import factories
 from zray.util.gymnasium.factories import EnvFactory, Registry
@@ -58,7 +59,7 @@ _CLOSE_S = 10.0
 """The time that environments get to close, for example to write a video."""
 
 
-_ROW_BYTES_MAX = 1024
+_ROW_BYTES_MAX = knobs.tunes(1024, tiny=1)
 """Larger observations are pickled, which copies them fewer times."""
 _COLUMNS = ("observation", "reward", "ended", "cut")
 

@@ -92,19 +92,22 @@ def test_ending_a_group_does_not_remove_its_replacement(place: Any):
     asyncio.run(meet())
 
 
-def test_groups_are_evicted_in_lru_order(place: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(rendezvous, "_GROUPS_MAX", 2)
+@pytest.mark.reaches("util.collective.rendezvous._GROUPS_MAX", 2)
+def test_a_full_table_forgets_only_groups_without_a_living_rank(
+    place: Any, monkeypatch: pytest.MonkeyPatch
+):
+    all_live(monkeypatch, but="dead")
 
     async def ask(life: Membership) -> Any:
         waits = {"ranks": [0, 1], "payload": None, "limit_s": 0.0}
         return await place.exchange(life.key, 1, 0, **waits)
 
     async def meet() -> None:
-        used = await place.join("a", person(0), size=1, limit_s=9)
-        idle = await place.join("b", person(0, 1), size=1, limit_s=9)
-        assert await ask(used) == Refused(missing=[1])
-        await place.join("c", person(0, 2), size=1, limit_s=9)
-        assert await ask(used) == Refused(missing=[1])
-        assert await ask(idle) == RankExit(0, "0 has left the group")
+        living = await place.join("a", person(0), size=1, limit_s=9)
+        dead = await place.join("b", person(0, 1)._replace(worker="dead"), size=1, limit_s=9)
+        for number in range(2, 6):
+            await place.join(f"c{number}", person(0, number), size=1, limit_s=9)
+        assert await ask(living) == Refused(missing=[1])
+        assert await ask(dead) == RankExit(0, "0 has left the group")
 
     asyncio.run(meet())

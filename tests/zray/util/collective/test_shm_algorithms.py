@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.knobs import shrunk
 from zray.util.collective import shm_algorithms
 from zray.util.collective.buffers import BYTES, Lanes
 from zray.util.collective.process_vm import ProcessVmReader
@@ -65,8 +66,8 @@ def reduced(given: Sequence[Any], op: ReduceOp) -> Any:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("op", ReduceOp)
-def test_reductions_match_numpy_for_all_dtypes_and_sizes(size: int, op: ReduceOp, monkeypatch: Any):
-    monkeypatch.setattr(shm_algorithms, "FULL_REDUCE_BYTES_MAX", 64)
+@pytest.mark.usefixtures("small_full_reductions")
+def test_reductions_match_numpy_for_all_dtypes_and_sizes(size: int, op: ReduceOp):
     ranks = Ranks(size, seed=size)
     for dtype in TYPES:
         for count in (0, 1, 7, 64, 1031):
@@ -190,3 +191,9 @@ def test_a_fast_rank_does_not_overwrite_data_that_others_still_read():
         )
         assert all(np.array_equal(array, expected) for array in sums)
         assert all(np.array_equal(array, source) for array in copies)
+
+
+@pytest.fixture
+def small_full_reductions() -> Iterator[None]:
+    with shrunk({"util.collective.shm_algorithms.FULL_REDUCE_BYTES_MAX": 64}):
+        yield
