@@ -31,7 +31,7 @@ def _is_number(node: ast.AST) -> bool:
 
 
 def _constants(source: Source) -> Iterator[tuple[str, ast.AST, int]]:
-    """Yield the name, value and line of each assignment to a name in capitals."""
+    """Yield the name, value and line of each constant, except the operation ReduceOp.MAX."""
     for node in source.nodes:
         if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
             target = node.targets[0] if isinstance(node, ast.Assign) else node.target
@@ -39,7 +39,7 @@ def _constants(source: Source) -> Iterator[tuple[str, ast.AST, int]]:
             if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
                 pairs = zip(target.elts, node.value.elts, strict=False)
             for name, value in pairs:
-                if isinstance(name, ast.Name) and name.id.isupper():
+                if isinstance(name, ast.Name) and name.id.isupper() and name.id != "MAX":
                     yield name.id, value, node.lineno
 
 

@@ -139,7 +139,7 @@ class JobSubmissionClient:
 
     def get_job_logs(self, job_id: str) -> str:
         with self._table() as table:
-            return table.read_log(_get(table, job_id), 0).decode(errors="replace")
+            return table.read_log_with_notice(_get(table, job_id), 0).decode(errors="replace")
 
     async def tail_job_logs(self, job_id: str) -> AsyncIterator[str]:
         """Yield a job's output from its beginning, until the job has ended."""
@@ -148,7 +148,7 @@ class JobSubmissionClient:
             while True:
                 job = _get(table, job_id)
                 has_ended = job.state != "running"
-                if text := decoder.decode(table.read_log(job, offset), has_ended):
+                if text := decoder.decode(table.read_log_with_notice(job, offset), has_ended):
                     yield text
                 if has_ended:
                     return

@@ -18,8 +18,10 @@ from zray.autoscaler.ledger import LaunchRecord
 from zray.autoscaler.providers import PROVIDERS, output_of
 from zray.launch.discovery import NO_KEYS
 from zray.net.curve import ClusterKeys, Role
+from zray.protocol import knobs
 
-_THREADS = 16
+_THREADS = knobs.waits(16)
+"""The number of concurrent calls to providers. Further ones wait for a thread."""
 _KEY_TIMEOUT_S, _KEY_POLL_S = 30.0, 0.05
 _PROVIDER_ERRORS = (errors.ZrayError, OSError)
 
@@ -97,6 +99,8 @@ class Launcher:
         self._threads.shutdown(cancel_futures=True)
 
     def _submit(self, call: Callable[[], list[Event]]) -> Future[list[Event]]:
+        if sum(not each.done() for each in self._calls) >= _THREADS:
+            knobs.reached("_THREADS")
         self._calls.append(future := self._threads.submit(call))
         return future
 

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from zray.autoscaler.backlog import BacklogEstimator
 from zray.autoscaler.packing import Bin, NodeType, Packer
+from zray.protocol import knobs
 from zray.protocol.autoscaling import (
     LAUNCH_LABEL,
     NODE_TYPE_LABEL,
@@ -35,12 +36,13 @@ from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS
 STARTING, RUNNING, STOPPING = "starting", "running", "stopping"
 DRAIN_TIMEOUT_S = 60.0
 """A node whose drain takes longer goes back to work, and is left alone for as long again."""
-BACKOFF_MAX_S = 300.0
+BACKOFF_MAX_S = knobs.tunes(300.0)
+"""The cap of the exponential backoff after failed launches."""
 _GONE_AFTER_S = 2.0
 """A node that has left gets this long to exit by itself."""
 _PROBE_AFTER_FAILURES = 2
 """After this many failed attempts in a row, a type launches one node at a time."""
-_START_DELAY_MAX_S = 300.0
+_START_DELAY_MAX_S = knobs.tunes(300.0)
 """Bounds the estimate, or one long wait in a batch queue would prevent all later launches."""
 _DELAY_SAMPLES = 4
 _HPA_TOLERANCE_PERCENT = 10

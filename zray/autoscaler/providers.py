@@ -29,10 +29,13 @@ from zray.host import slurm_allocation
 from zray.host.node_directory import default_directory
 from zray.launch.config import SETTINGS
 from zray.launch.nodes import package_environment
+from zray.protocol import knobs
+from zray.protocol.sizes import truncated
 
 _COMMAND_TIMEOUT_S = 120.0
 _EXIT_TIMEOUT_S, _POLL_S = 10.0, 0.05
-_OUTPUT_BYTES = 1000
+_OUTPUT_BYTES = knobs.counts(1000)
+"""The end of a command's output that an error quotes."""
 _HIDDEN_FROM_SLURM = (
     *("SQUEUE_", "SCANCEL_"),  # These filters could hide a job.
     *("SBATCH_WAIT=", "SBATCH_ARRAY_INX="),  # See sbatch_options.REFUSED.
@@ -212,8 +215,11 @@ def _output_path(launch: LaunchRecord) -> str:
 def _tail(path: str) -> str:
     try:
         with open(path, "rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - _OUTPUT_BYTES))
-            return " ".join(file.read().decode(errors="replace").split()) or "no output"
+            start = file.seek(max(0, file.seek(0, os.SEEK_END) - _OUTPUT_BYTES))
+            text = " ".join(file.read().decode(errors="replace").split()) or "no output"
+            if start:
+                knobs.reached("_OUTPUT_BYTES")
+            return f"…{text}" if start else text
     except OSError as error:
         return f"{path} can't be read ({error.strerror})"
 
@@ -257,6 +263,11 @@ def _run(command: list[str], text: str = "") -> str:
     except subprocess.TimeoutExpired:
         raise ProviderError(f"{command[0]} hung for {_COMMAND_TIMEOUT_S:g} s") from None
     if done.returncode:
-        output = " ".join(done.stderr[-_OUTPUT_BYTES:].split())
+        output = truncated(
+            " ".join(done.stderr.split()),
+            _OUTPUT_BYTES,
+            lambda: knobs.reached("_OUTPUT_BYTES"),
+            keeps_end=True,
+        )
         raise ProviderError(output or f"{command[0]} exited with code {done.returncode}")
     return done.stdout

@@ -11,8 +11,10 @@ import socket
 
 from zray import errors
 from zray.host.node_directory import BREAKPOINT_SUFFIX
+from zray.protocol import knobs
 
-_BLOCK_BYTES = 4096
+_BLOCK_BYTES = knobs.tunes(4096)
+"""The size of one read."""
 
 
 def debug(directory: str, worker: int | None) -> int:

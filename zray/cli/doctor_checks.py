@@ -8,13 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from zray.protocol import knobs
+from zray.protocol.sizes import first_items
+
 OK, WARNING, FAILURE = "ok", "warning", "failure"
 
 CLOCK_AHEAD_S = 0.5
 """Beyond this clock skew, the timelines and logs of several nodes show events out of order."""
 
 _DAY_S = 86400
-_NAMES_MAX = 8
+_NAMES_MAX = knobs.counts(8)
 """The number of nodes that are listed by name. The rest are counted."""
 
 
@@ -296,7 +299,7 @@ def judge_nodes(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
     responsive = [each for each in nodes if each.state != "SILENT"]
     silent = [each for each in nodes if each.state == "SILENT"]
     yield Finding("nodes", OK, f"{len(responsive)} answer")
-    for each in silent[:_NAMES_MAX]:
+    for each in first_items(silent, _NAMES_MAX, lambda: knobs.reached("_NAMES_MAX")):
         yield Finding(
             "nodes",
             WARNING,
@@ -313,7 +316,9 @@ def judge_nodes(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
 def _judge_reach(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
     tried = [each for each in nodes if each.unreachable is not None]
     unreached = [(each, *pair) for each in tried for pair in (each.unreachable or {}).items()]
-    for each, address, reason in unreached[:_NAMES_MAX]:
+    for each, address, reason in first_items(
+        unreached, _NAMES_MAX, lambda: knobs.reached("_NAMES_MAX")
+    ):
         description = "this node's own address" if each.is_local else f"an address of {_name(each)}"
         yield Finding(
             "addresses",
@@ -334,7 +339,7 @@ def _judge_clocks(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
         (each for each in nodes if abs(each.clock_ahead_s) > CLOCK_AHEAD_S),
         key=lambda each: -abs(each.clock_ahead_s),
     )
-    for each in skewed[:_NAMES_MAX]:
+    for each in first_items(skewed, _NAMES_MAX, lambda: knobs.reached("_NAMES_MAX")):
         yield Finding(
             "clocks",
             WARNING,
@@ -385,6 +390,8 @@ def _name(node: NodeFacts) -> str:
 
 
 def _names(nodes: Sequence[NodeFacts]) -> str:
-    listed = ", ".join(map(_name, nodes[:_NAMES_MAX]))
+    listed = ", ".join(
+        map(_name, first_items(nodes, _NAMES_MAX, lambda: knobs.reached("_NAMES_MAX")))
+    )
     more = len(nodes) - _NAMES_MAX
     return f"{listed} and {more} more" if more > 0 else listed

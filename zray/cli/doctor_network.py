@@ -32,13 +32,14 @@ from zray.host import node_directory
 from zray.launch import config
 from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
+from zray.protocol import knobs
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys, Role
 
 _CONNECT_TIMEOUT_S = 2.0
 """The connect timeout after which an address counts as unreachable."""
-_DIALLED_MAX = 256
+_DIALLED_MAX = knobs.counts(256)
 """The number of nodes that are dialled. For the others, the state of their links is trusted."""
 
 
@@ -288,6 +289,9 @@ def _check_running_cluster(
     for address, failure in _handshake_errors(list(addresses), keys).items() if tried else ():
         unreachable[addresses[address]][address.removeprefix("tcp://")] = failure
     yield from judge_nodes([_node_facts(row, local_node, unreachable) for row in rows])
+    if (skipped := len(rows) - _DIALLED_MAX) > 0:
+        knobs.reached("_DIALLED_MAX")
+        yield Finding("addresses", OK, f"{skipped} more nodes are not dialled from here")
 
 
 def _node_facts(

@@ -8,11 +8,15 @@ from typing import Any
 
 from zray import errors
 from zray.launch.admin_client import AdminClient
+from zray.protocol import knobs
+from zray.protocol.sizes import first_items
 
 _PREFIX = re.compile(r"[0-9a-f]{4,32}")
 """A shorter prefix could be a mistyped name."""
-_MATCHES_SHOWN = 10
-_ROWS_MAX = 1000
+_MATCHES_SHOWN = knobs.counts(10)
+"""The number of matching actors that an error lists."""
+_ROWS_MAX = knobs.raises(1000)
+"""The number of actors that may match the target of `zray-node kill`. More raise OptionError."""
 
 
 def kill(
@@ -41,7 +45,13 @@ def kill(
 def _find(client: AdminClient, target: str, namespace: str | None) -> dict[str, Any]:
     def living(*filters: list[str], search: str = "") -> list[dict[str, Any]]:
         every = [["state", "!=", "DEAD"], *filters]
+        if namespace is not None:
+            every.append(["ray_namespace", "=", namespace])
         reply = client.query("state", of="actors", filters=every, search=search, limit=_ROWS_MAX)
+        if reply["is_truncated"]:
+            knobs.reached("_ROWS_MAX")
+            text = f"too many actors match {target!r}: give --namespace, or more of the id"
+            raise errors.OptionError(text, option="actor")
         missing.update(reply["missing"])
         return [row for row in reply["rows"] if namespace in (None, row["ray_namespace"])]
 
@@ -50,7 +60,10 @@ def _find(client: AdminClient, target: str, namespace: str | None) -> dict[str, 
     if not matches and _PREFIX.fullmatch(prefix := target.lower()):
         matches = [row for row in living(search=prefix) if row["actor_id"].startswith(prefix)]
     if len(matches) > 1:
-        listed = "".join(f"\n  {_describe(row)}" for row in matches[:_MATCHES_SHOWN])
+        listed = "".join(
+            f"\n  {_describe(row)}"
+            for row in first_items(matches, _MATCHES_SHOWN, lambda: knobs.reached("_MATCHES_SHOWN"))
+        )
         more = "\n  …" if len(matches) > _MATCHES_SHOWN else ""
         raise errors.OptionError(
             f"several actors match {target!r}: give --namespace, or more of the id{listed}{more}",

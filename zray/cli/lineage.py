@@ -9,6 +9,7 @@ from typing import Any
 
 from zray import errors
 from zray.launch.admin_client import AdminClient
+from zray.protocol import knobs
 from zray.protocol.ids import PROCESS_ID_BYTES, node_of, owner_of
 
 from .lineage_graph import LineageGraph, LineageRecords
@@ -17,9 +18,11 @@ from .lineage_text import details, missing_notes, title, tree
 
 Query = Callable[..., Any]
 
-_ACTORS_MAX = 10_000
-_ROUNDS_MAX = 8
-_ROWS_MAX = 1_000_000
+_ACTORS_MAX = knobs.counts(10_000)
+"""The number of actors that are read. A note says if there are more."""
+_ROUNDS_MAX = knobs.counts(8)
+"""The rounds of queries for runs. A note says if the graph needs more."""
+_ROWS_MAX = knobs.counts(1_000_000)
 """The limit on the rows read from one owner node's lineage logs. The rest is reported as missing.
 """
 
@@ -82,7 +85,11 @@ def lineage_of(query: Query, text: str) -> LineageGraph:
 def _read(query: Query, root: bytes) -> LineageGraph:
     """Build the lineage graph by querying all nodes involved."""
     graph = LineageGraph(root)
-    graph.add_actors(query("state", of="actors", limit=_ACTORS_MAX, detail=True)["rows"])
+    actors = query("state", of="actors", limit=_ACTORS_MAX, detail=True)
+    graph.add_actors(actors["rows"])
+    if actors["is_truncated"]:
+        knobs.reached("_ACTORS_MAX")
+        graph.notes.append(f"only {_ACTORS_MAX} actors were read: calls may lack their actors")
     for _round in range(_ROUNDS_MAX):
         while (owner_node := graph.next_owner_node()) is not None:
             graph.records_by_node[owner_node] = _read_records(query, owner_node, graph.missing)
@@ -93,6 +100,10 @@ def _read(query: Query, root: bytes) -> LineageGraph:
         graph.missing.update(reply["missing"])
         for rows in reply["rows"].values():
             graph.add_runs(rows)
+    else:
+        if graph.unqueried_runs():
+            knobs.reached("_ROUNDS_MAX")
+            graph.notes.append("the oldest steps are not followed: ask for their lineage")
     return graph
 
 
@@ -120,6 +131,7 @@ def _read_records(query: Query, owner_node: bytes, missing: dict[str, str]) -> L
             records.read(rows)
             rows_left -= len(rows)
     if rows_left <= 0:
+        knobs.reached("_ROWS_MAX")
         missing[owner_node.hex()] = (
             f"its lineage logs are longer than the {_ROWS_MAX} rows that are read"
         )

@@ -15,13 +15,16 @@ from typing import Any
 from msgspec import Struct
 
 from zray.errors import RemoteProtocolError
+from zray.protocol import knobs
 from zray.protocol.arguments import UNKNOWN_ITEM, references_in_batch
 from zray.protocol.ids import node_of, number_of, object_id, owner_of, task_of
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import unpackb
+from zray.protocol.sizes import first_items
 
-STEPS_MAX = 200
-REFS_MAX = 20
+STEPS_MAX = knobs.counts(200)
+"""The number of steps in a graph. Further ones are counted."""
+REFS_MAX = knobs.counts(20)
 """The number of argument refs that are followed for each step."""
 
 TAKES, AFTER, BY = "takes", "after", "submitted by"
@@ -106,6 +109,8 @@ class LineageGraph:
     def __init__(self, root: bytes) -> None:
         self.root = task_of(root)
         self.steps: dict[bytes, Step] = {}
+        self.notes: list[str] = []
+        """A line for each limit that the queries have reached."""
         self.left_out = 0
         self.missing: dict[str, str] = {}
         """The nodes that did not reply, with the reasons."""
@@ -163,6 +168,7 @@ class LineageGraph:
         step = self.steps.get(step_id)
         if step is None:
             if len(self.steps) >= STEPS_MAX:
+                knobs.reached("STEPS_MAX")
                 self.left_out += 1
                 return None
             step = self.steps[step_id] = Step(step_id, links=[])
@@ -187,7 +193,7 @@ class LineageGraph:
             step.kind, step.name = "task", records.names.get((client, task_class), "")
             refs = [*refs_by_item.get(number - first, ()), *refs_by_item.get(UNKNOWN_ITEM, ())]
         step.omitted_refs = max(0, len(refs) - REFS_MAX)
-        for each in refs[:REFS_MAX]:
+        for each in first_items(refs, REFS_MAX, lambda: knobs.reached("REFS_MAX")):
             self._link(step, TAKES, each)
         parent = records.parents.get((client, number))
         if parent is None and batch is not None:

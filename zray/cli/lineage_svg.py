@@ -8,11 +8,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from html import escape
 
+from zray.protocol import knobs
+from zray.protocol.sizes import truncated
+
 from .lineage_graph import AFTER, BY, TAKES, LineageGraph, Step
 from .lineage_text import details, missing_notes, omissions, title
 
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y, _MARGIN = 210, 40, 20, 50, 20
-_CHARACTERS_MAX = 30
+_CHARACTERS_MAX = knobs.counts(30)
+"""The length of a line in a box. A longer one ends with an ellipsis."""
 _LINES = {TAKES: "", AFTER: ' stroke-dasharray="1 4"', BY: ' stroke-dasharray="7 4"'}
 _FILLS = {"task": "#dceaf7", "call": "#e3f3df", "actor": "#fbecd2", "put": "#eeeeee"}
 _FONT = 'font-family="sans-serif" font-size="12"'
@@ -88,7 +92,6 @@ def _box(step: Step, x: int, y: int) -> Iterator[str]:
     # This is the form that `zray-node why` accepts.
     short = f"{step_id[:12]}:{step_id[16:].lstrip('0') or '0'}"
     for line, text in enumerate((title(step), short), 1):
-        if len(text) > _CHARACTERS_MAX:
-            text = text[: _CHARACTERS_MAX - 1] + "…"
-        yield f'<text x="{x + 8}" y="{y + 15 * line + 1}" {_FONT}>{escape(text)}</text>'
+        shown = truncated(text, _CHARACTERS_MAX, lambda: knobs.reached("_CHARACTERS_MAX"))
+        yield f'<text x="{x + 8}" y="{y + 15 * line + 1}" {_FONT}>{escape(shown)}</text>'
     yield "</g>"

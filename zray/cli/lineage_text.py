@@ -70,7 +70,7 @@ def omissions(step: Step) -> list[str]:
 
 def missing_notes(lineage: LineageGraph) -> list[str]:
     """Return a line for each kind of missing data."""
-    lines = []
+    lines = [*lineage.notes]
     if lineage.left_out:
         lines.append(
             f"{lineage.left_out} more steps are left out: ask for the lineage of those above"

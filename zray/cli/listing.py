@@ -10,10 +10,14 @@ from typing import Any
 from msgspec import Struct
 
 from zray import errors
+from zray.protocol import knobs
+from zray.protocol.sizes import truncated
 from zray.util import state
 
-_TEXT_MAX = 100
-_WIDTH_MAX = 1000
+_TEXT_MAX = knobs.counts(100)
+"""The length of a cell. A longer one ends with an ellipsis."""
+_WIDTH_MAX = knobs.tunes(1000)
+"""The width at which a table folds its cells."""
 
 
 class ListRequest(Struct, frozen=True):
@@ -86,4 +90,8 @@ def _cell(name: str, value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
     text = value if isinstance(value, str) else json.dumps(value)
-    return text if name == "traceback" else text[:_TEXT_MAX]
+    return (
+        text
+        if name == "traceback"
+        else truncated(text, _TEXT_MAX, lambda: knobs.reached("_TEXT_MAX"))
+    )

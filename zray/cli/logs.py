@@ -9,8 +9,10 @@ from typing import BinaryIO
 
 from zray.host import node_directory
 from zray.launch.admin_client import AdminClient
+from zray.protocol import knobs
 
-_BLOCK_BYTES = 64 * 1024
+_BLOCK_BYTES = knobs.tunes(64 * 1024)
+"""The size of one read."""
 _POLL_S = 0.1
 _REMOTE_POLL_S = 0.5
 """A longer interval, because each poll involves two nodes."""

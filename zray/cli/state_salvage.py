@@ -26,7 +26,9 @@ from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, i
 from zray.host import durable_directory
 from zray.host.durable_manifest import MANIFEST_FILE, Entry, label, pack_manifest
 from zray.host.fsync import make_directory, sync_directory, write_atomically
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.sizes import first_items
 from zray.store import journal_reader
 from zray.store.durable_journal import DurableJournal, Seal, read_seals
 from zray.store.journal import (
@@ -50,7 +52,8 @@ _KEPT_WITHOUT_CALLS = (
     journal_reader.FENCING,
 )
 """The records after a checkpoint that stay true if its later calls are dropped."""
-_SHOWN_KEYS_MAX = 20
+_SHOWN_KEYS_MAX = knobs.counts(20)
+"""The number of keys that the report names. Its JSON has all."""
 
 
 class SalvagedActor(Struct):
@@ -85,7 +88,10 @@ class SalvageReport(Struct):
             for title, keys in (("lost keys", actor.lost_keys), ("older keys", actor.older_keys)):
                 if keys:
                     more = " and more (see --json)" if len(keys) > _SHOWN_KEYS_MAX else ""
-                    yield f"  {title}: {', '.join(keys[:_SHOWN_KEYS_MAX])}{more}"
+                    shown = first_items(
+                        keys, _SHOWN_KEYS_MAX, lambda: knobs.reached("_SHOWN_KEYS_MAX")
+                    )
+                    yield f"  {title}: {', '.join(shown)}{more}"
         if any(actor.lost for actor in self.actors):
             yield "What lost calls have sent to other actors has still happened."
         yield self.next_step

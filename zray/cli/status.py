@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from zray.cli.journal_copies import under_replicated
 from zray.launch.admin_client import AdminClient
 from zray.launch.config import stall_threshold_s
+from zray.protocol import knobs
 from zray.protocol.autoscaling import EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL, TypeStatus
 from zray.protocol.labels import NODE_ID_LABEL
 from zray.protocol.limits import QUERY_ROWS_MAX
@@ -33,8 +34,10 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 PROBLEMS_CODE = 4
-_ROWS_MAX = 20
-_DEVICE_ROWS_MAX = 64
+_ROWS_MAX = knobs.counts(20)
+"""The rows of a table. Its caption counts the others."""
+_DEVICE_ROWS_MAX = knobs.counts(64)
+"""The same limit for the table of devices."""
 _HIDDEN_LABELS = (NODE_ID_LABEL, EPHEMERAL_LABEL, LAUNCH_LABEL, NODE_TYPE_LABEL)
 _SHARD_COUNTS = {"keys": "keys", "active keys": "active_keys", "timers": "timers"}
 _QUERIES = ("status", "nodes", "workers", "actors", "tasks", "objects")
@@ -330,6 +333,7 @@ def _show_usage(console: Console, statuses: list[dict[str, Any]]) -> None:
         table = _table("Requested and used", "function or class", "")
         for name, text in list(by_name.items())[:_ROWS_MAX]:
             table.add_row(name, text)
+        _note_truncation(table, len(by_name))
         console.print(table)
 
 
@@ -341,6 +345,7 @@ def _show_devices(console: Console, devices: list[dict[str, Any]]) -> None:
     table = _table("Devices", "node", "device", "free", "held by")
     table.columns[0].no_wrap = True
     if len(devices) > _DEVICE_ROWS_MAX:
+        knobs.reached("_DEVICE_ROWS_MAX")
         devices = sorted(devices, key=lambda row: not row["holders"])
     for row in devices[:_DEVICE_ROWS_MAX]:
         holders = escape("\n".join(each["text"] for each in row["holders"]))
@@ -434,4 +439,6 @@ def _show_jobs(console: Console, jobs: list[dict[str, Any]]) -> None:
 
 def _note_truncation(table: Table, count: int) -> None:
     if count > table.row_count:
+        if table.row_count == _ROWS_MAX:
+            knobs.reached("_ROWS_MAX")
         table.caption = f"and {count - table.row_count} more: see --json"

@@ -9,13 +9,18 @@ from typing import Any
 
 from zray import errors
 from zray.launch.admin_client import AdminClient
+from zray.protocol import knobs
+from zray.protocol.sizes import first_items
 
 from .poller import ROWS_MAX
 from .view_model import ACTOR_COLUMNS
 
-_TEXT_LEN_MAX = 200
-_SHOWN_MAX = 20
-_LOG_LINES_MAX = 200
+_TEXT_LEN_MAX = knobs.raises(200)
+"""The length of a search in the dashboard. A longer one is rejected."""
+_SHOWN_MAX = knobs.counts(20)
+"""The queued methods, timers and latest calls in an actor's view, which also has their totals."""
+_LOG_LINES_MAX = knobs.rebuilds(200)
+"""The latest lines of an actor's output in its view. The logs have the others."""
 
 Row = dict[str, Any]
 
@@ -23,7 +28,12 @@ Row = dict[str, Any]
 def list_actors(directory: str, parameters: Mapping[str, str]) -> Row:
     """Return the actors of `class` or that match `search`, living ones first."""
     filters = [["class_name", "=", parameters["class"]]] if "class" in parameters else []
-    search = parameters.get("search", "")[:_TEXT_LEN_MAX]
+    search = parameters.get("search", "")
+    if len(search) > _TEXT_LEN_MAX:
+        knobs.reached("_TEXT_LEN_MAX")
+        raise errors.OptionError(
+            f"a search has at most {_TEXT_LEN_MAX} characters", option="search"
+        )
     with AdminClient(directory) as node:
         query = {"of": "actors", "detail": True, "search": search, "limit": ROWS_MAX}
         living = node.query("state", filters=[*filters, ["state", "!=", "DEAD"]], **query)
@@ -69,14 +79,21 @@ def merge(replies: list[Row]) -> Row:
 
     queued, unsent, timers = counts_of("queued"), counts_of("unsent"), all_of("timers")
     timers.sort(key=lambda row: (row["due_in_s"] is None, row["due_in_s"]))
+    log = sorted(all_of("log"), key=lambda line: line[0])
+    if len(log) > _LOG_LINES_MAX:
+        knobs.reached("_LOG_LINES_MAX")
     return {
         "mailbox": sum(count for _name, count in queued),
-        "queued": queued[:_SHOWN_MAX],
+        "queued": first_items(queued, _SHOWN_MAX, lambda: knobs.reached("_SHOWN_MAX")),
         "unsent": sum(count for _name, count in unsent),
         "running": all_of("running"),
         "running_count": sum(reply["running_count"] for reply in replies),
-        "timers": timers[:_SHOWN_MAX],
+        "timers": first_items(timers, _SHOWN_MAX, lambda: knobs.reached("_SHOWN_MAX")),
         "timer_count": sum(row["count"] for row in timers),
-        "calls": sorted(all_of("calls"), key=lambda row: -row["started_at"])[:_SHOWN_MAX],
-        "log": sorted(all_of("log"), key=lambda line: line[0])[-_LOG_LINES_MAX:],
+        "calls": first_items(
+            sorted(all_of("calls"), key=lambda row: -row["started_at"]),
+            _SHOWN_MAX,
+            lambda: knobs.reached("_SHOWN_MAX"),
+        ),
+        "log": log[-_LOG_LINES_MAX:],
     }

@@ -369,13 +369,18 @@ function showFunctions() {
     make("span", { class: "swatch", style: { background: colour(row.name) } }), row.name);
   const columns = ["name", ">done", ">-running", ">waiting", ">failed", ">mean"];
   const usage = shown.uses.map((use) => make("li", {}, make("b", {}, use.name), ` ${use.text}`));
-  const uses = usage.length ? [make("ul", { class: "usage" }, ...usage)] : [];
+  const uses = usage.length ? [make("ul", { class: "usage" }, ...usage), ...omitted("uses")] : [];
   fill("functions", rows.length ? [...uses, table(columns, rows.map((row) => [
     name(row), amount(row.done), row.running ? amount(row.running) : "",
     row.waiting ? amount(row.waiting) : "",
     row.failed ? make("span", { class: "bad-text" }, amount(row.failed)) : "",
     row.done ? duration(row.busy_s / row.done) : "",
   ]))] : [], orNoMatch("Nothing has run yet."));
+}
+
+function omitted(name) {
+  const count = shown.omitted[name];
+  return count ? [make("p", { class: "empty" }, `and ${amount(count)} more`)] : [];
 }
 
 function showWaiting() {
@@ -385,7 +390,7 @@ function showWaiting() {
   ], row.steps.map((step) => {
     const indent = "  ".repeat(step.depth);
     return `${indent}${step.depth ? "→ " : ""}${step.what}\n${indent}    ${step.text}`;
-  }).join("\n"))), orNoMatch("No task has been waiting for long."));
+  }).join("\n"))).concat(omitted("waiting")), orNoMatch("No task has been waiting for long."));
 }
 
 function showErrors() {
@@ -476,7 +481,7 @@ function showJobs() {
     make("span", { title: row.message }, state(row.status, ["RUNNING", "SUCCEEDED"], ["FAILED"])),
     row.exit_code === null ? "" : String(row.exit_code),
     duration(Math.max(0, (row.end_time / 1000 || current()) - row.start_time / 1000)),
-  ]))] : [], orNoMatch("No jobs."));
+  ])), ...omitted("jobs")] : [], orNoMatch("No jobs."));
 }
 
 function showAll() {

@@ -8,16 +8,19 @@ from __future__ import annotations
 from typing import Any
 
 from zray.launch.admin_client import AdminClient
+from zray.protocol import knobs
 from zray.protocol.events import newest_events
 from zray.protocol.limits import QUERY_ROWS_MAX
 
-ROWS_MAX = 200
-"""The row limit of each table."""
-ERRORS_MAX = 50
-OBJECTS_MAX = 20
-JOBS_MAX = 50
-EVENTS_MAX = 2000
-"""The limit on the events of all nodes in one round. The newest are kept."""
+ROWS_MAX = knobs.counts(200)
+"""The row limit of each table. The page says that a table is cut."""
+ERRORS_MAX = knobs.counts(50)
+"""The same limit for errors."""
+OBJECTS_MAX = knobs.counts(20)
+"""The same limit for the largest objects."""
+EVENTS_MAX = knobs.counts(2000)
+"""The limit on the events of all nodes in one round. The newest are kept, and the others
+counted."""
 _SLOW_ROUNDS = 5
 _LIVE = [["state", "!=", "FINISHED"], ["state", "!=", "FAILED"]]
 _NOT_REMOVED = [["state", "!=", "REMOVED"]]
@@ -54,10 +57,10 @@ class Poller:
                 "shards": self.query("shards"),
                 "jobs": self._jobs(),
             }
-        return {
+        results: Results = {
             "status": status,
             "events": self._events(len(status["nodes"])),
-            "functions": self._rows("functions", limit=5000),
+            "functions": self._rows("functions", limit=QUERY_ROWS_MAX),
             "errors": self._rows("errors", limit=ERRORS_MAX, detail=True),
             "error_counts": self.query("summary", of="errors", at_once=True)["counts"],
             "live": self.query("summary", of="tasks", filters=_LIVE),
@@ -65,19 +68,28 @@ class Poller:
             "workers": self._workers(),
             **self._slow,
         }
+        if results["errors"]["is_truncated"]:
+            knobs.reached("ERRORS_MAX")
+        if results["objects"]["is_truncated"]:
+            knobs.reached("OBJECTS_MAX")
+        return results
 
     def explain(self, task_id: str) -> list[dict[str, Any]]:
         steps: list[dict[str, Any]] = self.query("why", id=task_id)["steps"]
         return steps
 
-    def _rows(self, table: str, *, limit: int = ROWS_MAX, **arguments: Any) -> Results:
-        result: Results = self.query("state", of=table, limit=limit, at_once=True, **arguments)
+    def _rows(self, table: str, *, limit: int | None = None, **arguments: Any) -> Results:
+        result: Results = self.query(
+            "state", of=table, limit=limit or ROWS_MAX, at_once=True, **arguments
+        )
+        if limit is None and result["is_truncated"]:
+            knobs.reached("ROWS_MAX")
         return result
 
     def _jobs(self) -> list[dict[str, Any]]:
         """Return the running jobs and then the latest ones."""
         rows = self._rows("jobs", limit=QUERY_ROWS_MAX, detail=True)["rows"]
-        return sorted(rows, key=lambda row: (bool(row["end_time"]), -row["start_time"]))[:JOBS_MAX]
+        return sorted(rows, key=lambda row: (bool(row["end_time"]), -row["start_time"]))
 
     def _workers(self) -> Results:
         """Return the first workers, and the total number of workers."""
@@ -99,6 +111,8 @@ class Poller:
             if not self._has_paused:
                 left_out += skipped
             self._cursors[node] = node_events["next"]
+        if left_out:
+            knobs.reached("EVENTS_MAX")
         self._has_paused = False
         return {"by_node": events, "left_out": left_out}
 

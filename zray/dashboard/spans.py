@@ -10,8 +10,12 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-RETENTION_S = 125.0
-SPANS_MAX = 8000
+from zray.protocol import knobs
+
+RETENTION_S = knobs.rebuilds(125.0)
+"""The age at which a span has left the task stream's axis."""
+SPANS_MAX = knobs.rebuilds(8000)
+"""The spans that a new browser gets. The nodes keep older ones, for zray.timeline()."""
 
 Span = list[Any]
 _STARTED_AT, _DURATION_S = 2, 3
@@ -40,6 +44,8 @@ class Spans:
             if row["kind"] in ("task_executed", "call_executed") and _is_complete(row["fields"])
         ]
         new.sort(key=lambda span: span[_STARTED_AT])
+        if len(self.recent) + len(new) > SPANS_MAX:
+            knobs.reached("SPANS_MAX")
         self.recent.extend(new)
         return new
 
@@ -48,6 +54,7 @@ class Spans:
             self.recent
             and self.recent[0][_STARTED_AT] + self.recent[0][_DURATION_S] < now - RETENTION_S
         ):
+            knobs.reached("RETENTION_S")
             self.recent.popleft()
 
 

@@ -14,17 +14,20 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
 from zray import errors
+from zray.protocol import knobs
 
 from .view_model import ViewModel
 
-VIEWERS_MAX = 32
+VIEWERS_MAX = knobs.raises(32)
+"""The number of browsers that one dashboard serves. A further one gets an HTTP error."""
 ROUND_S = 1.0
 SILENT_S = 2.0
 """The time without a reply after which the node is reported as unresponsive."""
-_QUEUE_LEN = 4
-_DUTY_CYCLE_MAX = 0.1
+_QUEUE_LEN = knobs.rebuilds(4)
+"""The updates queued for one browser. If it misses one, it gets a snapshot."""
+_DUTY_CYCLE_MAX = knobs.tunes(0.1)
 """The largest fraction of its time that the dashboard spends on queries."""
-PAUSE_S_MAX = 3.0
+PAUSE_S_MAX = knobs.tunes(3.0)
 """The limit on the pause between rounds, because a stalled node also makes a round slow."""
 
 
@@ -69,7 +72,10 @@ class Subscribers:
 
     @property
     def is_full(self) -> bool:
-        return len(self._subscribers) >= VIEWERS_MAX
+        if len(self._subscribers) < VIEWERS_MAX:
+            return False
+        knobs.reached("VIEWERS_MAX")
+        return True
 
     async def messages(self) -> AsyncIterator[bytes]:
         """Subscribe, and yield server-sent events until the consumer stops."""
@@ -148,6 +154,7 @@ class Subscribers:
         packed: dict[bool, bytes] = {}
         for subscriber in self._subscribers:
             if subscriber.queue.full():
+                knobs.reached("_QUEUE_LEN")
                 subscriber.needs_snapshot = True
                 continue
             use_snapshot = subscriber.needs_snapshot and snapshot is not None

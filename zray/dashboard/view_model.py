@@ -10,23 +10,35 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from zray.protocol import knobs
+from zray.protocol.sizes import first_items
 from zray.util.explanations import Why, describe_bundles
 
 from .spans import Spans
 
-FUNCTIONS_MAX = 200
-CLASSES_MAX = 200
+FUNCTIONS_MAX = knobs.counts(200)
+"""The number of functions that the page shows. It counts the others."""
+CLASSES_MAX = knobs.counts(200)
+"""The number of classes of actors that the page shows. It counts the others."""
 ACTOR_COLUMNS = ("actor_id", "class_name", "name", "state", "pid", "worker_id", "num_restarts")
-SHARDS_MAX = 200
-USES_MAX = 5
-WAITING_MAX = 12
-HISTORY_LEN = 60
+SHARDS_MAX = knobs.counts(200)
+"""The number of shards that the page shows. It counts the others."""
+USES_MAX = knobs.counts(5)
+"""The number of functions that use more than they request that the page shows. It counts the
+others."""
+WAITING_MAX = knobs.counts(12)
+"""The number of waiting functions that the page shows. It counts the others."""
+JOBS_MAX = knobs.counts(50)
+"""The number of jobs that the page shows. It counts the others."""
+HISTORY_LEN = knobs.rebuilds(60)
 """The number of rounds that the sparklines show."""
 WAITS_S = 2.0
 """A reason is shown only for tasks that have waited this long."""
-_EXPLAINS_PER_ROUND = 2
+_EXPLAINS_PER_ROUND = knobs.waits(2)
+"""The reasons that one round queries. The others wait for the next round."""
 _EXPLAIN_INTERVAL_S = 5.0
-_HISTORY_S = 60.0
+_HISTORY_S = knobs.rebuilds(60.0)
+"""The age at which a round has left the sparklines."""
 
 Results = Mapping[str, Any]
 Section = dict[str, Any]
@@ -72,18 +84,27 @@ class ViewModel:
         """Return (function, task id) for the tasks whose reason should be queried now."""
         self._expire(now)
         waiting = [each for each in self.waiting(results, now) if now - each["since"] >= WAITS_S]
-        names = [(each["name"], each["id"]) for each in waiting[:WAITING_MAX] if each["id"]]
+        names = [
+            (each["name"], each["id"])
+            for each in first_items(waiting, WAITING_MAX, lambda: knobs.reached("WAITING_MAX"))
+            if each["id"]
+        ]
         self._explanations = {
             name: self._explanations[name] for name, _id in names if name in self._explanations
         }
         stale = [each for each in names if now - self._explained_at(each[0]) >= _EXPLAIN_INTERVAL_S]
-        return sorted(stale, key=lambda each: self._explained_at(each[0]))[:_EXPLAINS_PER_ROUND]
+        return first_items(
+            sorted(stale, key=lambda each: self._explained_at(each[0])),
+            _EXPLAINS_PER_ROUND,
+            lambda: knobs.reached("_EXPLAINS_PER_ROUND"),
+        )
 
     def _expire(self, now: float) -> None:
         """Drop the history that is older than a minute, since polling may have been paused."""
         while self._totals and self._totals[0][0] < now - _HISTORY_S:
             self._totals.popleft()
         while self.history and self.history[0]["at"] < now - _HISTORY_S:
+            knobs.reached("_HISTORY_S")
             self.history.popleft()
         if not self._totals:
             self._waiting_since = {}
@@ -123,11 +144,18 @@ class ViewModel:
         self.spans.expire(now)
         waiting = self.waiting(results, now)
         functions = _functions(results)
+        uses, jobs = _overuse(results["status"]), results["jobs"]
+        long_waits = sum(now - each["since"] >= WAITS_S for each in waiting)
         sections = {
             "nodes": self._nodes(results["status"], now),
             "workers": self._workers(results["workers"], now),
-            "functions": {"rows": functions[:FUNCTIONS_MAX], "count": len(functions)},
-            "uses": _overuse(results["status"]),
+            "functions": {
+                "rows": first_items(
+                    functions, FUNCTIONS_MAX, lambda: knobs.reached("FUNCTIONS_MAX")
+                ),
+                "count": len(functions),
+            },
+            "uses": first_items(uses, USES_MAX, lambda: knobs.reached("USES_MAX")),
             "waiting": self._reasons(waiting),
             "running": [
                 [row["worker_id"], row["name"], row["since_ms"] / 1000]
@@ -151,7 +179,12 @@ class ViewModel:
                 "rows": results["objects"]["rows"],
                 "is_cut": results["objects"]["is_truncated"],
             },
-            "jobs": results["jobs"],
+            "jobs": first_items(jobs, JOBS_MAX, lambda: knobs.reached("JOBS_MAX")),
+            "omitted": {
+                "uses": max(0, len(uses) - USES_MAX),
+                "waiting": max(0, long_waits - WAITING_MAX),
+                "jobs": max(0, len(jobs) - JOBS_MAX),
+            },
             "problems": results["status"]["problems"],
             "left_out": results["events"]["left_out"],
         }
@@ -167,6 +200,8 @@ class ViewModel:
         # Workers report every half second, so the rate over a single round would oscillate.
         at, before, _failed = self._totals[max(0, len(self._totals) - 3)]
         nodes = [node for node in sections["nodes"]["rows"] if node["state"] != "DEAD"]
+        if len(self.history) == HISTORY_LEN:
+            knobs.reached("HISTORY_LEN")
         self.history.append(
             {
                 "at": now,
@@ -280,7 +315,7 @@ def _overuse(status: Results) -> list[Section]:
     reported = [
         use for node_status in status["status_of"].values() for use in node_status.get("uses", ())
     ]
-    return list({use["name"]: use for use in reported}.values())[:USES_MAX]
+    return list({use["name"]: use for use in reported}.values())
 
 
 def _groups(reply: Results) -> Section:
@@ -297,7 +332,7 @@ def _shards(reply: Results) -> Section:
     rows = reply["rows"]
     totals = {name: sum(row[name] for row in rows) for name in ("keys", "active_keys", "timers")}
     return {
-        "rows": rows[:SHARDS_MAX],
+        "rows": first_items(rows, SHARDS_MAX, lambda: knobs.reached("SHARDS_MAX")),
         "count": len(rows),
         "is_complete": not reply["missing"],
         **totals,
@@ -318,6 +353,9 @@ def _actors(results: Results) -> Section:
             {name: row.get(name) for name in ACTOR_COLUMNS} for row in results["actors"]["rows"]
         ],
         "states": states,
-        "classes": [{"name": name, "states": classes[name]} for name in names[:CLASSES_MAX]],
+        "classes": [
+            {"name": name, "states": classes[name]}
+            for name in first_items(names, CLASSES_MAX, lambda: knobs.reached("CLASSES_MAX"))
+        ],
         "class_count": len(names),
     }

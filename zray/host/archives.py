@@ -16,6 +16,7 @@ from typing import IO, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from zray.errors import RuntimeEnvSetupError
+from zray.protocol import knobs
 from zray.protocol.limits import ENVIRONMENT_FILES_BYTES_MAX
 
 from .gitignore import IgnorePatterns
@@ -25,7 +26,8 @@ _SKIP_GITIGNORE_VARIABLE = "RAY_RUNTIME_ENV_IGNORE_GITIGNORE"
 """Ray's variable: if it is 1, .gitignore files are not applied."""
 _EPOCH = (1980, 1, 1, 0, 0, 0)
 """The earliest time that a zip file can store. Real modification times would change the hash."""
-_COPY_BYTES = 1 << 20
+_COPY_BYTES = knobs.tunes(1 << 20)
+"""The size of one read."""
 _QUOTED = b"percent-encoded name"
 """The comment of a zip entry whose name is not ASCII. File names are bytes; zip names are text."""
 
@@ -160,6 +162,7 @@ def check_size(path: str, contents: list[ArchiveEntry]) -> None:
     """Raise RuntimeEnvSetupError if the files of ``path`` exceed the size limit."""
     nbytes = sum(each.nbytes for each in contents)
     if nbytes > ENVIRONMENT_FILES_BYTES_MAX:
+        knobs.reached("ENVIRONMENT_FILES_BYTES_MAX")
         largest = max(contents, key=lambda each: each.nbytes)
         raise RuntimeEnvSetupError(
             f"Package size of {path}: {nbytes >> 20} MiB, and the limit is"

@@ -29,6 +29,7 @@ from zray import errors
 from zray.host.durable_manifest import MANIFEST_FILE, DirectoryManifest, Entry, pack_manifest
 from zray.host.durable_site import read_site
 from zray.host.fsync import make_directory, sync_directory, write_atomically
+from zray.protocol import knobs
 from zray.protocol.packing import packb
 from zray.protocol.specs import DurableSpec
 from zray.store.journal import DamagedFileError
@@ -37,6 +38,11 @@ _LOCK_WAIT_S = 3.0
 """The workers of a program that was just killed may need a moment to exit."""
 _POLL_S = 0.01
 _TOKEN_BYTES = 32
+_READABLE_LEN_MAX = knobs.rebuilds(64)
+"""The part of an actor's name in its file names. A digest of the whole name follows it."""
+_HOLDER_BYTES = knobs.counts(512)
+"""The size of the description in a lock file. A longer one keeps its end, which names the
+process."""
 ID_FILE, FORMAT_LINE = "zray.id", b"\nformat 2\n"
 _STATE_SUFFIXES = (".journal.new", ".journal.keys", ".journal.keys.new", ".journal", ".deleted")
 _OTHER_DEFAULT = {"": "default", "default": ""}
@@ -53,7 +59,9 @@ def stem_of(spec: DurableSpec) -> str:
 
 def readable(name: str) -> str:
     """Return the part of an actor's file names that shows its name."""
-    return re.sub(r"[^A-Za-z0-9_-]", "_", name)[:64]
+    if len(name) > _READABLE_LEN_MAX:
+        knobs.reached("_READABLE_LEN_MAX")
+    return re.sub(r"[^A-Za-z0-9_-]", "_", name)[:_READABLE_LEN_MAX]
 
 
 def new_token() -> str:
@@ -293,7 +301,15 @@ def describe_holder(spec: DurableSpec, holder: str) -> None:
     path = f"{_stem(spec)}.lock"
     text = f"{holder}, in process {os.getpid()} on {socket.gethostname()}"
     with contextlib.suppress(OSError):  # On a full disk, only the description is missing.
-        os.pwrite(_held[path], text.encode(errors="replace").ljust(512)[:512], 0)
+        os.pwrite(_held[path], _holder_record(text), 0)
+
+
+def _holder_record(text: str) -> bytes:
+    record = text.encode(errors="replace")
+    if len(record) > _HOLDER_BYTES:
+        knobs.reached("_HOLDER_BYTES")
+        record = b"..." + record[3 - _HOLDER_BYTES :]
+    return record.ljust(_HOLDER_BYTES)
 
 
 def _try_lock(path: str) -> bool:
@@ -311,7 +327,7 @@ def _try_lock(path: str) -> bool:
 
 def _holder_of(path: str) -> str:
     if path in _held:
-        return os.pread(_held[path], 512, 0).decode(errors="replace").strip()
+        return os.pread(_held[path], _HOLDER_BYTES, 0).decode(errors="replace").strip()
     with open(path, errors="replace") as file:
         return file.read().strip() or "another process"
 

@@ -23,6 +23,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
 from zray.store.durable_journal import Stamp
 from zray.store.journal import DamagedFileError, write_at
@@ -31,9 +32,12 @@ MANIFEST_FILE, FORMAT = "zray.manifest", 1
 _BLOCK_BYTES, _SECTOR_BYTES = 4096, 512
 _PADDING = bytes(_BLOCK_BYTES - _SECTOR_BYTES)
 _HEADER = struct.Struct("<IH")
-_LABEL_BYTES_MAX = 180
-_READS_MAX = 5
-"""A read that overlaps another process's write can see a part of it, so it is repeated."""
+_LABEL_BYTES_MAX = knobs.rebuilds(180)
+"""The part of a name that the manifest has for listings. The actor's own files have the whole
+name."""
+_READS_MAX = knobs.raises(5)
+"""The attempts to read a block of a durable directory's manifest, which another process may be
+writing. The block then counts as damaged."""
 
 
 class Entry(NamedTuple):
@@ -53,7 +57,10 @@ class Entry(NamedTuple):
 
 def label(text: str) -> str:
     """Shorten a name or a namespace, so that an entry fits into a sector."""
-    return text.encode(errors="replace")[:_LABEL_BYTES_MAX].decode(errors="ignore")
+    encoded = text.encode(errors="replace")
+    if len(encoded) > _LABEL_BYTES_MAX:
+        knobs.reached("_LABEL_BYTES_MAX")
+    return encoded[:_LABEL_BYTES_MAX].decode(errors="ignore")
 
 
 def stamp_of(token: str, entry: Entry) -> Stamp:
@@ -98,6 +105,7 @@ class DirectoryManifest:
             body, rest = data[_HEADER.size : _HEADER.size + nbytes], data[_HEADER.size + nbytes :]
             if body and zlib.crc32(body) == checksum and rest == bytes(len(rest)):
                 return body
+        knobs.reached("_READS_MAX")
         raise DamagedFileError(f"{self.path} is damaged in block {block}")
 
     def header(self) -> tuple[str, range]:

@@ -11,14 +11,16 @@ import os
 import resource
 
 from zray.host.syscalls import libc
+from zray.protocol import knobs
 
 _LARGEST_BYTES = 32 * 1024 * 1024 - 64 * 1024
 """glibc adapts its mmap threshold to freed blocks of up to 32 MB."""
-_RETAINED_BYTES_MIN = 2 * _LARGEST_BYTES
+_RETAINED_BYTES_MIN = knobs.tunes(2 * _LARGEST_BYTES)
 """The amount that remains after a trim. With more, threads would never release memory: each of
 their heaps has 64 MB, and is freed only if the other heaps have this much free."""
-_RETAINED_BYTES_MAX = 1 << 30
-_TRIM_STEP_BYTES = 32 * 1024 * 1024
+_RETAINED_BYTES_MAX = knobs.tunes(1 << 30)
+"""The most free memory that malloc keeps for reuse."""
+_TRIM_STEP_BYTES = knobs.tunes(32 * 1024 * 1024)
 """The minimum amount released at a time, because each release is a system call."""
 _M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2
 _MALLOC_VARIABLES = ("MALLOC_TOP_PAD_", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")

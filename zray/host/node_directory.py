@@ -18,11 +18,14 @@ from typing import Any
 from zray import errors
 from zray.host.fsync import make_directory
 from zray.host.paths import LONGEST_SOCKET_BYTES, fits_sockets, is_utf8, temporary_directories
+from zray.protocol import knobs
 from zray.protocol.ids import NODE_PREFIX_BYTES, external_process_id
 from zray.protocol.limits import IPC_PATH_BYTES_MAX
 
 _LOCK = "node.lock"
 _PROBE_TIMEOUT_S, _PROBE_PAUSE_S = 5.0, 0.001
+_TRACEBACK_LEN_MAX = knobs.counts(4000)
+"""The end of a node's log that is searched for a traceback. A longer one loses its beginning."""
 
 BREAKPOINT_SUFFIX = ".breakpoint"
 """The suffix, after a worker's pid, of the socket at which breakpoint() waits for a debugger."""
@@ -206,11 +209,15 @@ def crash_traceback(directory: str) -> str:
     """Return the traceback at the end of the node's log as a suffix for an error, or ""."""
     try:
         with open(os.path.join(directory, "node.log"), errors="replace") as log:
-            text = log.read()[-4000:]
+            text = log.read()
     except OSError:
         return ""
-    at = text.rfind("Traceback (most recent call last)")
-    return f"; its log ends with\n{text[at:].strip()}" if at >= 0 else ""
+    tail = text[-_TRACEBACK_LEN_MAX:]
+    at = tail.rfind("Traceback (most recent call last)")
+    if at < 0 and tail != text and '\n  File "' in tail:
+        knobs.reached("_TRACEBACK_LEN_MAX")
+        return f"; its log ends with\n…{tail.strip()}"
+    return f"; its log ends with\n{tail[at:].strip()}" if at >= 0 else ""
 
 
 def stale_files(directory: str) -> list[str]:

@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import PurePath
 from typing import NamedTuple
 
+from zray.protocol import knobs
 from zray.protocol.limits import (
     SCRIPT_MODULES_BYTES_MAX,
     SCRIPT_MODULES_FILES_MAX,
@@ -29,8 +30,9 @@ _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 _ZRAY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _IMPORTED, _IMPORTABLE, _OTHER = range(3)
 """The priorities of files and directories."""
-_OTHER_ENTRIES_MAX = 1000
-"""The entries that are read of a directory that is no package, because it may hold a data set."""
+_OTHER_ENTRIES_MAX = knobs.raises(1000)
+"""The entries that are read of a directory below a script that is no package, because it may hold a
+data set. Other machines cannot import further modules, unless the driver has imported them."""
 _DIRECTORY_COST = 10
 """A directory takes about as long to inspect as this many entries take to list."""
 
@@ -96,6 +98,10 @@ def list_sources(folder: str, *, excludes: Iterable[str] = (), working_dir: str 
             sources.entries.append(entry)
             nbytes += entry.nbytes
         else:
+            if fits:
+                knobs.reached("SCRIPT_MODULES_FILES_MAX")
+            else:
+                knobs.reached("SCRIPT_MODULES_BYTES_MAX")
             sources.omitted.append(entry.name)
     sources.entries.sort()
     return sources
@@ -132,6 +138,8 @@ class _Search:
             # The program cannot import from a directory that is unreadable or has just vanished.
             with contextlib.suppress(OSError):
                 self._visit(heapq.heappop(self._queue))
+        if self._queue:
+            knobs.reached("SCRIPT_SEARCH_ENTRIES_MAX")
 
     def _visit(self, directory: _Directory) -> None:
         path, status = directory.path, os.stat(directory.path)
@@ -149,6 +157,11 @@ class _Search:
         count = _OTHER_ENTRIES_MAX if directory.priority == _OTHER else max(0, self._budget // 2)
         with os.scandir(path) as listing:
             entries = list(islice(listing, count))
+            is_cut = next(listing, None) is not None
+        if is_cut and directory.priority == _OTHER:
+            knobs.reached("_OTHER_ENTRIES_MAX")
+        elif is_cut:
+            knobs.reached("SCRIPT_SEARCH_ENTRIES_MAX")
         self._budget -= len(entries)
         for entry in entries:
             if entry.name in used or entry.name.startswith("."):

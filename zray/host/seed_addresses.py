@@ -11,15 +11,23 @@ import os
 from collections.abc import Iterable, Sequence
 
 from zray.host.fsync import write_atomically
+from zray.protocol import knobs
+from zray.protocol.sizes import first_items
 
 _NAME = "voters.json"
-_ADDRESSES_MAX = 32
+_ADDRESSES_MAX = knobs.raises(32)
+"""The number of current and former voters whose addresses lead to a cluster. A program that names
+an older one fails to connect."""
 
 
 def save(key_directory: str, voters: Sequence[str]) -> None:
     """Save the voters' addresses ahead of the known ones. Raises OSError if the write fails."""
     before = load(key_directory)
-    known = list(dict.fromkeys((*voters, *before)))[:_ADDRESSES_MAX]
+    known = first_items(
+        list(dict.fromkeys((*voters, *before))),
+        _ADDRESSES_MAX,
+        lambda: knobs.reached("_ADDRESSES_MAX"),
+    )
     if known == before:
         return
     path = os.path.join(key_directory, _NAME)

@@ -16,6 +16,8 @@ import struct
 from functools import cache
 from typing import Any, NamedTuple
 
+from zray.protocol import knobs
+
 UNSUPPORTED = (errno.ENOSYS, errno.EINVAL, errno.EPERM, errno.EACCES, errno.EOPNOTSUPP)
 """The errors of a kernel or sandbox that lacks or forbids a call, or one of its flags."""
 
@@ -26,7 +28,8 @@ _SYS_PIDFD_OPEN = 434
 """The same on all current architectures. glibc has no wrapper before 2.36."""
 _PR_SET_CHILD_SUBREAPER = 36
 _UCRED = struct.Struct("iII")
-_COPY_BYTES = 1 << 20
+_COPY_BYTES = knobs.tunes(1 << 20)
+"""The size of one read."""
 
 
 @cache

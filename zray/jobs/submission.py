@@ -14,6 +14,7 @@ from zray.client.runtime_env_upload import persist, upload
 from zray.host.paths import printable
 from zray.jobs.supervisor import JobSupervisor
 from zray.jobs.table import JobTable
+from zray.protocol import knobs
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.detached_jobs import NAMESPACE, JobSpec
 from zray.protocol.runtime_env import (
@@ -25,10 +26,19 @@ from zray.protocol.runtime_env import (
     parse_files_name,
     setup_timeout_s,
 )
+from zray.protocol.sizes import truncated
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 _RESTART_TIMEOUT_S = 300.0
 """The time for a new supervisor to fetch the job's files, which a power cut may have lost."""
+_ENTRYPOINT_LEN_MAX = knobs.counts(500)
+"""The length of the command that listings show. The job runs the whole command."""
+
+
+def _listed(entrypoint: str) -> str:
+    return printable(
+        truncated(entrypoint, _ENTRYPOINT_LEN_MAX, lambda: knobs.reached("_ENTRYPOINT_LEN_MAX"))
+    )
 
 
 def submit(directory: str, spec: JobSpec) -> None:
@@ -38,7 +48,7 @@ def submit(directory: str, spec: JobSpec) -> None:
     global_state.set_runtime(runtime)
     try:
         spec = spec.with_runtime_env(upload(runtime, spec.runtime_env))
-        spec = spec._replace(entrypoint=printable(spec.entrypoint[:500]))
+        spec = spec._replace(entrypoint=_listed(spec.entrypoint))
         # Ray runs an entrypoint on the head, and scripts refer to the files there.
         node = _choose_node(prefers_head=bool(spec.shell_command))
         strategy = NodeAffinitySchedulingStrategy(node, soft=True)

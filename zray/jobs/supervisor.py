@@ -26,6 +26,7 @@ from zray.host.node_directory import read_report
 from zray.jobs.driver_env import driver_variables, unpacked_paths
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.net.poller import is_readable
+from zray.protocol import knobs
 from zray.protocol.detached_jobs import CONTEXT_VARIABLE, DetachedJob, JobContext, JobSpec
 from zray.protocol.end_reasons import shell_exit_code
 from zray.protocol.ids import NODE_VARIABLE, WORKER_VARIABLE
@@ -35,7 +36,8 @@ from zray.util import state
 _POLL_S = 0.2
 _HEARTBEAT_S = 10.0
 """The record is written at least this often, which gives a lost job an end time."""
-_BATCH_BYTES = 32 * CHUNK_BYTES
+_BATCH_BYTES = knobs.waits(32 * CHUNK_BYTES)
+"""The output that one write to the GCS stores. The rest waits in the pipe."""
 
 
 class JobSupervisor:
@@ -213,6 +215,8 @@ def _read(pipe: int) -> bytes:
             break
         output += data
         left_s = deadline - time.monotonic()
+    if len(output) >= _BATCH_BYTES:
+        knobs.reached("_BATCH_BYTES")
     return bytes(output)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray import errors
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.detached_jobs import (
     CANCEL_PREFIX,
     LOG_PREFIX,
@@ -25,8 +25,8 @@ from zray.protocol.detached_jobs import (
 )
 from zray.protocol.limits import DETACHED_JOBS_KEPT, JOB_LOG_BYTES_MAX
 
-CHUNK_BYTES = 32 * 1024
-_CHUNKS_KEPT = JOB_LOG_BYTES_MAX // CHUNK_BYTES + 1
+CHUNK_BYTES = knobs.tunes(32 * 1024)
+"""The size of a stored chunk of output."""
 
 
 def new_job_id(chosen: str | None = None) -> str:
@@ -125,6 +125,7 @@ class JobTable:
         ended = set(self._ids()) - self._active()
         if len(ended) <= DETACHED_JOBS_KEPT:
             return
+        knobs.reached("DETACHED_JOBS_KEPT")
         jobs = sorted(filter(None, map(self.find, ended)), key=lambda job: job.updated_at)
         for job in jobs[:-DETACHED_JOBS_KEPT]:
             self.delete(job.job_id)
@@ -141,12 +142,14 @@ class JobTable:
     def append_log(self, job: DetachedJob, data: bytes) -> DetachedJob:
         """Write more output, and return the record that makes it visible. It may be repeated."""
         first, used = divmod(job.log_bytes, CHUNK_BYTES)
+        chunks_kept = JOB_LOG_BYTES_MAX // CHUNK_BYTES + 1
         if data:
             tail = (self._chunk(job, first) or b"")[:used] + data
             for index, start in enumerate(range(0, len(tail), CHUNK_BYTES), first):
                 self._kv("put", _chunk_key(job, index), tail[start : start + CHUNK_BYTES], True)
-                if index >= _CHUNKS_KEPT:
-                    self._kv("delete", _chunk_key(job, index - _CHUNKS_KEPT))
+                if index >= chunks_kept:
+                    knobs.reached("JOB_LOG_BYTES_MAX")
+                    self._kv("delete", _chunk_key(job, index - chunks_kept))
         return job._replace(log_bytes=job.log_bytes + len(data))
 
     def read_log(self, job: DetachedJob, offset: int) -> bytes:
@@ -158,6 +161,16 @@ class JobTable:
             parts.append(chunk[max(0, offset - start) : end - start])
             end = start
         return b"".join(reversed(parts))
+
+    def read_log_with_notice(self, job: DetachedJob, offset: int) -> bytes:
+        """Do as read_log() does, with a first line that counts the deleted bytes, if any."""
+        output = self.read_log(job, offset)
+        deleted = job.log_bytes - offset - len(output)
+        return (
+            b"zray: %d bytes of output are not kept\n%b" % (deleted, output)
+            if deleted > 0
+            else output
+        )
 
     def _chunk(self, job: DetachedJob, index: int) -> bytes | None:
         chunk: bytes | None = self._kv("get", _chunk_key(job, index))

@@ -14,9 +14,11 @@ from zray.launch.admin_client import AdminClient
 from zray.net import addresses
 from zray.net.addresses import WILDCARDS, host_of, is_loopback
 from zray.net.connectivity_check import port_errors
+from zray.protocol import knobs
 
 _PROBE_S = 3.0
-_PROBED_MAX = 32
+_PROBED_MAX = knobs.counts(32)
+"""The number of nodes whose addresses a joining node tests. It reports how many it has skipped."""
 _DEBIAN_OWN_NAME = "127.0.1.1"
 
 
@@ -121,10 +123,14 @@ def verify_cluster(directory: str) -> Iterator[Problem]:
     """
     try:
         with AdminClient(directory) as client:
-            peers = [_Peer(**row) for row in client.query("advertised")[:_PROBED_MAX]]
+            peers = [_Peer(**row) for row in client.query("advertised")]
     except (errors.NodeStartError, errors.NodeDiedError) as error:
         yield Problem(f"the cluster's addresses were not verified: {error}")
         return
+    if (skipped := len(peers) - _PROBED_MAX) > 0:
+        knobs.reached("_PROBED_MAX")
+        del peers[_PROBED_MAX:]
+        yield Problem(f"the addresses of {skipped} nodes were not verified: run `zray-node doctor`")
     untested = [peer.address for peer in peers if peer.address != peer.dialled]
     untested += [peer.bulk_address for peer in peers if peer.bulk_address]
     reasons = port_errors(untested, _PROBE_S)

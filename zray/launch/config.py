@@ -31,7 +31,9 @@ from zray.options.validators import (
     integer_from,
     text,
 )
+from zray.protocol import knobs
 from zray.protocol.detached_jobs import CONTEXT_VARIABLE, JobContext
+from zray.protocol.fields import LABELS_MAX
 from zray.protocol.ids import (
     CODE_VARIABLE,
     JOB_VARIABLE,
@@ -43,7 +45,10 @@ from zray.protocol.limits import NODE_LEASE_S_MIN, STALL_S
 from zray.protocol.runtime_env import INSTALLERS, JOB_ENV_VARIABLE, has_reference
 from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
-_BYTES_MAX = RESOURCE_UNITS_MAX // RESOURCE_UNITS
+_BYTES_MAX = knobs.raises(RESOURCE_UNITS_MAX // RESOURCE_UNITS)
+"""The largest size in a node's settings. A larger one raises OptionError."""
+_OWN_LABELS = 8
+"""The room for the labels that zray adds to those of the user."""
 OBJECT_STORE_BYTES_MIN = 1 << 20
 LINEAGE_BYTES_MIN = 1 << 20
 _BYTES = re.compile(r"(\d+(?:\.\d+)?)\s*(?:([kmgt])(i?)b?|b)?", re.IGNORECASE)
@@ -78,6 +83,7 @@ def byte_count(_name: str, value: Any) -> int:
 
 def _bounded_bytes(nbytes: float) -> int:
     if not nbytes <= _BYTES_MAX:  # This also rejects NaN.
+        knobs.reached("_BYTES_MAX")
         raise WrongValueError(f"it must be {_BYTES_MAX >> 40} TiB or less")
     return int(nbytes)
 
@@ -144,6 +150,9 @@ def _labels(_name: str, value: Any) -> dict[str, str]:
         isinstance(item, str) for pair in value.items() for item in pair
     ):
         raise WrongValueError('it must be a dict of strings, such as {"zone": "a"}')
+    if len(value) > LABELS_MAX - _OWN_LABELS:
+        knobs.reached("LABELS_MAX")
+        raise WrongValueError(f"it must have at most {LABELS_MAX - _OWN_LABELS} labels")
     return dict(value)
 
 

@@ -25,13 +25,17 @@ from zray.host.node_directory import running_pid
 from zray.host.paths import fits_sockets, is_utf8, printable, temporary_directories
 from zray.launch.preflight import explain_os_errors, open_standard_streams, require_platform
 from zray.net.poller import is_readable
+from zray.protocol import knobs
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
+from zray.protocol.sizes import truncated
 
 _POLL_S = 0.01
 _PREFIX = "zray-"
 _SIGKILL_BIT = 1 << signal.SIGKILL - 1
 _EXITING = 0x4
 """The flag PF_EXITING in /proc/PID/stat."""
+_LOG_TAIL_LEN_MAX = knobs.counts(2000)
+"""The end of a node's log that an error quotes."""
 
 
 def new_directory(base: str | None = None) -> str:
@@ -287,6 +291,9 @@ def _join_timeout_message(status: dict[str, Any], addresses: list[str], *, is_dr
 def log_tail(path: str) -> str:
     try:
         with open(path, "rb") as log:
-            return log.read()[-2000:].decode(errors="replace") or "(empty)"
+            text = log.read().decode(errors="replace") or "(empty)"
     except FileNotFoundError:
         return "(gone: the node removed its directory)"
+    return truncated(
+        text, _LOG_TAIL_LEN_MAX, lambda: knobs.reached("_LOG_TAIL_LEN_MAX"), keeps_end=True
+    )

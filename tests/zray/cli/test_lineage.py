@@ -8,6 +8,9 @@ from __future__ import annotations
 from typing import Any
 from xml.etree import ElementTree
 
+import pytest
+
+from zray.cli.lineage import _read
 from zray.cli.lineage_graph import (
     AFTER,
     BY,
@@ -98,6 +101,8 @@ def test_calls_are_not_linked_if_two_actors_share_the_process() -> None:
     assert links(lineage, of_driver(8)) == []
 
 
+@pytest.mark.reaches("cli.lineage_graph.STEPS_MAX")
+@pytest.mark.reaches("cli.lineage_graph.REFS_MAX")
 def test_a_large_lineage_is_truncated_with_a_notice() -> None:
     wide = [[0, [of_driver(number) for number in range(1, 101)]]]
     rows = [["class", DRIVER, 0, "join"], ["tasks", DRIVER, 0, 1000, 1, wide]]
@@ -139,3 +144,30 @@ def test_the_svg_has_one_box_per_step_and_no_overlaps() -> None:
     assert len({each.get("y") for each in boxes}) == 3, "each object is drawn below its inputs"
     titles = [str(each.text) for each in root.iter(f"{space}title")]
     assert any(of_driver(13).hex() in each and "<b> & co: task, 0.50 s" in each for each in titles)
+
+
+@pytest.mark.reaches("cli.lineage_svg._CHARACTERS_MAX")
+def test_a_long_name_in_a_box_ends_with_an_ellipsis() -> None:
+    rows = [["class", DRIVER, 0, "x" * 99], ["tasks", DRIVER, 0, 10, 1, []]]
+    assert "x…</text>" in svg(explained(of_driver(10), rows))
+
+
+def endless_node(what: str, *, part: str = "", **_arguments: Any) -> dict[str, Any]:
+    """Reply as a node with more actors and longer logs than any reader wants."""
+    if what == "state":
+        return {"rows": [], "is_truncated": True}
+    rows = {"ledgers": [[1, "job", 0, 9]], "ledger": [1, ["class", DRIVER, 0, "f"]], "runs": []}
+    return {"rows": {NODE.hex(): rows[part]}, "missing": {}}
+
+
+@pytest.mark.reaches("cli.lineage._ACTORS_MAX")
+@pytest.mark.reaches("cli.lineage._ROWS_MAX", 3)
+def test_notes_say_that_actors_and_logs_were_read_in_part() -> None:
+    text = tree(_read(endless_node, of_driver(1)))
+    assert "only 10000 actors were read" in text
+    assert "longer than the 3 rows" in text
+
+
+@pytest.mark.reaches("cli.lineage._ROUNDS_MAX", 0)
+def test_a_note_says_that_steps_were_not_followed() -> None:
+    assert "not followed" in tree(_read(endless_node, of_driver(1)))

@@ -111,6 +111,7 @@ def test_subscribers_are_disconnected_at_shutdown():
     within_limit(story)
 
 
+@pytest.mark.reaches("dashboard.subscribers._QUEUE_LEN")
 def test_subscribers_share_one_poll_and_a_slow_one_is_resynchronized():
     source = Source()
 
@@ -168,5 +169,18 @@ def test_polling_resumes_soon_after_a_long_stall(monkeypatch):
         for _round in range(3):
             await anext(messages)
         await messages.aclose()
+
+    within_limit(story)
+
+
+@pytest.mark.reaches("dashboard.subscribers.VIEWERS_MAX", 1)
+def test_a_dashboard_is_full_until_a_browser_leaves():
+    async def story():
+        seen = Subscribers(Source())
+        messages = seen.messages()
+        await anext(messages)
+        assert seen.is_full
+        await messages.aclose()
+        assert not seen.is_full
 
     within_limit(story)

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from zray.dashboard.actor_queries import list_actors, merge
 from zray.dashboard.poller import ERRORS_MAX, ROWS_MAX
 from zray.dashboard.spans import RETENTION_S, Spans
 from zray.dashboard.view_model import FUNCTIONS_MAX, ViewModel
+from zray.errors import OptionError
 
 NODE, WORKER = "aa00000000000000", "aa00000000000001"
 
@@ -178,3 +180,67 @@ def test_the_cpus_of_a_dead_node_are_not_in_use(found):
     picture = ViewModel()
     picture.sections(found, 10.0)
     assert (picture.history[0]["cpus"], picture.history[0]["cpus_total"]) == (3, 4)
+
+
+@pytest.mark.reaches("dashboard.view_model.FUNCTIONS_MAX", 1)
+@pytest.mark.reaches("dashboard.view_model.CLASSES_MAX", 1)
+@pytest.mark.reaches("dashboard.view_model.SHARDS_MAX", 1)
+@pytest.mark.reaches("dashboard.view_model.USES_MAX", 1)
+@pytest.mark.reaches("dashboard.view_model.JOBS_MAX", 1)
+def test_each_cut_table_counts_its_other_rows(found):
+    found["functions"] = rows(function("f", 2), function("g", 1))
+    found["actor_counts"] = [[[name, "ALIVE"], 1] for name in "AB"]
+    found["shards"]["rows"] = [{"keys": 1, "active_keys": 0, "timers": 0}] * 2
+    found["status"]["status_of"][NODE]["uses"] = [{"name": name} for name in "fgh"]
+    found["jobs"] = ["newest", "older"]
+    sections, _spans = ViewModel().sections(found, 10.0)
+    for name in "functions", "shards":
+        assert (len(sections[name]["rows"]), sections[name]["count"]) == (1, 2)
+    assert (len(sections["actors"]["classes"]), sections["actors"]["class_count"]) == (1, 2)
+    assert (sections["uses"], sections["jobs"]) == ([{"name": "f"}], ["newest"])
+    assert sections["omitted"] == {"uses": 2, "waiting": 0, "jobs": 1}
+
+
+@pytest.mark.reaches("dashboard.view_model.WAITING_MAX", 2)
+@pytest.mark.reaches("dashboard.view_model._EXPLAINS_PER_ROUND", 1)
+def test_the_longest_waits_are_explained_in_turn_and_the_others_are_counted(found):
+    picture = ViewModel()
+    found["live"] = {
+        "counts": [[[name, "NORMAL_TASK", "PENDING_ARGS_AVAIL"], 1] for name in "fgh"],
+        "oldest": [[1000, "1"], [2000, "2"], [3000, "3"]],
+    }
+    for name, task_id in ("f", "1"), ("g", "2"):
+        assert picture.tasks_to_explain(found, 10.0) == [(name, task_id)]
+        picture.on_explained(name, [], 10.0)
+    assert picture.sections(found, 10.0)[0]["omitted"]["waiting"] == 1
+
+
+@pytest.mark.reaches("dashboard.view_model.HISTORY_LEN", 2)
+@pytest.mark.reaches("dashboard.view_model._HISTORY_S")
+@pytest.mark.reaches("dashboard.spans.SPANS_MAX", 2)
+@pytest.mark.reaches("dashboard.spans.RETENTION_S")
+def test_the_history_and_the_spans_keep_the_newest_entries(found):
+    picture = ViewModel()
+
+    def times_after(*rounds):
+        for now in rounds:
+            found["events"]["by_node"][NODE] = [ran(now)]
+            picture.sections(found, now)
+        return [each["at"] for each in picture.history], [each[2] for each in picture.spans.recent]
+
+    assert times_after(1, 2, 3) == ([2, 3], [2, 3])
+    assert times_after(200) == ([200], [200])
+
+
+@pytest.mark.reaches("dashboard.actor_queries._SHOWN_MAX", 1)
+@pytest.mark.reaches("dashboard.actor_queries._LOG_LINES_MAX", 1)
+def test_the_view_of_an_actor_has_the_first_rows_and_the_totals():
+    reply = {"queued": {"a": 1, "b": 2}, "unsent": {}, "log": [[2, "new"], [1, "old"]]}
+    view = merge([reply | {"timers": [], "running": [], "running_count": 0, "calls": []}])
+    assert (view["queued"], view["mailbox"], view["log"]) == ([("b", 2)], 3, [[2, "new"]])
+
+
+@pytest.mark.reaches("dashboard.actor_queries._TEXT_LEN_MAX")
+def test_a_long_search_is_rejected_instead_of_shortened(tmp_path):
+    with pytest.raises(OptionError, match="at most 200 characters"):
+        list_actors(str(tmp_path), {"search": "x" * 201})

@@ -122,8 +122,8 @@ def test_a_symlink_in_an_archive_is_unpacked_as_a_file(tmp_path):
     assert not (tmp_path / "made" / "link").is_symlink()
 
 
-def test_the_error_for_an_oversized_package_names_the_largest_file(project, monkeypatch):
-    monkeypatch.setattr(archives, "ENVIRONMENT_FILES_BYTES_MAX", 30)
+@pytest.mark.reaches("ENVIRONMENT_FILES_BYTES_MAX", 30)
+def test_the_error_for_an_oversized_package_names_the_largest_file(project):
     with pytest.raises(RuntimeEnvSetupError, match=r"Package size .*inside/b\.txt"):
         archives.list_entries(str(project))
     data = io.BytesIO()

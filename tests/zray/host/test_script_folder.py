@@ -48,6 +48,7 @@ def test_the_ignore_rules_of_the_repository_and_the_working_dir_apply(tmp_path):
     assert names(tmp_path / "src", excludes=["src/d.py"], working_dir=str(tmp_path)) == ["c.py"]
 
 
+@pytest.mark.reaches("SCRIPT_SEARCH_ENTRIES_MAX", 200)
 def test_a_large_folder_is_not_searched_to_its_end(tmp_path, monkeypatch):
     write(tmp_path, *(f"{a}/{b}/other.py" for a in range(20) for b in range(5)))
     needed = ["z/y/x/imported.py", "zoo/__init__.py", "zoo/lazy.py"]
@@ -55,14 +56,13 @@ def test_a_large_folder_is_not_searched_to_its_end(tmp_path, monkeypatch):
     monkeypatch.setitem(
         sys.modules, "imported", SimpleNamespace(__file__=f"{tmp_path}/{needed[0]}")
     )
-    monkeypatch.setattr(script_folder, "SCRIPT_SEARCH_ENTRIES_MAX", 200)
     assert names(tmp_path) == needed
 
 
+@pytest.mark.reaches("SCRIPT_MODULES_BYTES_MAX", 100)
 def test_files_beyond_the_limit_are_left_out_with_a_warning(project, monkeypatch, caplog):
     write(project, "a.py", "used.py", text="#" * 60)
     monkeypatch.setitem(sys.modules, "used", SimpleNamespace(__file__=f"{project}/used.py"))
-    monkeypatch.setattr(script_folder, "SCRIPT_MODULES_BYTES_MAX", 100)
     assert b"used.py" in script_modules.pack({}).data
     assert "1 of them, such as a.py" in caplog.text
 
@@ -83,3 +83,26 @@ def test_a_single_node_and_a_gateway_pack_nothing(project, address, role, is_pac
     write(project, "node.json", text=json.dumps({"node": "00", "address": address, "role": role}))
     options = _SessionOptions(SimpleNamespace(values={}), {}, {}, True)
     assert (options.pack_modules(str(project)) is not None) == is_packed
+
+
+@pytest.mark.reaches("SCRIPT_MODULES_FILES_MAX", 2)
+def test_files_beyond_the_number_of_files_are_named_in_a_warning(project, caplog):
+    write(project, "a.py", "b.py")
+    assert b"a.py" in script_modules.pack({}).data
+    assert "1 of them, such as b.py" in caplog.text
+
+
+@pytest.mark.reaches("host.script_folder._OTHER_ENTRIES_MAX", 1)
+def test_an_imported_module_is_found_in_a_directory_that_is_read_in_part(project, monkeypatch):
+    write(project, *(f"data/{number}.csv" for number in range(20)), "data/used.py")
+    write(project, *(f"other/{number}.csv" for number in range(20)))
+    monkeypatch.setitem(sys.modules, "used", SimpleNamespace(__file__=f"{project}/data/used.py"))
+    assert names(project) == ["data/used.py", "main.py"]
+
+
+@pytest.mark.xfail(reason="modules that the search does not reach are left out without a warning")
+@pytest.mark.reaches("host.script_folder._OTHER_ENTRIES_MAX", 1)
+def test_a_module_beyond_the_search_is_sent_or_named(project, caplog):
+    write(project, "plugins/a.py", "plugins/b.py")
+    data = script_modules.pack({}).data
+    assert (b"a.py" in data and b"b.py" in data) or "plugins" in caplog.text

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from zray.host.seed_addresses import load, save
 
 A, B, C, D = (f"tcp://10.0.0.{each}:6380" for each in range(1, 5))
@@ -22,3 +24,11 @@ def test_a_missing_or_malformed_list_is_empty(tmp_path: Path) -> None:
     for text in ("{", '{"a": 1}', "3"):
         (tmp_path / "voters.json").write_text(text)
         assert load(str(tmp_path)) == []
+
+
+@pytest.mark.reaches("host.seed_addresses._ADDRESSES_MAX", 3)
+def test_the_oldest_former_voter_leaves_a_full_list(tmp_path: Path) -> None:
+    for voter in A, B, C, D:
+        save(str(tmp_path), [voter])
+    assert load(str(tmp_path), [B]) == [D, C, B]
+    assert load(str(tmp_path), [A]) == []

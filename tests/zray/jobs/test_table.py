@@ -1,10 +1,12 @@
 """The records and the output of detached jobs, against a dict as the key-value table."""
 
+import os
 import random
 
 import pytest
 
 from zray.errors import GcsError, OptionError
+from zray.jobs import supervisor
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.protocol import messages
 from zray.protocol.detached_jobs import DetachedJob, JobSpec
@@ -26,6 +28,7 @@ class Store(dict):
         return self.get(key)
 
 
+@pytest.mark.reaches("JOB_LOG_BYTES_MAX")
 def test_the_output_is_exact_and_bounded_even_if_a_writer_dies_before_its_record():
     store, rng, written = Store(), random.Random(0), b""
     table, job = JobTable(store.request), DetachedJob("000", "", 0.0, 0.0)
@@ -37,9 +40,12 @@ def test_the_output_is_exact_and_bounded_even_if_a_writer_dies_before_its_record
         written += data
     kept = table.read_log(job, 0)
     assert written.endswith(kept)
+    notice = b"zray: %d bytes of output are not kept\n" % (len(written) - len(kept))
+    assert table.read_log_with_notice(job, 0) == notice + kept
     assert JOB_LOG_BYTES_MAX <= len(kept) <= sum(map(len, store.values())) < 1.1 * JOB_LOG_BYTES_MAX
 
 
+@pytest.mark.reaches("DETACHED_JOBS_KEPT")
 def test_pruning_deletes_the_oldest_ended_jobs_with_their_output():
     store = Store()
     table = JobTable(store.request)
@@ -95,3 +101,11 @@ def test_a_spec_of_format_2_stays_readable_and_a_later_one_is_refused():
     assert spec.pack() == stored
     with pytest.raises(GcsError, match="format 3"):
         JobSpec.unpack(b"\x91\x03")
+
+
+@pytest.mark.reaches("jobs.supervisor._BATCH_BYTES", 4)
+def test_output_beyond_one_batch_stays_in_the_pipe():
+    reading, writing = os.pipe()
+    with open(reading, "rb"), open(writing, "wb", buffering=0) as pipe:
+        pipe.write(b"12345678")
+        assert [supervisor._read(reading) for _ in range(2)] == [b"1234", b"5678"]

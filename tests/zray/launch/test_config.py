@@ -410,3 +410,12 @@ def test_a_broken_pyproject_is_an_error(project: Path) -> None:
 def test_whitespace_around_a_variable_is_ignored(project: Path) -> None:
     environ = {"ZRAY_NUM_CPUS": " 3\r", "ZRAY_ADDRESS": "local\r", "ZRAY_MEMORY": " "}
     assert _resolve(project, environ=environ).values == {"num_cpus": 3, "address": "local"}
+
+
+@pytest.mark.reaches("launch.config._BYTES_MAX")
+@pytest.mark.reaches("protocol.fields.LABELS_MAX")
+def test_settings_that_other_nodes_could_not_decode_are_rejected(project: Path) -> None:
+    with pytest.raises(OptionError, match="TiB or less"):
+        _resolve(project, {"object_store_memory": 1 << 62})
+    with pytest.raises(OptionError, match="at most 248 labels"):
+        _resolve(project, {"labels": {f"label{number}": "" for number in range(249)}})
