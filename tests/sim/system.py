@@ -111,7 +111,8 @@ def _clocks() -> dict[str, Callable[[], float]]:
         return function
 
     names = [each.removeprefix("time.") for each in stdlib_patches.CLOCKS]
-    return {name: clock(name) for name in names}
+    by_id = {"clock_gettime": lambda _clock_id: kernel.running.world.now}
+    return {name: clock(name) for name in names} | by_id
 
 
 def _uuid4() -> uuid.UUID:
