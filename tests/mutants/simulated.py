@@ -66,10 +66,10 @@ SIMULATED = (
         _BANK,
     ),
     Fault(
-        "simulated links: an acknowledgement admits messages but does not send them",
-        "zray/net/peer_links.py",
-        "self._transmit(link, link.stream.on_ack(number))",
-        "link.stream.on_ack(number)",
+        "simulated links: a retransmitted message is delivered again",
+        "zray/protocol/link_streams.py",
+        "            return is_next, None\n",
+        "            return True, None\n",
         _TRAFFIC,
     ),
     Fault(
@@ -77,6 +77,6 @@ SIMULATED = (
         "brokers/peers/relay.py",
         "                self._resume_reading(process)\n        self.paused = still_paused",
         "                pass\n        self.paused = still_paused",
-        _TRAFFIC,
+        "tests/sim/test_traffic.py -k tiny_links",
     ),
 )

@@ -52,7 +52,7 @@ T = TypeVar("T")
 LONG_SEEDS = 10
 TRACE_VARIABLE = "SIM_TRACE"
 """Names a file for the whole trace of a failure."""
-TIME_MAX_S = 300.0
+TIME_MAX_S = 120.0
 EVENTS_MAX = 1_000_000
 _CLEAN_S = 30.0
 _POLL_S = 0.001

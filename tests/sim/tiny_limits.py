@@ -5,6 +5,7 @@ The seed alone selects the limits. After a failure, the report names those that 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
@@ -14,6 +15,8 @@ from tests.sim.system import import_all
 
 T = TypeVar("T")
 Limits = Mapping[str, float]
+_SHRINKING_S = 20.0
+"""The CPU time after which the search for fewer limits stops. A run that hangs takes seconds."""
 
 
 def limits_of(seed: int) -> Limits:
@@ -60,9 +63,10 @@ def _needed(limits: Limits, run: Callable[[], object], failure: str) -> Limits:
 
     names = list(limits)
     size = len(names)
+    deadline = time.process_time() + _SHRINKING_S
     while size:
         at = 0
-        while at < len(names):
+        while at < len(names) and time.process_time() < deadline:
             if fails(rest := names[:at] + names[at + size :]):
                 names = rest
             else:
