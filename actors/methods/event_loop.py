@@ -61,6 +61,8 @@ class EventLoop:
         if external is None:
             self._context.watch_tasks(self.loop)
         self.in_main_thread = False
+        self._is_serving = False
+        """serve() waits for the loop to stop. A later stop would abort the cleanup."""
         self._thread = threading.current_thread() if external is not None else None
         """The loop's thread, if a different thread may deliver calls."""
         self.is_external = external is not None
@@ -89,6 +91,7 @@ class EventLoop:
         runtime = self._context.runtime
         self._perform = perform
         self.in_main_thread = True
+        self._is_serving = True
         asyncio.set_event_loop(self.loop)
         self.loop.add_reader(runtime.connection.transport.descriptor, self._pump)
         runtime.hooks.reader_loop = ReaderLoop(self._is_on_loop, self.kick)
@@ -100,6 +103,7 @@ class EventLoop:
                 except (SystemExit, KeyboardInterrupt) as end:
                     self._on_loop_exit(end)
         finally:
+            self._is_serving = False
             runtime.hooks.reader_loop = None
             self.loop.remove_reader(runtime.connection.transport.descriptor)
             self._cancel_tasks()  # The loop stays open for an async __ray_shutdown__.
@@ -134,7 +138,7 @@ class EventLoop:
             self._perform(items.popleft())
         if items and context.is_congested:
             self._postpone()
-        if context.exiting is not None:
+        if context.exiting is not None and self._is_serving:
             self.loop.stop()
         elif context.outbound.unsent or context.runtime.session.outbox:
             self.flush_soon()
@@ -296,7 +300,7 @@ class EventLoop:
             self._dispatcher.pause(instance, group, finished)
             self._stalled[group] = instance
             self._postpone()
-        if context.exiting is not None and self.in_main_thread:
+        if context.exiting is not None and self._is_serving:
             self.loop.stop()
         elif not self._flushing and (context.outbound.unsent or context.values.pinned):
             self.flush_soon()

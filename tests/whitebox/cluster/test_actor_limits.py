@@ -8,6 +8,7 @@ import threading
 import pytest
 
 import zray
+from tests import probes
 from tests.waiting import wait_until
 from zray import errors
 from zray.client import global_state
@@ -261,3 +262,36 @@ def test_an_upgrade_that_kills_its_worker_in_each_attempt_fails():
     with pytest.raises(errors.UpgradeError, match="its worker died"):
         zray.upgrade(bank, Crashing)
     assert zray.get(bank.paid.remote()) == ["a"]
+
+
+def test_an_async_actor_cleans_up_although_it_exits_with_unread_calls(tmp_path):
+    @zray.remote
+    class Service:
+        async def start(self):
+            self.task = asyncio.create_task(self.background())
+
+        async def background(self):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0.01)
+                (tmp_path / "finally").touch()
+
+        async def leave(self):
+            (tmp_path / "busy").touch()
+            while not (tmp_path / "sent").exists():
+                pass
+            zray.actor.exit_actor()
+
+        async def nothing(self):
+            pass
+
+    service = Service.remote()
+    zray.get(service.start.remote())
+    service.leave.remote()
+    wait_until((tmp_path / "busy").exists)
+    for _ in range(50):
+        service.nothing.remote()
+        probes.flush()
+    (tmp_path / "sent").touch()
+    wait_until((tmp_path / "finally").exists, 10)
