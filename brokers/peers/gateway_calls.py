@@ -71,6 +71,8 @@ class GatewayCalls:
             message = gateway.reassembly.add(envelope)
         except RemoteProtocolError as error:
             raise RoleError(f"a gateway's message in pieces that do not fit: {error}") from None
+        finally:
+            gateway.reassembly.commit()
         if not gateway.reassembly.is_continuation(envelope):
             before = []  # A new message starts, so the source's incomplete one is discarded.
         held = [*before, envelope]

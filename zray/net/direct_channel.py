@@ -28,6 +28,7 @@ _READY_BYTES_MAX = knobs.raises(512)
 _FRAMES_MAX = knobs.raises(1024)
 """The number of frames of one message on a direct channel. More close the channel."""
 
+Step = Callable[[], object]
 MessageBuilder = Callable[["DirectChannel", list[bytes], Buffer], Message | None]
 """Builds a message from its leading frames and its last frame, or returns None to drop it."""
 
@@ -177,14 +178,16 @@ class DirectChannel:
         rest = Inbound([data[offset:]], [])
         atomically(partial(setattr, self, "inbound", rest), partial(setattr, self, "trusted", True))
 
-    def parse(self, arrived: deque[Message], deliver: MessageBuilder) -> None:
+    def parse(self, arrived: deque[Message], deliver: MessageBuilder, commit: Step) -> None:
         """Append the complete messages to ``arrived``, and keep the remaining bytes.
+
+        ``commit`` is a C function that runs atomically with the consumption of the input.
 
         Raises RemoteProtocolError if the input is not ZMTP or exceeds a limit.
         """
         inbound = self.inbound
         if inbound.large is not None:
-            self._parse_large(inbound, arrived, deliver)
+            self._parse_large(inbound, arrived, deliver, commit)
             return
         received = inbound.received
         messages: list[Message] = []
@@ -207,7 +210,10 @@ class DirectChannel:
                         large = bytearray(length)
                         large[: end - start] = data[start:]
                         self._commit(
-                            arrived, messages, Inbound([], frames, flags, large, end - start)
+                            commit,
+                            arrived,
+                            messages,
+                            Inbound([], frames, flags, large, end - start),
                         )
                         return
                     break
@@ -226,30 +232,40 @@ class DirectChannel:
                     if frames:
                         frames = []
         if at == end and not frames and not inbound.frames:
-            atomically(partial(arrived.extend, messages), received.clear)
+            atomically(partial(arrived.extend, messages), received.clear, commit)
         else:
-            self._commit(arrived, messages, Inbound([data[at:]] if at < end else [], frames))
+            self._commit(
+                commit, arrived, messages, Inbound([data[at:]] if at < end else [], frames)
+            )
 
     def close(self) -> None:
         self.socket.close()
 
     def _parse_large(
-        self, inbound: Inbound, arrived: deque[Message], deliver: MessageBuilder
+        self, inbound: Inbound, arrived: deque[Message], deliver: MessageBuilder, commit: Step
     ) -> None:
         assert inbound.large is not None
         if sum(inbound.counts) < len(inbound.large):
             return
         body = memoryview(inbound.large)
         if inbound.flags & MORE:
+<<<<<<< HEAD
             if len(inbound.frames) >= _FRAMES_MAX:
                 raise _too_many_frames()
             self._commit(arrived, [], Inbound([], [*inbound.frames, bytes(body)]))
+=======
+            self._commit(commit, arrived, [], Inbound([], [*inbound.frames, bytes(body)]))
+>>>>>>> f0046085 (Keep a message's first fragment when its read also ends the one before)
             return
         message = deliver(self, inbound.frames, body)
-        self._commit(arrived, [] if message is None else [message], Inbound([], []))
+        self._commit(commit, arrived, [] if message is None else [message], Inbound([], []))
 
-    def _commit(self, arrived: deque[Message], messages: list[Message], rest: Inbound) -> None:
-        atomically(partial(arrived.extend, messages), partial(setattr, self, "inbound", rest))
+    def _commit(
+        self, commit: Step, arrived: deque[Message], messages: list[Message], rest: Inbound
+    ) -> None:
+        atomically(
+            partial(arrived.extend, messages), partial(setattr, self, "inbound", rest), commit
+        )
 
 
 def _too_many_frames() -> RemoteProtocolError:
@@ -282,6 +298,6 @@ class RouterChannel(DirectChannel):
         super().__init__(sock, peer)
         self.trusted = True
 
-    def parse(self, arrived: deque[Message], deliver: MessageBuilder) -> None:
+    def parse(self, arrived: deque[Message], deliver: MessageBuilder, commit: Step) -> None:
         """Discard the input. Only the end of this stream matters."""
         self.inbound.received.clear()

@@ -248,8 +248,8 @@ class DirectTransport:
         try:
             if channel.trusted or self._authenticate(channel):
                 arrived = self._from_node if channel.is_node_socket else self.arrived
-                channel.parse(arrived, self._build_message)
-                self._reassembly.release_completed()
+                self._reassembly.roll_back()
+                channel.parse(arrived, self._build_message, self._reassembly.commit)
         except (RemoteProtocolError, struct.error, IndexError):
             self.malformed += 1
             is_open = False
@@ -262,7 +262,7 @@ class DirectTransport:
         if envelope is None or not self._reassembly.is_unfragmented(envelope):
             return False
         try:
-            message = self._reassembly.add(envelope)
+            message = self._reassembly.add(envelope)  # Repeating this changes nothing.
         except RemoteProtocolError:
             return False  # The slow path counts the error.
         steps = (self.arrived.append, channel.inbound.received.pop)

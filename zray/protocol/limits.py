@@ -89,8 +89,8 @@ REFILL_US_MAX = knobs.tunes(120_000)
 """The estimated duration of the tasks that a worker gets at once from a long queue."""
 
 WORKER_BACKLOG_TASKS_MAX = knobs.waits(4096)
-"""The most tasks that a worker gets at once, whatever their estimated duration. The rest wait in the
-node's queue."""
+"""The most tasks that a worker gets at once, whatever their estimated duration. The rest wait in
+the node's queue."""
 
 TASK_ESTIMATE_US = 500
 """The estimated duration of a function that has not run yet."""
@@ -297,7 +297,7 @@ the worker applies backpressure and starts no new work."""
 DRAIN_INTERVAL_S = 0.1
 """A process that expects results but is not waiting for any reads its sockets at this interval."""
 
-RECEIVE_QUEUE_MESSAGES_MAX = knobs.waits(256, tiny=2)
+RECEIVE_QUEUE_MESSAGES_MAX = knobs.waits(256, tiny=8)
 """The maximum number of messages from one sender in a receive queue. The rest stay with the
 sender."""
 

@@ -11,7 +11,7 @@ The message is a MessagePack array of its frames. A fragmented one has only 32-b
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import msgspec
@@ -127,14 +127,17 @@ def kind_of(envelope: bytes | memoryview) -> int | None:
 class Reassembly:
     """Reassembles messages from envelopes, which arrive in order from each source.
 
-    Adding an envelope again, together with those after it, is idempotent. A reader that was
-    interrupted by an exception can therefore start over.
+    An undo log makes the additions a transaction. A reader that an exception has interrupted before
+    commit() calls roll_back(), and adds the same envelopes again.
     """
 
     def __init__(self) -> None:
         self._partial: dict[ProcessId, list[memoryview]] = {}
         """The fragments of the incomplete message of each source."""
-        self._completed: list[ProcessId] = []
+        self._undo: dict[ProcessId, list[memoryview]] = {}
+        """The fragments that each changed source had at the last commit."""
+        self.commit: Callable[[], None] = self._undo.clear
+        """A C function, so that the reader can commit atomically with its own input."""
 
     @staticmethod
     def is_unfragmented(envelope: Buffer) -> bool:
@@ -152,7 +155,7 @@ class Reassembly:
         if envelope[_FRAGMENT_AT:_HEADER_BYTES] == _UNFRAGMENTED:
             source = bytes(envelope[PROCESS_ID_BYTES:_FRAGMENT_AT])
             if self._partial:
-                self._partial.pop(source, None)
+                self._take(source)
             return source, *_unpack_body(memoryview(envelope)[_HEADER_BYTES:])
         if len(envelope) < _HEADER_BYTES:
             raise RemoteProtocolError("an envelope without a header")
@@ -165,32 +168,41 @@ class Reassembly:
 
     def _add_fragment(self, envelope: Buffer) -> tuple[ProcessId, bytes, list[bytes]] | None:
         _destination, source, fragment = _HEADER.unpack_from(envelope)
-        before = self._partial.get(source, [])
+        before = self._take(source)
         number = fragment >> 1
         if number > len(before):
-            self._partial.pop(source, None)
             raise RemoteProtocolError(
                 f"fragment {number} of a message arrived after only {len(before)} fragments"
             )
         fragments = [*before[:number], memoryview(envelope)[_HEADER_BYTES:]]
         if not fragment & _MORE:
-            self._completed.append(source)
             return source, *_unpack_fragments(BufferChain(fragments))
         if sum(map(len, fragments)) > DIRECT_MESSAGE_BYTES_MAX:
+<<<<<<< HEAD
             knobs.reached("DIRECT_MESSAGE_BYTES_MAX")
             self._partial.pop(source, None)
+=======
+>>>>>>> f0046085 (Keep a message's first fragment when its read also ends the one before)
             raise RemoteProtocolError(f"a message of more than {DIRECT_MESSAGE_BYTES_MAX} bytes")
         self._partial[source] = fragments
         return None
 
-    def release_completed(self) -> None:
-        """Release the fragments of completed messages, once the caller has safely stored those."""
-        while self._completed:
-            self._partial.pop(self._completed[-1], None)
-            self._completed.pop()
+    def _take(self, source: ProcessId) -> list[memoryview]:
+        self._undo.setdefault(source, self._partial.get(source, []))
+        return self._partial.pop(source, [])
+
+    def roll_back(self) -> None:
+        """Undo the additions since the last commit."""
+        if self._undo:
+            for source, fragments in self._undo.items():
+                self._partial.pop(source, None)
+                if fragments:
+                    self._partial[source] = fragments
+            self._undo.clear()
 
     def forget(self, source: ProcessId) -> None:
         """Discard the incomplete message of a process that has died."""
+        self._undo.pop(source, None)
         self._partial.pop(source, None)
 
 

@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.knobs import shrunk
 from tests.waiting import wait_until
 from zray.errors import LocalProtocolError
 from zray.net import direct_channel, direct_transport, node_sockets, tokens
-from zray.net.direct_channel import DirectChannel, MessageBuilder
+from zray.net.direct_channel import DirectChannel
 from zray.net.direct_transport import DirectTransport
 from zray.net.endpoints import LISTENER_SUFFIX
 from zray.net.node_sockets import Message
@@ -28,7 +29,7 @@ from zray.protocol import messages
 from zray.protocol.codec import encode
 from zray.protocol.ids import node_id, process_id
 from zray.protocol.limits import DIRECT_MESSAGE_BYTES_MAX, UNNAMED_CONNECTIONS_MAX
-from zray.protocol.relay import seal
+from zray.protocol.relay import Reassembly, seal
 
 SECRET, NODE = b"s" * 32, node_id(b"home")
 ONE, TWO, THREE = (process_id(NODE, own) for own in (b"-one", b"-two", b"-tre"))
@@ -189,9 +190,9 @@ def test_a_long_frame_is_read_in_place_without_repeated_copies(
     parsed: list[int] = []
     take_apart = DirectChannel.parse
 
-    def counted(self: DirectChannel, arrived: deque[Message], deliver: MessageBuilder) -> None:
+    def counted(self, *arguments):
         parsed.append(sum(map(len, self.inbound.received)))
-        take_apart(self, arrived, deliver)
+        take_apart(self, *arguments)
 
     monkeypatch.setattr(DirectChannel, "parse", counted)
     payload = os.urandom(1 << 20) * 16
@@ -223,7 +224,7 @@ def test_parsing_does_not_depend_on_where_the_stream_is_split(pieces: int) -> No
 def _take(one: DirectChannel, data: bytes, arrived: deque[Message]) -> None:
     """Feed a piece of a stream to a channel, as if it had been read from the socket."""
     one.inbound.received.append(data)
-    one.parse(arrived, lambda _edge, first, last: _message(first, last))
+    one.parse(arrived, lambda _edge, first, last: _message(first, last), tuple)
 
 
 def _message(first: list[bytes], last: bytes) -> Message:
@@ -653,3 +654,35 @@ def test_a_socket_path_that_the_kernel_would_refuse_raises() -> None:
     assert node_sockets.ipc_endpoint("/", "x" * 106) == "ipc:///" + "x" * 106
     with pytest.raises(OSError, match="choose a shorter directory"):
         node_sockets.ipc_endpoint("/", "x" * 107)
+
+
+@pytest.mark.parametrize("interrupted_at", [None, *range(1, 7)])
+def test_fragmented_messages_that_arrive_in_one_read_stay_whole(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch, interrupted_at: int | None
+) -> None:
+    """Each read ends one message and begins the next, and an exception may make it start over."""
+    one, said = ends(ONE), [bytes([number]) * 30 for number in range(3)]
+    with shrunk({"ENVELOPE_BYTES_MAX": 32}):
+        fragments = [each for body in said for each in seal(ONE, ELSEWHERE, [b"h", body])]
+    assert len(fragments) == 6
+    add, calls = Reassembly.add, itertools.count(1)
+
+    def add_and_interrupt(reassembly: Reassembly, envelope: bytes) -> Message | None:
+        message = add(reassembly, envelope)
+        if next(calls) == interrupted_at:
+            raise KeyboardInterrupt
+        return message
+
+    def look() -> Message | None:
+        deliveries.serve()
+        try:
+            return one.receive(blocking=True)
+        except KeyboardInterrupt:
+            return None
+
+    monkeypatch.setattr(Reassembly, "add", add_and_interrupt)
+    with contextlib.closing(RelaySender(NODE, SECRET, FORWARDED)) as deliveries:
+        for body, sent in zip(said, (fragments[:3], fragments[3:5], fragments[5:]), strict=True):
+            deliveries.send(ONE, one.endpoint, sent)
+            assert wait_until(look, 10) == (ELSEWHERE, b"h", [body])
+    assert one.malformed == 0
