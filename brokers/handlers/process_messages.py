@@ -64,10 +64,15 @@ def _reconcile(node: Node, process: Process, _: list[bytes], message: messages.R
         node.cluster.relays.when_delivered(process.process_id, answer)
 
 
+def _received(node: Node, process: Process, _: list[bytes], message: messages.Received) -> None:
+    node.scheduler.received(process.process_id, message)
+
+
 MESSAGE_HANDLERS: dict[type[Message], Callable[[Node, Process, list[bytes], Any], None]] = {
     messages.Submit: _submit,
     messages.SubmitBarrier: _submit_barrier,
     messages.ActorStarted: _actor_started,
     messages.Reconcile: _reconcile,
+    messages.Received: _received,
     messages.Ping: lambda *_: None,
 }

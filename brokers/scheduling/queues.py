@@ -167,6 +167,7 @@ class TaskQueues:
     def remember_cancel(self, client: bytes, first: int, item: int, now: float) -> None:
         """Make sure that a task that is cancelled while outside the queues is never queued."""
         self.cancelled.setdefault((client, first), set()).add(item)
+        self._cancelled_at.pop((client, first), None)  # The oldest must come first.
         self._cancelled_at[client, first] = now
 
     def prune_cancels(self, dispatched: Iterable[Range], now: float) -> None:
@@ -174,9 +175,9 @@ class TaskQueues:
         if len(self.cancelled) <= _CANCELS_MAX:
             return
         knobs.reached("_CANCELS_MAX")
-        may_return = {(work.task_class.client, work.first) for work in dispatched}
-        for key, cancelled_at in list(self._cancelled_at.items()):
-            if now - cancelled_at > _IN_TRANSIT_S and key not in may_return:
+        old = takewhile(lambda each: now - each[1] > _IN_TRANSIT_S, self._cancelled_at.items())
+        if keys := {key for key, _cancelled_at in old}:
+            for key in keys - {(work.task_class.client, work.first) for work in dispatched}:
                 del self.cancelled[key], self._cancelled_at[key]
 
     def was_cancelled(self, client: bytes, first: int, item: int) -> bool:

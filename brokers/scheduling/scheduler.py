@@ -95,6 +95,10 @@ if TYPE_CHECKING:
 
 NO_INPUTS: Mapping[int, Locality] = {}
 
+_FINISHED_MAX = knobs.rebuilds(1024, tiny=1)
+"""After a worker has finished this many ranges of tasks, the node asks their callers which results
+have arrived, and forgets only those ranges."""
+
 
 class Scheduler:
     """The tasks and workers of one node."""
@@ -377,6 +381,9 @@ class Scheduler:
         self.slow_workers.resume()
         dispatched = (work for worker in self.workers.values() for work in worker.outstanding)
         self.queues.prune_cancels(dispatched, now)
+        for worker in self.workers.values():
+            if worker.finished_count > _FINISHED_MAX:
+                self._ask_received(worker)
         self.auto_resources.resize_all()
         if self.failed_starts and now >= self.next_fork_at:
             self._refill_pool()
@@ -885,6 +892,26 @@ class Scheduler:
         """
         missing = missing_ranges(self.state.known_ranges(client), rows)
         self.commands.send(client, messages.Reconciled(missing))
+
+    def _ask_received(self, worker: WorkerState) -> None:
+        """Ask the clients of a worker which of its finished ranges they no longer wait for."""
+        if 2 * worker.finished_count < sum(map(len, worker.finished.values())):
+            return  # Asking again and again about unread results would take quadratic time.
+        knobs.reached("_FINISHED_MAX")
+        worker.finished_count = 0
+        living = {client for client, _number in self.classes}
+        worker.finished = {key: each for key, each in worker.finished.items() if key in living}
+        for client, ranges in worker.finished.items():
+            batches = list({first for first, _low, _high in ranges})
+            self.commands.send(client, messages.AskReceived(worker.process, batches))
+
+    def received(self, client: bytes, message: messages.Received) -> None:
+        """Handle RECEIVED: forget the finished ranges that no RECONCILE will list."""
+        worker, batches = self.workers.get(message.worker), set(message.batches)
+        if worker is not None:
+            ranges = worker.finished.pop(client, ())
+            if unread := [each for each in ranges if each[0] not in batches]:
+                worker.finished[client] = unread
 
     # -- statistics and invariants ---------------------------------------------------------------
 

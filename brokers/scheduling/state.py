@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
-from zray.protocol import knobs
 from zray.protocol.rows import Report
 
 from ..processes.jobs import Environment, is_plain
@@ -15,7 +14,6 @@ from ..processes.outbox import Outbox
 from ..resources.node_resources import ResourceSet
 from .queues import TaskQueues
 from .types import (
-    FINISHED_MAX,
     IDLE,
     LEASED,
     RUNNING,
@@ -211,12 +209,7 @@ class SchedulerState:
             for work in chain(self.queues.all_ranges(), *(worker.ranges() for worker in workers))
             if work.task_class.client == client and not work.is_reconstruction
         ]
-        if any(len(worker.finished) == FINISHED_MAX for worker in workers):
-            knobs.reached("FINISHED_MAX")
-        ended = chain.from_iterable(worker.finished for worker in workers)
-        return known + [
-            (first, low, high) for submitter, first, low, high in ended if submitter == client
-        ]
+        return known + [each for worker in workers for each in worker.finished.get(client, ())]
 
     def prefork_count(self, env: Environment) -> int:
         """Return how many workers to prefork for a chain of tasks that block on other tasks.

@@ -16,8 +16,6 @@ from msgspec import Struct
 from zray.protocol import knobs
 from zray.protocol.arguments import calls_in, only_calls, task_name
 from zray.protocol.limits import (
-    DIRECT_BACKLOG_BYTES_MAX,
-    INLINE_BYTES_MAX,
     TASK_ESTIMATE_US,
     WORKER_BACKLOG_US,
     WORKER_WAKEUP_US,
@@ -29,9 +27,6 @@ from ..resources.bundles import needs_devices
 from ..resources.node_resources import Grant, read_request
 from ..resources.node_selection import ANYWHERE, NodeConstraints, read_where
 
-FINISHED_MAX = knobs.raises(DIRECT_BACKLOG_BYTES_MAX // INLINE_BYTES_MAX)
-"""The finished ranges of tasks that a node remembers for each worker. If some worker dies while a
-caller has not read an older result, that task is retried, or fails with WorkerCrashedError."""
 SHORT_US = 1_000.0
 """If the mean duration exceeds this, all tasks of the class count as long, however short some are.
 """
@@ -390,6 +385,7 @@ class WorkerState:
         "empty_steal_at",
         "env",
         "finished",
+        "finished_count",
         "gpu_ids",
         "grant",
         "grantor",
@@ -425,9 +421,11 @@ class WorkerState:
         self.scheduling_key: SchedulingKey | None = None
         self.grant: Grant | None = None
         self.outstanding: deque[Range] = deque()
-        self.finished: deque[list[Any]] = deque(maxlen=FINISHED_MAX)
-        """[client, first, low, high] of the recently finished ranges. While the worker is alive,
-        their results will reach the client, which may not have read them yet."""
+        self.finished: dict[bytes, list[tuple[int, int, int]]] = {}
+        """The finished ranges (first, low, high) of each client, until it has received their batch.
+        While the worker is alive, their results will reach the client."""
+        self.finished_count = 0
+        """The number of those ranges that no ASK_RECEIVED has listed yet."""
         self.backlog_us = 0.0
         self.known_classes: set[tuple[bytes, int]] = set()
         self.calls: dict[tuple[bytes, int], int] = {}
@@ -481,13 +479,14 @@ class WorkerState:
 
     def record_finished(self, work: Range, low: int, high: int) -> None:
         """Record that the worker has run these items and sent their results."""
-        ended, client = self.finished, work.task_class.client
+        ended = self.finished.setdefault(work.task_class.client, [])
         if ended:
-            last_client, last_first, last_low, last_high = ended[-1]
-            if last_high == low and last_first == work.first and last_client == client:
-                ended[-1] = [client, last_first, last_low, high]
+            last_first, last_low, last_high = ended[-1]
+            if last_high == low and last_first == work.first:
+                ended[-1] = last_first, last_low, high
                 return
-        ended.append([client, work.first, low, high])
+        ended.append((work.first, low, high))
+        self.finished_count += 1
 
     def gets_one_at_a_time(self, work: Range) -> bool:
         """Return whether this worker gets the tasks of a range one at a time."""

@@ -136,6 +136,14 @@ class Reconcile(ToNode, tag=20):
             check_range(low, high)
 
 
+class Received(ToNode, tag=29):
+    """The reply to ASK_RECEIVED: those of its batches whose results have all arrived."""
+
+    sender = "client"
+    worker: ProcessId
+    batches: list[Count]
+
+
 # -- messages for a worker -------------------------------------------------------------------------
 
 
@@ -279,6 +287,14 @@ class Reconciled(ToClient, tag=10):
 
     sender = "node"
     unknown: list[tuple[Count, Count, Count]]
+
+
+class AskReceived(ToClient, tag=28):
+    """Asks which of these batches are complete, so that the node can forget a worker's part."""
+
+    sender = "node"
+    worker: ProcessId
+    batches: list[Count]
 
 
 class TaskFailed(ToClient, tag=11):

@@ -531,6 +531,10 @@ class Session:
                     self._fail_crashed(batch, at, to, "its worker died before the result left it")
         self.is_reconciling = False
 
+    def _on_ask_received(self, message: messages.AskReceived) -> None:
+        if complete := [first for first in message.batches if first not in self.tasks.batches]:
+            self.outbox.message(self.node, messages.Received(message.worker, complete))
+
     def _fail_crashed(self, batch: TaskBatch, low: int, high: int, reason: str) -> None:
         result = self.error_outcome(
             "task", f"{reason}; max_retries={batch.task_class.max_retries} are used up"
@@ -579,6 +583,7 @@ class Session:
         messages.ActorState: _on_actor_state,
         messages.ProcessDied: _on_process_died,
         messages.Reconciled: _on_reconciled,
+        messages.AskReceived: _on_ask_received,
         messages.TaskFailed: _on_task_failed,
         messages.Leased: _on_leased,
         messages.Located: _on_located,

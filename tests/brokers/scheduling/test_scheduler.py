@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from unittest.mock import Mock
 
 import pytest
 
@@ -499,7 +498,7 @@ def test_reconcile_reports_finished_tasks_as_missing_only_after_their_worker_die
         node.submit(first, 4)
         for low in range(4):
             node.scheduler.finished(W1, [Report(CLIENT, first, low, low + 1, 10)], 1.0)
-    assert len(node.scheduler.workers[W1].finished) == 2, "one entry per batch"
+    assert len(node.scheduler.workers[W1].finished[CLIENT]) == 2, "one entry per batch"
     node.commands()
     node.scheduler.reconcile(CLIENT, [[1, 0, 4], [20, 2, 4]])
     node.scheduler.worker_died(W1, "killed")
@@ -569,14 +568,55 @@ def test_a_cancellation_is_kept_while_its_task_is_in_transit_or_at_a_worker(node
     assert not scheduler.queues.task_count, "the cancelled task is not retried"
 
 
-@pytest.mark.reaches("brokers.scheduling.types.FINISHED_MAX", 1)
-def test_a_finished_range_that_was_forgotten_is_reported_to_its_caller(node: Node) -> None:
+def finish_batches(node: Node, numbers: range) -> None:
+    for first in numbers:
+        node.submit(first, 1)
+        node.scheduler.finished(W1, [Report(CLIENT, first, 0, 1, 10)], 1.0)
+    node.commands()
+
+
+def asked_batches(node: Node) -> list[list[int]]:
+    node.scheduler.sweep(1.0, 1000.0)
+    return [sorted(each.message.batches) for each in node.commands() if isinstance(each, Send)]
+
+
+def test_no_number_of_unread_results_makes_a_finished_task_count_as_lost(node: Node) -> None:
+    node.start(W1)
+    finish_batches(node, range(1, 1100))
+    asked_batches(node)
+    node.scheduler.reconcile(CLIENT, [[1, 0, 1], [1099, 0, 1]])
+    assert node.commands() == [Send(CLIENT, messages.Reconciled([]))]
+
+
+@pytest.mark.reaches("brokers.scheduling.scheduler._FINISHED_MAX", 1)
+def test_a_finished_range_is_forgotten_once_its_caller_has_it_or_is_dead(node: Node) -> None:
     node.start(W1)
     worker = node.scheduler.workers[W1]
-    for first in (1, 2):
-        worker.record_finished(Mock(first=first, task_class=Mock(client=CLIENT)), 0, 1)
-    node.scheduler.reconcile(CLIENT, [[1, 0, 1], [2, 0, 1]])
-    assert node.commands() == [Send(CLIENT, messages.Reconciled([(1, 0, 1)]))]
+    finish_batches(node, range(1, 6))
+    assert asked_batches(node) == [[1, 2, 3, 4, 5]]
+    finish_batches(node, range(6, 8))
+    assert asked_batches(node) == [], "a caller that does not read is asked ever less often"
+    node.scheduler.received(CLIENT, messages.Received(W1, [1, 3, 4, 5]))
+    assert worker.finished == {CLIENT: [(2, 0, 1), (6, 0, 1), (7, 0, 1)]}
+    node.scheduler.client_died(CLIENT)
+    assert (asked_batches(node), worker.finished) == ([], {})
+
+
+@pytest.mark.reaches("brokers.scheduling.queues._CANCELS_MAX", 1)
+def test_a_sweep_does_not_visit_the_recent_cancellations(node: Node) -> None:
+    class Now(float):
+        visits = 0
+
+        def __sub__(self, other: float) -> float:
+            self.visits += 1
+            return float(self) - other
+
+    queues, now = node.scheduler.queues, Now(100.0)
+    for first, cancelled_at in [(1, 0.0), (2, 0.0), (1, 99.0), *((n, 99.0) for n in range(3, 50))]:
+        queues.remember_cancel(CLIENT, first, 0, cancelled_at)
+    queues.prune_cancels([], now)
+    assert [first for _client, first in queues.cancelled] == [1, *range(3, 50)]
+    assert now.visits == 2
 
 
 @pytest.mark.reaches("WORKERS_MAX", 1)

@@ -379,3 +379,10 @@ def test_resolving_pending_arguments_takes_linear_time(client: Client, kind: str
     small = min(seconds(500) for _ in range(3))
     large = min(seconds(4_000) for _ in range(2))
     assert large < 8 * small * 3, f"{large / small:.0f} times the time for 8 times the work"
+
+
+def test_the_session_names_only_the_batches_whose_results_have_arrived(client: Client) -> None:
+    done, pending = client.submit(), client.submit()
+    client.session.tasks.results_arrived(done, 0, 1, [b"\x80value"], False)
+    client.handle(NODE, messages.AskReceived(WORKER, [done, pending]))
+    assert client.sent(messages.Received) == [[WORKER, [done]]]
