@@ -71,7 +71,7 @@ class Metrics:
                 kind,
                 name,
                 _sanitize(text),
-                [(key, _sanitize(value)) for key, value in tags],
+                [(key, _distinct_value(value)) for key, value in tags],
                 boundaries,
                 values,
             )
@@ -84,6 +84,16 @@ class Metrics:
 
 
 def _sanitize(text: str) -> str:
-    """Truncate text and make it valid UTF-8. A tag may be very long, or a raw file name."""
+    """Truncate a text and make it valid UTF-8."""
     text = truncated(text, METRIC_TEXT_MAX, lambda: knobs.reached("METRIC_TEXT_MAX"))
     return text.encode(errors="replace").decode()
+
+
+def _distinct_value(value: str) -> str:
+    """Sanitize a tag's value, which may be very long or a raw file name, and keep it distinct."""
+    if (text := _sanitize(value)) == value:
+        return value
+    from hashlib import blake2b  # Few programs get here, so the others do not import it.
+
+    digest = blake2b(value.encode(errors="surrogatepass"), digest_size=8).hexdigest()
+    return f"{text[: METRIC_TEXT_MAX - len(digest) - 1]}…{digest}"

@@ -70,7 +70,7 @@ def test_long_descriptions_and_undecodable_tags_are_sanitized(client):
     metrics.count("seen", "text" * 500, {"file": "\udcff" * 900}, 1.0)
     metrics.send()
     (rows,) = client.sent
-    assert set(rows[0][3][0][1].removesuffix("…")) == {"?"}
+    assert set(rows[0][3][0][1].partition("…")[0]) == {"?"}
 
 
 def counted(value, tag="a"):

@@ -44,15 +44,20 @@ def test_the_bundles_of_a_forgotten_group_are_requested_again(monkeypatch):
 
 
 @pytest.mark.reaches("METRIC_ROWS_MAX", 2)
-@pytest.mark.reaches("METRIC_TEXT_MAX", 4)
-def test_further_metrics_go_into_the_next_message_and_long_tags_are_truncated():
-    sent = []
+@pytest.mark.reaches("METRIC_TEXT_MAX", 20)
+def test_further_metrics_go_into_the_next_message_and_shortened_tags_stay_distinct():
+    sent, paths = [], ["/" * 20, "/" * 30 + "a", "/" * 30 + "b", "\udcfe", "\udcff"]
     metrics = Metrics(SimpleNamespace(notify=sent.append), Mock())
-    for path in ("/a", "/abc", "/abcd"):
-        metrics.count("hits", "", {"path": path}, 1)
-    metrics.send()
-    tags = [[row.tags[0][1] for row in message.rows] for message in sent]
-    assert tags == [["/a", "/abc"], ["/ab…"]]
+    for _report in range(2):
+        for path in paths:
+            metrics.count("hits", "", {"path": path}, 1)
+        metrics.send()
+    assert [len(message.rows) for message in sent] == [2, 2, 1] * 2
+    tags = [row.tags[0][1] for message in sent for row in message.rows]
+    assert tags[:5] == tags[5:]
+    assert len(set(tags)) == 5
+    assert (tags[0], tags[1][:4]) == (paths[0], "///…")
+    assert all(len(tag) <= 20 for tag in tags)
 
 
 @pytest.mark.reaches("GATEWAY_CALL_BYTES_MAX", 10)
