@@ -171,7 +171,7 @@ class Coordinator:
         self.table = table
         self.commands: list[GroupCommand] = []
         self.now = 0.0
-        self._attempt = epoch << 32
+        self._attempt = self._first_attempt = epoch << 32
         self._groups: dict[bytes, _Group] = {}
         self._active: dict[bytes, _Group] = {}
         """The groups that tick() visits: those that are neither complete nor waiting for resources.
@@ -214,6 +214,11 @@ class Coordinator:
         """Return PENDING, CREATED, RESCHEDULING or REMOVED. An unknown group is REMOVED."""
         group = self._groups.get(group_id)
         return REMOVED if group is None else self._state(group)
+
+    @property
+    def attempt_count(self) -> int:
+        """The number of attempts in this term. It must stay below 2**32."""
+        return self._attempt - self._first_attempt
 
     def knows(self, group_id: bytes) -> bool:
         return group_id in self._groups

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from zray.protocol import peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.ids import PROCESS_ID_BYTES, NodeId, node_of
 from zray.protocol.roles import Role
 
@@ -29,6 +29,10 @@ from .store import GroupStore
 from .table import GroupTable, Term
 
 _log = logging.getLogger(__name__)
+
+_ATTEMPTS_MAX = knobs.rebuilds(1 << 31)
+"""The placement attempts of one term, whose numbers have 32 bits. The coordinator then starts the
+next term, and continues from the table."""
 
 
 class CoordinatorElection:
@@ -85,6 +89,9 @@ class CoordinatorElection:
 
     def tick(self, now: float) -> None:
         """Campaign if the term is vacant, and advance the coordinator if this node has the term."""
+        if self.coordinator is not None and self.coordinator.attempt_count > _ATTEMPTS_MAX:
+            knobs.reached("_ATTEMPTS_MAX")
+            self._step_down()
         self._campaign()
         if self.coordinator is not None:
             self._apply_changes(self.coordinator)
@@ -126,10 +133,10 @@ class CoordinatorElection:
         store.transact(transaction, on_result)
 
     def _is_candidate(self) -> bool:
-        """Return whether the term is vacant and this node has the smallest id of the live nodes."""
+        """Return whether this node is the one that must start the next term."""
         term = self._table.term
-        if term is not None and term.node != self._node and not self.is_dead(term.node):
-            return False
+        if term is not None and not self.is_dead(term.node):
+            return term.node == self._node  # No other node replaces a holder that has stepped down.
         living = () if self._membership is None else self._membership.living.values()
         return all(self._node <= row.node for row in living if row.role is Role.NODE)
 

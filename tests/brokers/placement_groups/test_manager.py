@@ -398,3 +398,29 @@ def test_a_group_of_too_many_bundles_is_refused(world: World) -> None:
     world.create(1, count=2)
     with pytest.raises(OptionError, match="1 to 2 bundles"):
         world.create(1, count=3)
+
+
+@pytest.mark.reaches("brokers.placement_groups.coordinator_election._ATTEMPTS_MAX", 1)
+def test_a_coordinator_starts_the_next_term_before_its_attempts_overflow(world: World) -> None:
+    groups = []
+    for _ in range(2):
+        groups.append(world.create(1))
+        world.passes(1.0)
+    assert world.groups.table.term.epoch == 2
+    assert [world.state_of(each) for each in groups] == ["CREATED"] * 2
+    assert world.accounts.available["CPU"] == 0
+
+
+def test_a_coordinator_that_steps_down_campaigns_although_a_lower_id_has_joined(
+    world: World,
+) -> None:
+    """Regression: that node waited for the holder's death, so no node placed groups any more."""
+    world.create(1)
+    world.passes(1.0)
+    election = world.groups.election
+    living = {each: Mock(node=each, role=Role.NODE) for each in (bytes(8), OWN)}
+    election.join(Mock(), Mock(living=living))
+    election._step_down()
+    group = world.create(1)
+    world.passes(1.0)
+    assert world.state_of(group) == "CREATED"
