@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import pickle
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 
 from zray.client.core_worker import CoreWorker
@@ -27,6 +27,8 @@ _RECENT_ERRORS_MAX = knobs.counts(64, tiny=1)
 """The number of failed calls that a worker remembers, to log their errors if the caller exits
 without reading them. A warning says that there were earlier ones."""
 
+_EVICTED_CALLERS_MAX = knobs.counts(1024)
+"""The number of callers that can get that warning. The node's list of errors counts all errors."""
 _log = logging.getLogger("zray")
 
 
@@ -39,7 +41,7 @@ class KeptCallers:
         """The nodes that await the answers to each caller. Such a node removes itself."""
         self._recent_errors: deque[tuple[ProcessId, int, bytes]] = deque()
         """The last replies with an exception. A caller that was exiting has not read them."""
-        self._last_evicted: dict[ProcessId, int] = {}
+        self._last_evicted: OrderedDict[ProcessId, int] = OrderedDict()
         """The number of each caller's last call whose error has left that ring."""
 
     def record_error(self, caller: ProcessId, number: int, result: bytes) -> None:
@@ -50,7 +52,11 @@ class KeptCallers:
         if len(self._recent_errors) > _RECENT_ERRORS_MAX:
             knobs.reached("_RECENT_ERRORS_MAX")
             client, evicted, _result = self._recent_errors.popleft()
+            self._last_evicted.pop(client, None)
             self._last_evicted[client] = evicted
+            if len(self._last_evicted) > _EVICTED_CALLERS_MAX:
+                knobs.reached("_EVICTED_CALLERS_MAX")
+                self._last_evicted.popitem(last=False)
 
     def on_calls(
         self, message: messages.KeptCalls, enqueue: Callable[[list[Delivery]], None]

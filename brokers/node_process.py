@@ -29,12 +29,13 @@ from zray.net import node_sockets, tokens, unix_stream
 from zray.net.fds import ACCEPT_RESERVE, has_room_for_peer
 from zray.net.poller import new_poller
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.protocol.autoscaling import LAUNCH_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
 from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION, SIGTERM_DRAIN_S
 from zray.protocol.roles import Role
+from zray.protocol.sizes import truncated
 from zray.protocol.units import STORE
 from zray.protocol.version import release_name
 from zray.store.segment import Segment, default_capacity_bytes
@@ -59,6 +60,8 @@ _log = logging.getLogger(__name__)
 
 _GC_THRESHOLD = 20_000
 """The threshold of the youngest garbage collector generation, in net allocations."""
+_LAST_LINE_MAX = knobs.counts(4000)
+"""The characters of the log's last line that the error of a failed start quotes."""
 _TESTS_VARIABLE = "_ZRAY_TEST_NODES"
 """Names a file of tests/node_reports.py."""
 _OWN_LINE = re.compile(r"\S+ node [0-9a-f]+ (runs in|has ended)")
@@ -371,10 +374,12 @@ def _send_report(ready_fd: int, report: dict[str, Any]) -> bool:
 def _last_line(directory: str) -> str:
     """Return the log's last line other than the start and end lines, formatted for an error."""
     with open(os.path.join(directory, "node.log"), errors="replace") as log:
-        lines = [
-            line for line in log.read()[-4000:].splitlines() if line and not _OWN_LINE.match(line)
-        ]
-    return f", and its log ends with: {lines[-1]}" if lines else ""
+        lines = [line for line in log.read().splitlines() if line]
+    last = next((line for line in reversed(lines) if not _OWN_LINE.match(line)), None)
+    if last is None:
+        return ""
+    last = truncated(last, _LAST_LINE_MAX, lambda: knobs.reached("_LAST_LINE_MAX"))
+    return f", and its log ends with: {last}"
 
 
 def _on_signal(node: Node, number: int) -> None:

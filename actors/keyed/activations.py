@@ -31,7 +31,8 @@ _ACTIVE_MAX = knobs.rebuilds(2048, tiny=2)
 call loads it from its row."""
 _ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=256)
 """The same limit for the size of their stored states."""
-_EVICTION_STEPS = 4
+_EVICTION_STEPS = knobs.tunes(4)
+"""The keys that one activation tries to evict."""
 _CHECKED_MAX = knobs.raises(1000)
 """The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
 code cannot load the state of another key, the calls to that key raise the error."""

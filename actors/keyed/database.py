@@ -57,7 +57,8 @@ _KEY_BYTES_MAX = knobs.tunes(400)
 """The row of a longer key is stored under its hash. This value is part of the stored format."""
 _FIRST_MAP_BYTES = knobs.tunes(64 << 20, tiny=64 << 10)
 """The initial size of the memory map, which grows when it is full."""
-_COPY_ROWS = 1024
+_COPY_ROWS = knobs.tunes(1024)
+"""The rows that a copy writes in one transaction, and that are sampled for a checksum."""
 _FAILURES = (lmdb.Error, OSError, DamagedFileError)
 
 

@@ -320,7 +320,7 @@ class Dispatcher:
         is_local = client not in self._reply_cache.running
         if is_local and number <= instance.handed_over.get(client, 0):
             self.calls.reply_all(call, lost("an upgrade has overtaken the result"))
-        elif is_local and recovery is not None and (client, number) in recovery.log.replies.expired:
+        elif is_local and recovery and number <= recovery.log.replies.expired.get(client, -1):
             self.calls.reply_all(call, lost("its caller has not asked for the result in time"))
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost

@@ -63,8 +63,8 @@ class Incarnations(Generic[A]):
         """Return whether an incarnation may start, which it may not if it was already killed."""
         if (start.actor, start.incarnation) not in self._killed:
             return True
-        self._killed.discard((start.actor, start.incarnation))
         self._take_early(start.actor, start.incarnation)
+        self._remember(start.actor, start.incarnation, b"")
         return False
 
     def register(self, instance: A) -> list[ActorCall] | None:
@@ -75,8 +75,7 @@ class Incarnations(Generic[A]):
         self._dead.pop(instance.actor, None)
         calls = self._take_early(*incarnation_id)
         if incarnation_id in self._killed:
-            self._killed.discard(incarnation_id)
-            self.current.pop(instance.actor, None)
+            self.record_death(instance, b"")
             return None
         return calls
 
@@ -89,14 +88,14 @@ class Incarnations(Generic[A]):
 
     def resolve_end(self, end: ActorEnd) -> A | None:
         """Record any kill, and return the incarnation to end, or None if it is not running."""
+        incarnation_id = end.actor, end.incarnation
         if end.killed:
-            self._killed.add((end.actor, end.incarnation))
+            self._killed.add(incarnation_id)
         instance = self.current.get(end.actor)
-        if instance is None or instance.incarnation != end.incarnation:
-            return None
-        if end.killed:
-            self._killed.discard((end.actor, end.incarnation))
-        return instance
+        latest = self._dead.get(end.actor, (-1,))[0] if instance is None else instance.incarnation
+        if end.killed and latest >= end.incarnation:  # No start will come for this kill.
+            self._killed.discard(incarnation_id)
+        return instance if latest == end.incarnation else None
 
     def record_death(self, instance: A, cause: bytes, *, stays: bool = False) -> None:
         """Record the death of an incarnation.
@@ -106,7 +105,11 @@ class Incarnations(Generic[A]):
         """
         if not stays and self.current.get(instance.actor) is instance:
             del self.current[instance.actor]
-        self._dead[instance.actor] = instance.incarnation, cause
+        self._remember(instance.actor, instance.incarnation, cause)
+
+    def _remember(self, actor: bytes, incarnation: int, cause: bytes) -> None:
+        self._dead[actor] = incarnation, cause
+        self._killed.discard((actor, incarnation))
         if len(self._dead) > _REMEMBERED_MAX:
             knobs.reached("_REMEMBERED_MAX")
             self._dead.popitem(last=False)

@@ -22,7 +22,7 @@ The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
@@ -41,6 +41,10 @@ _EARLY_CANCELS_MAX = knobs.rebuilds(10_000, tiny=1)
 be in transit."""
 _IN_TRANSIT_S = 300.0
 """A call that has not followed its cancellation within this time had finished before it."""
+_STAMPS_MAX = knobs.raises(100_000, tiny=1)
+"""Beyond this many keys, a subscriber with conflate=True forgets those that have had no value for
+five minutes. If another publisher's value arrives that may be older than a forgotten one, it fails
+with DeadlineExceededError, and its publisher counts it as dropped."""
 _LATE_MIN = 64
 """The number of late calls that are remembered before old ones are pruned."""
 
@@ -89,6 +93,35 @@ class MethodPolicy(Protocol):
     batch_wait_s: float
 
 
+class Stamps:
+    """Orders the conflated values that several publishers send to one actor (last writer wins)."""
+
+    def __init__(self) -> None:
+        self.newest: OrderedDict[bytes, tuple[float, bytes, float]] = OrderedDict()
+        """By the key's digest: the time of publication, the publisher and the time of the turn."""
+        self._forgotten_at = 0.0
+        """The high-water mark of the evicted times of publication."""
+        self._forgotten_by: bytes | None = None
+        """The publisher of all evicted values, or b"" if there were several."""
+
+    def admit(self, publisher: bytes, stamp: Stamp, now: float) -> Reason | None:
+        """Record a value whose turn has come, or return why it must not run."""
+        newest = self.newest
+        if (known := newest.get(stamp.digest)) is not None:
+            if known[1] != publisher and known[0] > stamp.published_at:
+                return Reason.CANCELLED
+            newest.move_to_end(stamp.digest)
+        elif self._forgotten_at > stamp.published_at and self._forgotten_by != publisher:
+            knobs.reached("_STAMPS_MAX")
+            return Reason.EXPIRED
+        newest[stamp.digest] = stamp.published_at, publisher, now
+        while len(newest) > _STAMPS_MAX and now - next(iter(newest.values()))[2] > _IN_TRANSIT_S:
+            _digest, (published_at, evicted_by, _turn_at) = newest.popitem(last=False)
+            self._forgotten_at = max(self._forgotten_at, published_at)
+            self._forgotten_by = evicted_by if self._forgotten_by in (None, evicted_by) else b""
+        return None
+
+
 class Callers:
     """The state of callers that all mailboxes of a process share.
 
@@ -105,18 +138,8 @@ class Callers:
         self.process = process
         self.early_cancels: OrderedDict[CallId, float] = OrderedDict()
         """The arrival times of the cancellations that may have overtaken their calls or tasks."""
-        self.stamps: dict[bytes, dict[bytes, tuple[float, bytes]]] = {}
-        """The time and the publisher of the newest conflated message, by actor and stamp digest.
-        They end with their actor, because an older value may arrive at any time."""
-
-    def is_superseded(self, call: ActorCall, stamp: Stamp) -> bool:
-        """Return whether another publisher's newer value has had its turn (last writer wins)."""
-        newest = self.stamps.setdefault(call.actor, {})
-        newest_at, publisher = newest.get(stamp.digest, (0.0, call.client))
-        if publisher != call.client and newest_at > stamp.published_at:
-            return True
-        newest[stamp.digest] = stamp.published_at, call.client
-        return False
+        self.stamps: defaultdict[bytes, Stamps] = defaultdict(Stamps)
+        """The stamps of each actor, until it ends."""
 
     def cancel_early(self, client: bytes, number: int, now: float) -> None:
         cancels = self.early_cancels
@@ -500,8 +523,10 @@ class Mailbox:
         if callers.early_cancels and (call.client, call.number) in callers.early_cancels:
             callers.early_cancels.pop((call.client, call.number), None)
             call.is_cancelled = True
-        if call.stamp and callers.is_superseded(call, call.stamp):
-            return Reason.CANCELLED
+        if call.stamp and (
+            reason := callers.stamps[call.actor].admit(call.client, call.stamp, now)
+        ):
+            return reason
         if deadline := call.deadline:
             at = local_time(deadline, callers.node, call.since or now)
             if now >= at + slack_of(deadline):

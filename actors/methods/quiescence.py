@@ -25,6 +25,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
 from zray.protocol import knobs
 from zray.protocol.method_names import name_of
+from zray.protocol.sizes import listed
 from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_start_hook
 
@@ -285,7 +286,4 @@ class Quiescence:
 
 
 def _listed(names: list[str]) -> str:
-    if len(names) <= _NAMES_SHOWN:
-        return ", ".join(names)
-    knobs.reached("_NAMES_SHOWN")
-    return f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN} more"
+    return listed(names, _NAMES_SHOWN, lambda: knobs.reached("_NAMES_SHOWN"))

@@ -30,7 +30,7 @@ from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
 from .call_log import BATCH_MAX, CallLog
 from .deduplication import Deduplicator
-from .durability import Durability
+from .durability import Durability, abort_actor
 from .fencing import FencingToken
 from .object_archive import Ref
 from .outgoing_calls import OutgoingCalls
@@ -43,6 +43,9 @@ REPLAY_S_MAX = knobs.tunes(0.2)
 """A checkpoint is due when the logged calls exceed this run time."""
 LOG_BYTES_MAX = knobs.tunes(64 << 20, tiny=1024)
 """A checkpoint is also due when they exceed both this size and the state's."""
+_CALLS_MAX = knobs.raises((1 << 44) - (1 << 36))
+"""The calls in the life of one journaled actor, because its journal numbers them with 44 bits. The
+actor then ends, and its calls raise ActorDiedError."""
 AFTER_CHECKPOINT = "_zray_after_checkpoint"
 """The name of a method that zray's own actors may have. It takes a function that syncs."""
 _OVERHEAD_RATIO = 50
@@ -176,6 +179,8 @@ class Checkpointer:
 
     def _write(self, encoded: EncodedState, started_at: float) -> None:
         log = self._log
+        if log.completed > _CALLS_MAX:  # No journal holds 2**36 calls without a checkpoint.
+            self._end_at_last_number()
         timers, timer_refs = self._timers.records()
         state_refs = [*encoded.refs, *timer_refs]
         try:
@@ -194,6 +199,13 @@ class Checkpointer:
         )
         if after is not None:
             self._run_hook(after)
+
+    def _end_at_last_number(self) -> None:
+        knobs.reached("_CALLS_MAX")
+        instance, reason = self._instance, f"its journal has numbered {_CALLS_MAX} calls"
+        text = f"{instance.description} has ended: {reason}, which is the limit. Create a new actor"
+        error = errors.ActorDiedError(text, actor_id=instance.actor.hex(), reason=reason)
+        abort_actor(self._runtime, instance, error)
 
     def _sync_copies(self) -> None:
         """Wait until the disk and the replica have the journal, if the actor has those."""
@@ -251,7 +263,7 @@ class Checkpointer:
         header = Checkpoint(
             log.completed,
             self._instance.mailbox.last_numbers,
-            log.replies.unconfirmed,
+            log.replies.to_store(),
             self.rng.dump(always=moves_start),
             log.interactions.has_interacted(),
             origin,

@@ -15,6 +15,7 @@ import time
 from typing import NoReturn
 
 from zray import errors
+from zray.client.core_worker import CoreWorker
 from zray.host import durable_directory, durable_files
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
@@ -138,21 +139,27 @@ class Durability:
         self.abort(f"{self.journal.path} can't grow ({error})")
 
     def abort(self, reason: str, advice: str = "") -> NoReturn:
-        """End the actor and its worker at once, and let no further message out (any thread)."""
-        connection, instance = self._context.runtime.connection, self._instance
-        error = self.error(reason, advice or _DISK_ADVICE)
-        cause = outcome.error(encode_exception(error, where=instance.class_name, pid=os.getpid()))
-        connection.send_lock.acquire()
-        with contextlib.suppress(OSError):
-            exit_message = encode(messages.ActorExit(instance.actor, cause, CRASHED))
-            connection.rpc_stream.send([exit_message], lambda: None)
-            time.sleep(_EXIT_WAIT_S)
-        os._exit(1)
+        """End the actor, because its state cannot be stored (any thread)."""
+        abort_actor(
+            self._context.runtime, self._instance, self.error(reason, advice or _DISK_ADVICE)
+        )
 
     def unlock(self) -> None:
         if self._is_locked:
             self._is_locked = False
             durable_directory.unlock(self._spec)
+
+
+def abort_actor(runtime: CoreWorker, instance: Instance, error: errors.ZrayError) -> NoReturn:
+    """End an actor and its worker at once, and let no further message out (any thread)."""
+    connection = runtime.connection
+    cause = outcome.error(encode_exception(error, where=instance.class_name, pid=os.getpid()))
+    connection.send_lock.acquire()
+    with contextlib.suppress(OSError):
+        exit_message = encode(messages.ActorExit(instance.actor, cause, CRASHED))
+        connection.rpc_stream.send([exit_message], lambda: None)
+        time.sleep(_EXIT_WAIT_S)
+    os._exit(1)
 
 
 _DISK_ADVICE = "free or repair the disk, and create the actor again. No answered call is lost"

@@ -19,6 +19,8 @@ from .output_commit import OutputCommit
 
 DEFERRED = b"\xff"
 """Prefixes a replayed result that is stored as an object only if its caller retries."""
+_EXPIRED = b"\xfe"
+"""In a checkpoint, the result of the row that has a caller's high-water mark of expired replies."""
 _RECOVERED_S = knobs.raises(600.0)
 """The time for which a restarted actor with recovery="state" keeps the replies that its callers may
 have missed. A caller that asks later, because it was stopped, gets ActorUnavailableError, and its
@@ -51,17 +53,29 @@ class ReplyLog:
         """Replies that wait for the next checkpoint."""
         self.recovered: dict[bytes, dict[int, Reply]] = {}
         """Replies of earlier incarnations by caller, until that caller makes a new call."""
-        self.expired: set[tuple[bytes, int]] = set()
-        """The callers and numbers of those that no caller has asked for in time."""
+        self.expired: dict[bytes, int] = {}
+        """For each caller, the last call whose recovered reply has expired. Like the highest
+        number of each caller, it stays in all later checkpoints."""
         self._recovered_until = time.monotonic() + _RECOVERED_S
         self.trim_at = _TRIM_INTERVAL
 
     def restore(self, replies: list[Reply]) -> None:
         """Take over the unconfirmed replies of earlier incarnations."""
-        self.unconfirmed = replies
+        self.unconfirmed = []
         for reply in replies:
-            client, number, _result, _special = reply
-            self.recovered.setdefault(client, {})[number] = reply
+            client, number, result, _special = reply
+            if result == _EXPIRED:
+                self.expired[client] = number
+            else:
+                self.unconfirmed.append(reply)
+                self.recovered.setdefault(client, {})[number] = reply
+
+    def to_store(self) -> list[Reply]:
+        """Return the rows of a checkpoint, for the next incarnation's restore()."""
+        if not self.expired:
+            return self.unconfirmed
+        marks = [(client, number, _EXPIRED, False) for client, number in self.expired.items()]
+        return self.unconfirmed + marks
 
     @contextlib.contextmanager
     def muted(self) -> Generator[None]:
@@ -109,7 +123,8 @@ class ReplyLog:
         if self.recovered and time.monotonic() > self._recovered_until:
             knobs.reached("_RECOVERED_S")
             for client, replies in self.recovered.items():
-                self.expired.update((client, number) for number in replies)
+                last = max(map(task_number_of, replies))
+                self.expired[client] = max(last, self.expired.get(client, 0))
             self.recovered.clear()
         outbox, transport = (
             self._context.runtime.session.outbox,

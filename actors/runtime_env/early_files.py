@@ -15,13 +15,15 @@ from collections.abc import Iterator
 from functools import partial
 
 from zray.errors import RuntimeEnvSetupError
+from zray.protocol import knobs
 from zray.protocol.ids import JOB_VARIABLE
 
 from . import file_cache
 from .setup_output import tail_of
 
 _DOWNLOAD = f"import sys; from {__name__} import download; download(*sys.argv[1:])"
-_PART_BYTES = 1 << 20
+_PART_BYTES = knobs.tunes(1 << 20, tiny=256)
+"""The size of one read of a downloaded archive."""
 
 
 def acquire_early(directory: str, archive: str, deadline: float) -> int:

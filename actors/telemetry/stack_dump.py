@@ -15,7 +15,7 @@ from operator import attrgetter
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zray.client.debug_state import ROWS_MAX, awaited_ids, fold_rows, is_user_code, stack_of
+from zray.client.debug_state import ROWS_MAX, awaited_by, fold_rows, is_user_code, stack_of
 from zray.client.task_context import Execution
 from zray.protocol import knobs
 from zray.protocol.ids import object_id
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
 _WAITS_MAX = knobs.counts(200)
-"""The number of actors whose waits a worker reports, longest first. `queued` counts all calls."""
+"""The number of actors whose waits a worker reports, longest first. It counts the others."""
 
 
 class _Run(NamedTuple):
@@ -71,15 +71,17 @@ class WorkerInspector:
         runs = [*self._running()]
         running = [run.row | self._stack(run, threads) if stacks else run.row for run in runs]
         queued, waits = self._queued(), [*queue_waits(self._actors, time.monotonic())]
+        longest = nlargest(_WAITS_MAX, waits, key=attrgetter("stalled_s"))
         if len(waits) > _WAITS_MAX:
             knobs.reached("_WAITS_MAX")
+            longest[-1] = longest[-1]._replace(unlisted=len(waits) - _WAITS_MAX)
         return {
             "running": fold_rows(running, ROWS_MAX, ("name", "actor")),
             "queued": queued,
             "queued_count": sum(row["count"] for row in queued),
             "unread": self._context.outbound.stalled()[:ROWS_MAX],
             "shards": [*self._shards()],
-            "queue_waits": nlargest(_WAITS_MAX, waits, key=attrgetter("stalled_s")),
+            "queue_waits": longest,
             "loop_stack": self._loop_stack(runs, threads) if stacks and waits else [],
         }
 
@@ -126,8 +128,7 @@ class WorkerInspector:
             if not has_thread(running):
                 return {"stack": _coroutine_stack(task.get_coro()), "waits_for": []}
             thread = _thread_of(task.get_loop()) or thread
-        waits_for = awaited_ids(self._context.runtime, thread)
-        return {"stack": stack_of(threads.get(thread)), "waits_for": waits_for}
+        return {"stack": stack_of(threads.get(thread)), **awaited_by(self._context.runtime, thread)}
 
     def _loop_stack(self, runs: list[_Run], threads: dict[int, FrameType]) -> list[str]:
         """Return the stack of an event loop that background work keeps from its waiting calls."""

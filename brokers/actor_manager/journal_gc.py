@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from zray.errors import ActorUnavailableError
+from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 
 from ..processes.loop import SWEEP_S
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 ROUND_S = 2.0
 """The pause between two passes over the directory."""
 
-_BATCH = 25
+_BATCH = knobs.waits(25, tiny=1)
 """The number of journals checked at once, so that thousands of them cause no burst of requests."""
 
 
@@ -43,6 +44,7 @@ class JournalCollector:
             for count, actor in enumerate(self._cluster.journals.stored(), 1):
                 loop.spawn(self._collect(actor))
                 if count % _BATCH == 0:
+                    knobs.reached("_BATCH")
                     await loop.sleep(SWEEP_S)
 
     async def _collect(self, actor: ActorId) -> None:

@@ -29,7 +29,7 @@ from msgspec import Struct
 
 from zray.host.fsync import sync_directory
 from zray.net.peer_router import Payload
-from zray.protocol import messages, peer_messages
+from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 from zray.protocol.packing import unpackb
 from zray.store.durable_journal import mark_synced, stage_durable_part, sync_replica
@@ -58,9 +58,11 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
 
 
-_PART_BYTES = 1 << 20
-_BURST_PARTS, _BURST_PAUSE_S = 4, 0.002
+_PART_BYTES = knobs.waits(1 << 20, tiny=4096)
+"""The size of one part of a journal on its way to another node. The next part takes the rest."""
+_BURST_PARTS = knobs.tunes(4, tiny=1)
 """A transfer lets the event loop run after this many parts."""
+_BURST_PAUSE_S = 0.002
 _NOT_PLACED_HERE = "that node does not know that the actor runs here"
 _SYNC_FAILED = "syncing the copy has failed"
 _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
@@ -242,6 +244,8 @@ class JournalReplication:
     def _send(
         self, node: NodeId, kind: type[peer_messages.JournalData], actor: ActorId, part: JournalPart
     ) -> bool:
+        if not part.page:
+            knobs.reached("_PART_BYTES")
         place = (part.file, part.is_first, part.begin)
         message = kind(actor, *place, part.done, part.started, int(part.change), part.numbers)
         return self._members.send(node, message, (part.data, part.page))

@@ -70,6 +70,9 @@ Cause = bytes | str
 _DEATHS_MAX = knobs.raises(10_000)
 """The dead actors whose cause of death a node remembers. A call to an older one raises
 ActorDiedError without the cause."""
+_INCARNATIONS_MAX = knobs.raises((1 << 30) - (1 << 20))
+"""The restarts and upgrades of one actor, because its incarnation number has 30 bits. The actor
+then stays dead, and its calls raise ActorDiedError."""
 _CLASSES_MAX = knobs.rebuilds(1000, tiny=1)
 """The classes whose latest spec is interned. Beyond it the table starts empty."""
 
@@ -1063,6 +1066,11 @@ class ActorManager:
         lost: bool = False,
     ) -> bool:
         """Begin the next incarnation, or end the actor. Return whether it needs a new worker."""
+        if actor.incarnation >= _INCARNATIONS_MAX:
+            knobs.reached("_INCARNATIONS_MAX")
+            text = f"it has restarted {actor.incarnation} times, which is the limit for one actor"
+            self._end(actor, text, reason, crashed=True, lost=lost)
+            return False
         if self._restart_for_code(actor):
             return True
         if actor.load_failures is not None and actor.load_failures.incarnation == actor.incarnation:

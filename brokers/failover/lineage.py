@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from zray.protocol import knobs
 from zray.protocol.ids import (
     NodeId,
     ObjectId,
@@ -34,9 +35,9 @@ from .object_recovery import batch_of
 if TYPE_CHECKING:
     from ..cluster import Cluster
 
-_STEPS_PER_ITERATION = 4
+_STEPS_PER_ITERATION = knobs.tunes(4, tiny=1)
 """The steps per event loop iteration. Each takes a millisecond or two."""
-_OBJECTS_PER_STEP = 20
+_OBJECTS_PER_STEP = knobs.tunes(20, tiny=1)
 """The number of objects whose tasks are looked up in one step."""
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from zray import errors
-from zray.protocol import outcome, peer_messages
+from zray.protocol import knobs, outcome, peer_messages
 from zray.protocol.arguments import dependencies
 from zray.protocol.ids import (
     ObjectId,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
     from ..node import Node
 
-_REAPPEND_BYTES = 16 << 20
+_REAPPEND_BYTES = knobs.tunes(16 << 20)
 """The bytes of records to reappend in one call, which takes about 20 ms."""
 
 

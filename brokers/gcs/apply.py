@@ -45,8 +45,10 @@ and a larger range is read in pages."""
 
 VOTERS_TABLE, VOTERS_KEY = "voters", b"group"
 """The row that holds the Raft configuration."""
-_READ_STEP = 64
-_DROP_STEP = 8
+_READ_STEP = knobs.tunes(64, tiny=2)
+"""The rows that one scan loads for a page, so that a page of large values ends early."""
+_DROP_STEP = knobs.waits(8, tiny=1)
+"""The chunks of an unfinished upload that one step deletes. The next step takes the rest."""
 _LEASE_SETTINGS = ("settings", b"leases")
 _DEFAULT_LEASES = LeaseSettings()
 """The table and the key of the cluster's LeaseSettings."""
@@ -404,6 +406,7 @@ def _function_drop(state: State, command: commands.FunctionDrop, _now: float) ->
         page = state.scan("functions", function_ids[0], _DROP_STEP)
         writes: list[Write] = [Delete("functions", key) for key, _entry in page.entries]
         if page.more:
+            knobs.reached("_DROP_STEP")
             return command, writes
         writes.append(Delete("unfinished", function_ids[0]))
     else:

@@ -43,7 +43,8 @@ long on a busy machine. The next slice takes the rest."""
 SLICE_BYTES = knobs.waits(256 << 10, tiny=1)
 """A slice also ends once it has read this many bytes."""
 
-_SCAN_STEP = 50
+_SCAN_STEP = knobs.tunes(50)
+"""The rows that one scan of a slice loads."""
 
 
 RecordT = TypeVar("RecordT", bound=Record)

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from itertools import groupby
 
 from zray.errors import GcsError
+from zray.protocol import knobs
 from zray.protocol.journal_records import BACKUP_PART
 from zray.protocol.packing import packb, unpackb
 
@@ -23,7 +24,8 @@ from .snapshot import SnapshotReceiver, SnapshotSource, read_chunk
 EXCLUDED_TABLES = frozenset((VOTERS_TABLE, "keys"))
 _ROWS = "rows"
 _CHANGES = "changes"
-_PART_BYTES = 512 << 10
+_PART_BYTES = knobs.waits(512 << 10, tiny=256)
+"""The size of the concurrent changes in one part of a backup. The next part takes the rest."""
 
 
 def next_part(store: SnapshotSource, cursor: bytes) -> list[bytes]:
@@ -46,6 +48,7 @@ def next_part(store: SnapshotSource, cursor: bytes) -> list[bytes]:
     size = 0
     for revision, changes in groupby(store.changes_since(since), lambda change: change.revision):
         if size > _PART_BYTES:
+            knobs.reached("_PART_BYTES")
             return [packb((since, None, b"")), packb((_CHANGES, part))]
         since = revision
         for change in changes:

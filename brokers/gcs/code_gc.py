@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from zray.protocol import knobs
 from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.journal_records import RECORD_PREFIX
 
@@ -20,7 +21,7 @@ from .apply_deaths import SLICE_BYTES, SLICE_ROWS, job_key
 COLLECT_AFTER = 500
 """A collection is due when the table has gained this many rows."""
 
-_SCAN_ROWS = 8
+_SCAN_ROWS = knobs.tunes(8, tiny=1)
 """A scan loads the values, and one chunk may have a megabyte."""
 
 

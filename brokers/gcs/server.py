@@ -54,7 +54,8 @@ from .wire import is_renewal
 
 _log = logging.getLogger(__name__)
 
-_BATCH_MESSAGES = 4000
+_BATCH_MESSAGES = knobs.waits(4000, tiny=2)
+"""The messages that one iteration reads. The next iteration reads the rest."""
 _SYNC_S = 1.0
 _RETRY_S = 0.1
 _LEADER_INFO_INTERVAL_S = 0.25
@@ -215,6 +216,8 @@ class GcsServer:
                 self._handle_event(event, now)
             except errors.RemoteProtocolError as error:
                 self._log(f"refused a malformed message: {error}")
+        else:
+            knobs.reached("_BATCH_MESSAGES")
         if peers.take_proxy_activity() and self.raft_node.leader is not None:
             self.raft_node.leader.on_proxy_activity(now)
 

@@ -19,7 +19,7 @@ from ..storage.store import Change, Entry, Row, State
 
 CHUNK_BYTES = knobs.waits(256 << 10, tiny=256)
 """The size of one chunk of a snapshot or a backup. The next chunk takes the rest."""
-_SCAN_STEP = 8
+_SCAN_STEP = knobs.tunes(8, tiny=1)
 """The maximum number of rows per scan. It is small because rows can be large."""
 
 

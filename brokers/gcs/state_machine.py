@@ -75,7 +75,8 @@ _RAFT_READS = (commands.Voters, commands.VoterLead, commands.Backup)
 
 _REPLIES_TABLE = "answers"
 _SCHEMA = 1
-_SCAN_STEP = 500
+_SCAN_STEP = knobs.waits(500, tiny=1)
+"""The rows that one scan loads when a whole table is read. The next scan takes the rest."""
 
 
 RaftHandler = Callable[[Command], Any]
@@ -220,6 +221,7 @@ class StateMachine:
         page = self._store.scan(table, limit=_SCAN_STEP)
         rows += page.entries
         while page.more:
+            knobs.reached("_SCAN_STEP")
             page = self._store.scan(table, limit=_SCAN_STEP, after=rows[-1][0])
             rows += page.entries
         return rows

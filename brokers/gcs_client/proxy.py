@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
     from .process import GcsProcess
 
-_BATCH_FRAMES = 1000
-"""The frames to read from the GCS process in one event loop iteration."""
+_BATCH_FRAMES = knobs.waits(1000, tiny=2)
+"""The frames that one iteration reads from the GCS process. The next one reads the rest."""
 _UNANSWERED_BYTES_MAX = knobs.rebuilds(64 << 20, tiny=64 << 10)
 """The bytes that may be sent to a silent GCS process. Further frames are dropped and later
 retransmitted."""
@@ -155,6 +155,8 @@ class GcsProxy:
                 self._from_process.append(frames)
             if not self._peer.has_message():
                 break  # The next poll reports further data.
+        else:
+            knobs.reached("_BATCH_FRAMES")
         if self._from_process or self._peer.has_message() or self.raft_transport.has_backlog:
             self._loop.is_dirty = True
         self._check_activity()

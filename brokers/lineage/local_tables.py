@@ -65,11 +65,14 @@ _DEAD_ACTORS_MAX = knobs.counts(10_000)
 """The dead actors that the state API lists. The records of older ones are deleted."""
 _ENDED_JOBS_MAX = knobs.counts(1_000)
 """The ended jobs that the state API lists. The records of older ones are deleted."""
-_CODE_SLICES = 8
-_ACTOR_PAGE_LEN = 100
+_CODE_SLICES = knobs.tunes(8, tiny=1)
+"""The slices of unused code that one sweep deletes."""
+_ACTOR_PAGE_LEN = knobs.tunes(100, tiny=1)
+"""The records of actors that one scan loads."""
 _UNWRITTEN_MAX = knobs.tunes(20_000, tiny=2)
 """The changes of unnamed actors are written early once there are this many."""
-_DEAD_IDS_PER_GROUP = 2_000
+_DEAD_IDS_PER_GROUP = knobs.tunes(2_000, tiny=2)
+"""The ids of dead actors that are packed, and later deleted, together."""
 _STOPPED = "its node was stopped"
 
 
@@ -442,9 +445,9 @@ class LocalTables:
             self._log_write_failure("lineage", error)
             return {}
 
-    def open_replica_log(self, path: Path) -> LineageLog:
+    def open_replica_log(self, path: Path, bytes_max: int) -> LineageLog:
         """Open a log for a replica of another node's lineage."""
-        return LineageLog(path, max_bytes=LINEAGE_BYTES_MAX)
+        return LineageLog(path, max_bytes=bytes_max)
 
     def reappend_lineage(self, job: str, record: bytes) -> int:
         """Append a copy of an old record that is still needed, and return its new position."""

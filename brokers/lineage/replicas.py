@@ -205,10 +205,10 @@ class LineageReplicas:
             if len(blob) <= LINK_FRAME_BYTES_MAX:  # A larger blob is skipped and leaves a gap.
                 positions.append(position)
                 blobs.append(blob)
-        incarnation = self._membership.incarnation
+        incarnation, bytes_max = self._membership.incarnation, self._local_tables.lineage_bytes_max
         if size and not self._members.send(
             command.node,
-            peer_messages.Lineage(incarnation, command.job, [*positions, end]),
+            peer_messages.Lineage(incarnation, command.job, [*positions, end], bytes_max),
             payloads=tuple(blobs),
         ):
             size = 0
@@ -236,7 +236,7 @@ class LineageReplicas:
         if any(each is None for each in records):
             raise errors.RemoteProtocolError("LINEAGE that is damaged")
         try:
-            log = self._replica_of(node, incarnation, message.job).log
+            log = self._replica_of(node, message).log
             for position, each in zip(positions, records, strict=False):
                 assert each is not None
                 if position > log.next_position:
@@ -251,12 +251,14 @@ class LineageReplicas:
             stored_end = positions[0]
         self._members.send(node, peer_messages.LineageAck(message.job, stored_end))
 
-    def _replica_of(self, node: NodeId, incarnation: int, job: str) -> _Replica:
+    def _replica_of(self, node: NodeId, message: peer_messages.Lineage) -> _Replica:
+        incarnation, job = message.incarnation, message.job
         replicas = self.replicas.setdefault((node, incarnation), {})
         replica = replicas.get(job)
         if replica is None:
             path = self._path / f"{node.hex()}-{incarnation}" / (job or "none")
-            replica = replicas[job] = _Replica(self._local_tables.open_replica_log(path))
+            log = self._local_tables.open_replica_log(path, message.bytes_max)
+            replica = replicas[job] = _Replica(log)
         return replica
 
     def handle_lineage_ended(self, node: NodeId, message: peer_messages.LineageEnded) -> None:

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-_SEARCH_DEPTH = 64
+from zray.protocol import knobs
+
+_SEARCH_DEPTH = knobs.tunes(64, tiny=1)
 """The number of free-list entries that are searched for a block of the same process. The search
 takes microseconds, and the first touch of another process's pages takes 100. With 8 workers, a
 depth of 16 would miss twice as often."""

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-_PRUNE_STEP = 500
+_PRUNE_STEP = knobs.tunes(500, tiny=1)
 """The number of lost nodes between two scans of all entries that prune the set of lost nodes."""
 
 _DEAD_REFS_GRACE_S = 0.25

@@ -21,8 +21,9 @@ import zlib
 from msgspec import Struct
 
 from zray.errors import ObjectLostError, OutOfDiskError
+from zray.protocol import knobs
 
-_STEP_BYTES = 8 << 20
+_STEP_BYTES = knobs.tunes(8 << 20, tiny=64 << 10)
 """The bytes per system call and checksum step, small enough for the checksum to hit the CPU
 cache."""
 

@@ -40,6 +40,8 @@ from .spill import SpillStore
 from .spill_thread import SpillThread
 from .types import FreeExtent, ObjectEntry
 
+_HOLDERS_SHOWN = knobs.counts(8)
+"""The error of a full store names this many holders of its memory, and counts the others."""
 _SPARES_MAX = knobs.tunes(63, tiny=1)
 """The most spare extents that an allocation returns in advance."""
 _SPARES_BYTES = 4 << 20
@@ -380,10 +382,11 @@ class Store:
             for process in sorted(entry.pinned):
                 name = f"mapped by process {process.hex()}"
                 held[name] = held.get(name, 0) + entry.nbytes
-        rows = "; ".join(
-            f"{name}: {amount} bytes"
-            for name, amount in sorted(held.items(), key=lambda row: -row[1])[:8]
-        )
+        largest = sorted(held.items(), key=lambda row: -row[1])
+        rows = "; ".join(f"{name}: {amount} bytes" for name, amount in largest[:_HOLDERS_SHOWN])
+        if len(largest) > _HOLDERS_SHOWN:
+            knobs.reached("_HOLDERS_SHOWN")
+            rows += f"; and {len(largest) - _HOLDERS_SHOWN} more"
         text = (
             f"no room for {nbytes} bytes in a store of {self.segment.capacity_bytes} bytes,"
             f" of which {self.allocator.used_bytes} are used ({rows or 'fragmented'})"

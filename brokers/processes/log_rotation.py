@@ -14,7 +14,8 @@ from zray.protocol.limits import LOG_BYTES_MAX
 
 _log = logging.getLogger(__name__)
 
-_TAIL_BYTES = 64 * 1024
+_TAIL_BYTES = knobs.counts(64 * 1024)
+"""If a log cannot be copied, this much of its end stays, and a line says that the rest is lost."""
 
 
 class OutputLog:
@@ -75,6 +76,7 @@ def rotate_log(path: str, max_bytes: int = LOG_BYTES_MAX) -> None:
             with open(path, "rb") as log:
                 log.seek(max(0, size - _TAIL_BYTES))
                 last = log.read(_TAIL_BYTES)
+            knobs.reached("_TAIL_BYTES")
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path + ".1")
             last += f"\n{path}: lines before these are lost: {error}\n".encode()

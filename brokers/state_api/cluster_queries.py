@@ -42,9 +42,6 @@ _HEX = re.compile(r"[0-9a-f]+")
 _ID_DIGITS, _PROCESS_DIGITS = 32, 16
 _SHARDS_EXPLAINED_MAX = knobs.counts(4)
 """`why` explains this many shards of KeyedActors, those with the oldest running calls."""
-_MERGE_STEP_ROWS = 500
-"""The number of rows that are merged in one step."""
-_PACK_STEP_ROWS = 100
 
 
 async def inspect(node: Node, name: str, arguments: dict[str, Any]) -> Any:
@@ -161,7 +158,7 @@ def _packed(rows: list[dict[str, Any]], metadata: dict[str, Any]) -> Steps[Raw]:
     packer = Packer()
     parts = [packer.pack_map_header(1 + len(metadata)), packb("rows")]
     parts.append(packer.pack_array_header(len(rows)))
-    for part in in_steps(rows, _PACK_STEP_ROWS):
+    for part in in_steps(rows, times=2):
         parts.extend(map(packb, part))
         yield
     for name, value in metadata.items():
@@ -180,7 +177,7 @@ def _merged(node: Node, query: StateQuery, result: GatherResult) -> Steps[list[d
         merged = merge_rows(query.table, chain.from_iterable(parts))
         return [query.project(row) for row in merged if query.matches(row)]
     rows: dict[Any, dict[str, Any]] = {}
-    for part in in_steps(chain.from_iterable(parts), _MERGE_STEP_ROWS):
+    for part in in_steps(chain.from_iterable(parts), times=8):
         for row in part:
             row_key = (row[key], row.get("node_id")) if table == "objects" else row[key]
             rows.setdefault(row_key, row)

@@ -7,7 +7,7 @@ targets to explain. A state that cannot be determined is reported as unknown.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
@@ -72,6 +72,12 @@ def _needs(packed: bytes) -> dict[str, int]:
         return read_request(unpackb(packed))
     except (ValueError, TypeError) as error:
         raise RemoteProtocolError(f"the resource request is malformed: {error}") from None
+
+
+def _awaited(waiters: Sequence[Mapping[str, Any]]) -> tuple[list[bytes], int]:
+    """Return the listed objects that calls or threads wait for, and the number of all."""
+    listed = [each for waiter in waiters for each in waiter.get("waits_for", ())]
+    return listed, len(listed) + sum(waiter.get("unlisted", 0) for waiter in waiters)
 
 
 def _next_steps(objects: list[bytes]) -> list[list[bytes]]:
@@ -188,11 +194,11 @@ def _ready(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
 
 
 def _waiting_for_arguments(_node: Node, _object_id: bytes, about: Mapping[str, Any]) -> Row:
-    awaited = about.get("waits_for", [])
+    awaited, count = _awaited([about])
     return row(
         "call" if about.get("actor") else "task",
         "PENDING_ARGS_AVAIL",
-        f"waits for {_count(len(awaited), 'argument')}, in the process that submitted it",
+        f"waits for {_count(count, 'argument')}, in the process that submitted it",
         name=about.get("name", ""),
         since_s=about.get("since_s"),
         next=_next_steps(awaited),
@@ -302,11 +308,11 @@ _EXPLAINERS = {
 
 
 def _unready_actor(actor: Actor, about: Mapping[str, Any] | None) -> Row:
-    awaited = [] if about is None else about.get("waits_for", [])
+    awaited, count = _awaited([about or {}])
     return row(
         "actor",
         "DEPENDENCIES_UNREADY",
-        f"its constructor waits for {_count(len(awaited), 'argument')}, in process"
+        f"its constructor waits for {_count(count, 'argument')}, in process"
         f" {actor.owner.hex()}, which created it",
         name=actor.details["class"],
         next=_next_steps(awaited),
@@ -393,14 +399,12 @@ def _silent(node: Node, process: Process, reason: str) -> Row:
 
 def _driver(pid: int, state: Mapping[str, Any]) -> Row:
     threads = [each for each in state.get("threads", []) if each.get("waits_for")]
-    awaited = [object_id for each in threads for object_id in each["waits_for"]] or state.get(
-        "awaited", []
-    )
+    awaited, count = _awaited(threads or [state.get("awaited", {})])
     shown = threads or state.get("threads", [])[:1]
     return row(
         "driver",
         "WAITS" if awaited else "RUNS",
-        f"pid {pid} waits for {_count(len(awaited), 'object')}" if awaited else f"pid {pid} runs",
+        f"pid {pid} waits for {_count(count, 'object')}" if awaited else f"pid {pid} runs",
         pid=pid,
         stack=[line for each in shown[:1] for line in each.get("stack", [])],
         next=_next_steps(awaited),
@@ -426,15 +430,15 @@ def _worker(pid: int, state: Mapping[str, Any], about: bytes) -> Row:
     if not running:
         idle = "it is idle: the work that was sent to it has not arrived or has finished"
         return row("worker", "IDLE", f"pid {pid}: {text or idle}", pid=pid)
-    awaited = [each for run in relevant for each in run.get("waits_for", [])] or (
-        state.get("awaited", []) if any(run["task"] == run["actor"] for run in relevant) else []
-    )
+    awaited, count = _awaited(relevant)
+    if not awaited and any(run["task"] == run["actor"] for run in relevant):
+        awaited, count = _awaited([state.get("awaited", {})])
     first = relevant[0]
     runs_text = "; ".join(_run_text(run) for run in relevant[:_RUNS_SHOWN_MAX])
     if len(relevant) > _RUNS_SHOWN_MAX:
         knobs.reached("_RUNS_SHOWN_MAX")
         runs_text += f"; and {len(relevant) - _RUNS_SHOWN_MAX} more"
-    waits = f", which waits for {_count(len(awaited), 'object')}" if awaited else ""
+    waits = f", which waits for {_count(count, 'object')}" if awaited else ""
     return row(
         "worker",
         "WAITS" if awaited else "RUNNING",

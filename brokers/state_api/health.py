@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from zray.protocol import knobs
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.roles import Role
+from zray.protocol.sizes import listed
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..actor_manager.death_notices import describe_actor
@@ -31,6 +32,8 @@ _GCS_SILENT_S = 2.0
 _LINK_QUEUED_BYTES = 16 * 1024 * 1024
 _ACTORS_SHOWN = knobs.counts(5)
 """A problem names this many actors, and counts the others."""
+_KINDS_SHOWN = knobs.counts(4)
+"""A problem names this many functions or reasons, and counts the others."""
 _STUCK_S = 1.0
 """If a busy worker has not reported for this long, the check tests whether it is stopped."""
 
@@ -90,7 +93,7 @@ def _work(node: Node) -> Iterator[str]:
             )
     stopped = scheduler.oom_policy.kill_counts
     if stopped:
-        names = ", ".join(f"{count} × {name}" for name, count in stopped.most_common(4))
+        names = _counted(stopped)
         yield (
             f"memory ran short, and tasks were stopped to run again alone ({names}): set"
             ' memory="auto", or start fewer at a time'
@@ -221,7 +224,7 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
     del refused["handshake broken off"]
     del refused["handshake refused"]  # A valid peer tries the key of each node in turn.
     if refused.total():
-        reasons = ", ".join(f"{count} × {reason}" for reason, count in refused.most_common(4))
+        reasons = _counted(refused)
         yield f"{refused.total()} connections of other machines were refused: {reasons}"
     refused_messages = cluster.refused
     if refused_messages:
@@ -295,3 +298,8 @@ def _voters(cluster: Cluster, gcs: GcsConnection) -> Iterator[str]:
     missing = gcs.leader_tracker.describe_missing_voters(linked)
     if missing:
         yield missing
+
+
+def _counted(counts: Counter[str]) -> str:
+    names = [f"{count} × {name}" for name, count in counts.most_common()]
+    return listed(names, _KINDS_SHOWN, lambda: knobs.reached("_KINDS_SHOWN"))

@@ -12,6 +12,8 @@ from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from typing import TypeVar
 
+from zray.protocol import knobs
+
 from ..processes.futures import Future
 from ..processes.loop import Loop
 
@@ -21,7 +23,8 @@ Steps = Generator[None, None, T]
 
 SLICE_S = 0.003
 """The time that computations may take in each iteration of the event loop."""
-_STEP_ROWS = 64
+_STEP_ROWS = knobs.waits(64, tiny=2)
+"""The rows that a computation handles in one step. The next step takes the rest."""
 
 
 class TimeSlicer:
@@ -55,8 +58,22 @@ class TimeSlicer:
         self._is_scheduling = False
 
 
-def in_steps(rows: Iterable[T], size: int = _STEP_ROWS) -> Iterator[list[T]]:
-    """Yield the rows in lists of ``size``, so that the caller can pause between them."""
-    rest = iter(rows)
+def in_steps(rows: Iterable[T], *, times: int = 1) -> Iterator[list[T]]:
+    """Yield the rows of each step, so that the caller can pause between them.
+
+    Args:
+        times: multiplies the size of a step, for rows that take less time.
+    """
+    rest, size = iter(rows), times * _STEP_ROWS
     while part := list(islice(rest, size)):
+        if len(part) == size:
+            knobs.reached("_STEP_ROWS")
         yield part
+
+
+def ends_step(index: int, *, times: int = 1) -> bool:
+    """Return whether a computation must yield at the row with this index."""
+    if (index + 1) % (times * _STEP_ROWS):
+        return False
+    knobs.reached("_STEP_ROWS")
+    return True

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import astuple, replace
 
 from zray import errors
+from zray.protocol import knobs
 from zray.protocol.journal_records import Holder, JournalRecord
 from zray.store.durable_journal import is_from_this_boot
 from zray.store.journal import DATABASE_SUFFIX, DamagedFileError, write_at
@@ -28,7 +29,8 @@ if TYPE_CHECKING:
     from ..failover.disk_jobs import DiskJobs
     from ..node import Node
 
-_PART_BYTES = 256 << 10
+_PART_BYTES = knobs.waits(256 << 10, tiny=4096)
+"""The size of one part of a journal in a backup. The client asks for the next."""
 _POLL_S, _ABANDONED_S = 0.005, 60.0
 
 
@@ -122,4 +124,6 @@ async def read_local_part(node: Node, arguments: dict[str, Any]) -> list[Any]:
             part = read_part(path, arguments["file"], arguments["end"], _PART_BYTES)
     except (OSError, DamagedFileError) as error:
         raise errors.ClusterError(f"the journal of {record.label} can't be read: {error}") from None
+    if not part.page:
+        knobs.reached("_PART_BYTES")
     return [[*astuple(replace(part, change=int(part.change)))]]

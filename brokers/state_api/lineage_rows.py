@@ -20,7 +20,7 @@ from zray.protocol.packing import unpackb
 from zray.protocol.specs import TaskSpec
 
 from ..storage.lineage_log import LineageLog, unpack_blob
-from .incremental import Steps
+from .incremental import Steps, ends_step
 from .task_rows import EVENTS_SCANNED_MAX, is_span, newest_events
 
 if TYPE_CHECKING:
@@ -32,7 +32,6 @@ _RUN_IDS_MAX = knobs.raises(1000)
 """The tasks whose runs one query may ask a node for. More are refused."""
 _BEFORE_MAX = knobs.counts(3)
 """The number of an actor's preceding calls that are named. Earlier ones are only counted."""
-_STEP_EVENTS = 500
 
 
 def _logs_of(node: Node, owner_node: bytes) -> Iterator[tuple[int, str, LineageLog]]:
@@ -137,7 +136,7 @@ def _runs(node: Node, task_ids: list[bytes]) -> Steps[list[dict[str, Any]]]:
     """The actor calls by worker and class, oldest first."""
     batches = yield from newest_events(node, EVENTS_SCANNED_MAX)
     for at, event in enumerate(chain.from_iterable(reversed(batches))):
-        if at % _STEP_EVENTS == _STEP_EVENTS - 1:
+        if ends_step(at, times=8):
             yield
         fields = event.fields
         if event.kind not in ("task_executed", "call_executed") or not is_span(fields):

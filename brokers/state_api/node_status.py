@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
     from ..node import Node
 
-_STEP_OBJECTS = 1000
-"""The number of objects that are counted in one step."""
 
 _WHERE = {
     "IN_MEMORY": "memory",
@@ -115,7 +113,7 @@ def _count_objects(node: Node) -> Steps[dict[str, int]]:
         ("objects", "stored_objects", "stored_bytes", "spilled_objects", "spilled_bytes"), 0
     )
     entries = node.objects.entries
-    for part in in_steps(list(entries), _STEP_OBJECTS):
+    for part in in_steps(list(entries), times=16):
         for entry in filter(None, map(entries.get, part)):
             counts["objects"] += not entry.is_actor
             if entry.offset >= 0:
@@ -127,7 +125,7 @@ def _count_objects(node: Node) -> Steps[dict[str, int]]:
         yield
     lineage = node.objects.reconstruction
     counts["made_again"], counts["not_repeatable"] = lineage.run_count, 0
-    for tasks in in_steps(list(lineage.tasks.values()), _STEP_OBJECTS):
+    for tasks in in_steps(list(lineage.tasks.values()), times=16):
         counts["not_repeatable"] += count_not_repeatable(tasks)
         yield
     return counts
@@ -136,7 +134,7 @@ def _count_objects(node: Node) -> Steps[dict[str, int]]:
 def _count_actors(node: Node) -> Steps[dict[str, int]]:
     """Return the number of actors in each state."""
     counts: Counter[str] = Counter()
-    for actors in in_steps(list(node.actor_manager.actors.values()), _STEP_OBJECTS):
+    for actors in in_steps(list(node.actor_manager.actors.values()), times=16):
         counts.update(actor.state for actor in actors)
         yield
     return dict(counts)

@@ -30,7 +30,7 @@ from zray.protocol.peer_messages import Query, QueryNext, QueryRows
 from zray.protocol.roles import Role
 
 from ..processes.requests import timeout_error
-from .incremental import Steps, TimeSlicer
+from .incremental import Steps, TimeSlicer, ends_step
 from .scatter_gather import GatherResult, ScatterGather
 
 if TYPE_CHECKING:
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from ..node import Node
 
 
-_PACK_STEP_ROWS = 100
 _BUFFERED_ROWS_MAX = knobs.raises(4 * QUERY_ROWS_MAX)
 """The rows of replies that a node keeps for other nodes to fetch. Beyond it, a query reports this
 node as missing."""
@@ -220,7 +219,7 @@ def _pages(rows: list[Any]) -> Steps[list[list[Any]]]:
     pages: list[list[Any]] = [[]]
     size = 0
     for at, row in enumerate(rows):
-        if at % _PACK_STEP_ROWS == _PACK_STEP_ROWS - 1:
+        if ends_step(at, times=2):
             yield
         row_bytes = len(packb(row))
         if size + row_bytes > QUERY_PAGE_BYTES and pages[-1]:

@@ -16,6 +16,7 @@ from zray.protocol.device_packing import lacking_devices
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
+from zray.protocol.sizes import listed
 from zray.protocol.units import CPU, RESOURCE_UNITS
 
 from ..resources.bundles import without_group
@@ -335,7 +336,4 @@ def _holder_name(node: Node, worker_id: bytes, worker: WorkerState) -> str:
 
 
 def _listed(names: list[str]) -> str:
-    if len(names) <= _LISTED_MAX:
-        return ", ".join(names)
-    knobs.reached("_LISTED_MAX")
-    return f"{', '.join(names[:_LISTED_MAX])} and {len(names) - _LISTED_MAX} more"
+    return listed(names, _LISTED_MAX, lambda: knobs.reached("_LISTED_MAX"))

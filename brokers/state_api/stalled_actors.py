@@ -58,3 +58,5 @@ def stall_problems(actors: list[QueueWait], stall_s: float) -> Iterator[str]:
     if len(actors) > _ACTORS_SHOWN:
         knobs.reached("_ACTORS_SHOWN")
         yield f"{len(actors) - _ACTORS_SHOWN} more actors are stalled: see `status --json`"
+    if unlisted := sum(row.unlisted for row in actors):
+        yield f"up to {unlisted} more actors are stalled, too many for their workers to list"

@@ -30,7 +30,7 @@ from ..resources.bundles import outside_groups
 from ..resources.load_table import ALIVE, NodeLoad
 from . import task_rows, usage
 from .filters import StateQuery
-from .incremental import Steps, in_steps
+from .incremental import Steps, ends_step, in_steps
 from .task_rows import Block, ProcessStates
 
 if TYPE_CHECKING:
@@ -54,10 +54,6 @@ _RECORD_STATES = {
 }
 
 
-_STEP_ROWS = 64
-"""The number of rows that are processed in one step."""
-
-
 def select(node: Node, query: StateQuery, states: ProcessStates) -> Steps[list[dict[str, Any]]]:
     """Return this node's rows for a query, with one row beyond the limit if there are more.
 
@@ -68,12 +64,12 @@ def select(node: Node, query: StateQuery, states: ProcessStates) -> Steps[list[d
     rows: list[dict[str, Any]] = []
     seen: set[str] = set()
     for at, block in enumerate(_BLOCKS[query.table.name](node, query, states)):
-        if block is None or at % _STEP_ROWS == _STEP_ROWS - 1:
+        if block is None or ends_step(at):
             yield
         if block is None or not query.matches(block.row, without=key if block.client else ""):
             continue
         for number, row in enumerate(_rows_of(block, query)):
-            if number % _STEP_ROWS == _STEP_ROWS - 1:
+            if ends_step(number):
                 yield
             row_key = row[key] if key else ""
             if row_key in seen:
@@ -123,7 +119,7 @@ def count(node: Node, query: StateQuery, states: ProcessStates) -> Steps[list[li
     columns = query.table.counted_by
     query.is_count = True
     for at, block in enumerate(_BLOCKS[query.table.name](node, query, states)):
-        if block is None or at % _STEP_ROWS == _STEP_ROWS - 1:
+        if block is None or ends_step(at):
             yield
         if block is not None and query.matches(block.row):
             size = block.count - len(block.without) if block.client else block.row.get("count", 1)
@@ -282,7 +278,7 @@ def _largest_objects(node: Node, query: StateQuery) -> Iterator[Block | None]:
             return False
         return not query.filters or query.matches(object_row(node, entry_id, entry))
 
-    for part in in_steps(list(entries), _STEP_ROWS if query.filters else 1000):
+    for part in in_steps(list(entries), times=1 if query.filters else 16):
         sizes = [(entries[each].nbytes, each) for each in part if is_selected(each)]
         largest = nlargest(query.limit + 1, [*largest, *sizes])
         yield None

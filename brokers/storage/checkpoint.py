@@ -20,6 +20,7 @@ from pathlib import Path
 import lmdb
 
 from zray.host.fsync import sync_directory
+from zray.protocol import knobs
 
 _COPY = "synced"
 _HEAD = struct.Struct("=II")
@@ -30,7 +31,8 @@ _MAGIC_AT = 16
 _LAST_PAGE_AT = 136
 _TXN_ID_AT = 144
 _U64 = struct.Struct("=Q")
-_STEP_BYTES = 1 << 20
+_STEP_BYTES = knobs.tunes(1 << 20, tiny=4096)
+"""The bytes that one system call writes again."""
 
 
 class Checkpoint:

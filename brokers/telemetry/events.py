@@ -36,7 +36,7 @@ _RUN_LEN_MAX = knobs.waits(512, tiny=2)
 
 _PENDING_LEN_MAX = knobs.counts(100_000)
 """The events that wait for the disk. Beyond it the oldest are dropped and counted."""
-_READ_BYTES = 64 * 1024
+_READ_BYTES = knobs.waits(64 * 1024, tiny=1)
 """A read from disk ends with the batch that exceeds this size."""
 
 Scalar = bytes | str | int | float | bool | None
@@ -292,6 +292,7 @@ class EventRing:
                     batches.append((_number(key), value))
                     nbytes += len(value)
                     if nbytes > _READ_BYTES:
+                        knobs.reached("_READ_BYTES")
                         break
         except StoreError as error:
             raise translate_error(error, self._directory.path) from error

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
+from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.transfer_messages import (
@@ -27,7 +28,7 @@ from zray.protocol.transfer_messages import (
 from .commands import Command, FreeExtent, Locate, Peer, Send, SendChunk, Unpin
 from .copies import Copy, Reader
 
-SEND_BYTES = 4 * CHUNK_BYTES
+SEND_BYTES = knobs.waits(4 * CHUNK_BYTES)
 """The limit on the data that ZeroMQ holds for one node: enough to keep the connection busy, and
 little enough to be fair to other nodes."""
 
@@ -313,6 +314,8 @@ class PushManager:
         """Record that ZeroMQ has released a chunk, because it was sent or its receiver is gone."""
         copy, outgoing, nbytes = self._sends.pop(serial)
         was_full = outgoing.in_flight_bytes >= SEND_BYTES
+        if was_full:
+            knobs.reached("SEND_BYTES")
         outgoing.in_flight_bytes -= nbytes
         copy.sending -= 1
         self._release_if_unused(copy)

@@ -23,3 +23,12 @@ def test_a_warning_stands_for_the_unread_errors_that_are_forgotten(first_unread,
     to_log = runtime.session.references.unhandled_errors.to_log
     assert [number_of(each) for each, _error in to_log] == [4, 5]
     assert ("have failed than this log shows" in caplog.text) == warns
+
+
+@pytest.mark.reaches("actors.kept_calls._RECENT_ERRORS_MAX", 1)
+@pytest.mark.reaches("actors.kept_calls._EVICTED_CALLERS_MAX", 2)
+def test_the_callers_of_failed_calls_do_not_accumulate():
+    kept = KeptCallers(FakeRuntime())
+    for caller in (b"a", b"b", b"c", b"b", b"d", b"e"):
+        kept.record_error(caller, 1, b"\x02error")
+    assert [*kept._last_evicted] == [b"b", b"d"]

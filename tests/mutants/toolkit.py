@@ -26,8 +26,8 @@ TOOLKIT = (
     Fault(
         "deadlines: a worker starts an expired call",
         "actors/methods/mailbox.py",
-        "            return Reason.EXPIRED\n",
-        "            pass\n",
+        "                return Reason.EXPIRED\n",
+        "                pass\n",
         _DEADLINES + "caller_is_stopped",
     ),
     Fault(

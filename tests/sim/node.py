@@ -296,6 +296,8 @@ class SimWorkers:
 class SimLocalTables:
     """A stub of the local tables that keeps only actor names, code and lineage."""
 
+    lineage_bytes_max = 1 << 30
+
     def __init__(self) -> None:
         self.names: dict[tuple[str, str], bytes] = {}
         self.functions: dict[bytes, bytes] = {}
@@ -321,7 +323,7 @@ class SimLocalTables:
     def reappend_lineage(self, job: str, record: bytes) -> int:
         return self.lineage.append(job, [record])
 
-    def open_replica_log(self, _path: Any) -> SimLineageLog:
+    def open_replica_log(self, _path: Any, _bytes_max: int) -> SimLineageLog:
         return SimLineageLog()
 
     def value_shared(self, job: str, identity: bytes, result: bytes) -> None:

@@ -76,7 +76,9 @@ def state_of(runtime: CoreWorker, about: bytes | None, details: Details | None) 
     if about is not None:
         state["threads"] = _threads(runtime, threads)
         with runtime.lock:
-            state["awaited"] = debug_state.ids_of(runtime.session, runtime.session.callbacks)
+            state["awaited"] = debug_state.awaited_fields(
+                runtime.session, runtime.session.callbacks
+            )
     return state
 
 
@@ -102,8 +104,7 @@ def _threads(runtime: CoreWorker, threads: dict[int, FrameType]) -> list[dict[st
     for ident, frame in threads.items():
         name = names.get(ident, "")
         if not name.startswith("zray-") or is_user_code(frame):
-            waits = awaited_ids(runtime, ident)
-            rows.append({"name": name, "stack": stack_of(frame), "waits_for": waits})
+            rows.append({"name": name, "stack": stack_of(frame), **awaited_by(runtime, ident)})
     return rows
 
 
@@ -124,12 +125,12 @@ def _is_internal(code: CodeType) -> bool:
 # -- what a thread waits for -----------------------------------------------------------------------
 
 
-def awaited_ids(runtime: CoreWorker, thread: int) -> list[bytes]:
-    """Return the ids that a thread waits for in get(), wait() or a generator, if any."""
+def awaited_by(runtime: CoreWorker, thread: int) -> dict[str, Any]:
+    """Describe what a thread waits for in get(), wait() or a generator, if any."""
     with runtime.lock:
         keys = [*runtime.receiver.awaited.get(thread, ())]
         missing = [key for key in keys if not runtime.waiter.is_ready(key)]
-        return debug_state.ids_of(runtime.session, missing or keys[:1])
+        return debug_state.awaited_fields(runtime.session, missing or keys[:1])
 
 
 # -- stacks ----------------------------------------------------------------------------------------

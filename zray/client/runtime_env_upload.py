@@ -20,6 +20,7 @@ from zray.client.core_worker import CoreWorker
 from zray.errors import RuntimeEnvSetupError, SerializationError
 from zray.host import archives
 from zray.host.requirements import LocalPath, Requirements
+from zray.protocol import knobs
 from zray.protocol.runtime_env import (
     FILES,
     HOOK,
@@ -32,8 +33,9 @@ from zray.refs import ObjectRef, restore
 from zray.serialization import functions
 
 _HASH_BYTES = 16
-_OBJECT_BYTES = 16 << 20
-_PART_BYTES = 4 << 20
+_OBJECT_BYTES = knobs.tunes(16 << 20)
+"""The size of an archive's parts in the object store."""
+_PART_BYTES = knobs.tunes(4 << 20, tiny=64 << 10)
 """The size of an archive's parts in the GCS. The node does other work between two parts."""
 _GCS_PREFIX = "gcs-"
 

@@ -1035,6 +1035,8 @@ class Lineage(PeerMessage, tag=131):
     incarnation: Count
     job: JobId
     positions: list[Count]
+    bytes_max: Count
+    """The sender's size limit for the lineage of a job, which the replica shares."""
 
 
 class LineageAck(PeerMessage, tag=132):

@@ -225,3 +225,5 @@ class QueueWait(NamedTuple):
     """The id of the first waiting call."""
     stalled_s: float
     """The time since the queue last advanced."""
+    unlisted: int = 0
+    """In a worker's last row, the number of its actors with shorter waits that have no row."""

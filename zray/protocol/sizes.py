@@ -77,3 +77,11 @@ def first_items(items: Sequence[T], count_max: int, on_cut: Callable[[], None]) 
     if len(items) > count_max:
         on_cut()
     return list(items[:count_max])
+
+
+def listed(names: list[str], count_max: int, on_truncated: Callable[[], None]) -> str:
+    """Join at most ``count_max`` names with commas, and count the others."""
+    if len(names) <= count_max:
+        return ", ".join(names)
+    on_truncated()
+    return f"{', '.join(names[:count_max])} and {len(names) - count_max} more"

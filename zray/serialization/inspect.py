@@ -22,9 +22,8 @@ from . import contained_refs
 from .reducers import dump_by_value
 
 _MEMBERS_MAX = knobs.counts(1_000_000)
-"""The number of a container's members that are searched. For a later one, the error names the
-container."""
-_BATCH_SIZE = 256
+"""The number of a container's members that are searched. An ellipsis shows that there are more."""
+_BATCH_SIZE = knobs.tunes(256, tiny=2)
 """The number of a container's members that are tested in one pickle, to speed up long lists."""
 _CULPRITS_MAX = knobs.counts(3)
 """The search stops after it has found more members than this, and an ellipsis follows them."""
@@ -47,6 +46,14 @@ class Failure:
     parent: Any
 
 
+class _Search:
+    """The state of one search for failures."""
+
+    def __init__(self, root: Any) -> None:
+        self.seen = {id(root)}
+        self.is_cut = False
+
+
 def inspect_serializability(
     obj: Any, name: str | None = None, depth: int = 3, print_file: TextIO | None = None
 ) -> tuple[bool, set[Failure]]:
@@ -62,7 +69,7 @@ def inspect_serializability(
         Whether the object can be pickled, and the innermost members that cannot.
     """
     label = name or getattr(obj, "__qualname__", None) or type(obj).__qualname__
-    failures = _failures(obj, label, depth)
+    failures, is_cut = _failures(obj, label, depth)
     file = print_file or sys.stdout
     if not failures:
         print(f"{label} can be pickled.", file=file)
@@ -71,7 +78,7 @@ def inspect_serializability(
     for failure in failures:
         reason = _failure_reason(failure.obj)
         print(f"  {failure.name}: {type(failure.obj).__qualname__} ({reason})", file=file)
-    if len(failures) > _CULPRITS_MAX:
+    if is_cut:
         print("  … and maybe more", file=file)
     print("Leave it out, create it inside the task, or zray.util.register_serializer.", file=file)
     return False, set(failures)
@@ -79,35 +86,39 @@ def inspect_serializability(
 
 def culprits(obj: Any, name: str, depth: int = 20) -> list[str]:
     """Return the paths of the first few members of `obj` that cannot be pickled."""
-    names = [failure.name for failure in _failures(obj, name, depth)]
-    return names if len(names) <= _CULPRITS_MAX else [*names[:_CULPRITS_MAX], "…"]
+    failures, is_cut = _failures(obj, name, depth)
+    names = [failure.name for failure in failures[:_CULPRITS_MAX]]
+    return [*names, "…"] if is_cut else names
 
 
-def _failures(obj: Any, name: str, depth: int) -> list[Failure]:
+def _failures(obj: Any, name: str, depth: int) -> tuple[list[Failure], bool]:
+    """Return the failures, and whether a limit has ended the search."""
     if _failure_reason(obj) is None:
-        return []
-    failures = _descend(obj, name, depth, {id(obj)})
-    return failures or [Failure(obj, name, obj)]
+        return [], False
+    search = _Search(obj)
+    failures = _descend(obj, name, depth, search)
+    return failures or [Failure(obj, name, obj)], search.is_cut
 
 
-def _descend(obj: Any, name: str, depth: int, seen: set[int]) -> list[Failure]:
+def _descend(obj: Any, name: str, depth: int, search: _Search) -> list[Failure]:
     """Return the innermost failures among the members of `obj`, which is known to fail."""
     if depth <= 0 or type(obj).__module__.startswith(_OPAQUE):
         return []
     failures: list[Failure] = []
-    for suffix, member in _suspects(obj):
-        if id(member) in seen or _failure_reason(member) is None:
+    for suffix, member in _suspects(obj, search):
+        if id(member) in search.seen or _failure_reason(member) is None:
             continue
-        seen.add(id(member))
+        search.seen.add(id(member))
         path = name + suffix
-        failures += _descend(member, path, depth - 1, seen) or [Failure(member, path, obj)]
+        failures += _descend(member, path, depth - 1, search) or [Failure(member, path, obj)]
         if len(failures) > _CULPRITS_MAX:
             knobs.reached("_CULPRITS_MAX")
+            search.is_cut = True
             break
     return failures
 
 
-def _suspects(obj: Any) -> Iterator[tuple[str, Any]]:
+def _suspects(obj: Any, search: _Search) -> Iterator[tuple[str, Any]]:
     """Yield the members of `obj`, but skip each full batch that pickles without an error."""
     all_members = iter(members(obj))
     searched = islice(all_members, _MEMBERS_MAX)
@@ -119,6 +130,7 @@ def _suspects(obj: Any) -> Iterator[tuple[str, Any]]:
             yield from batch
     if next(all_members, None) is not None:
         knobs.reached("_MEMBERS_MAX")
+        search.is_cut = True
 
 
 def _failure_reason(obj: Any) -> str | None:

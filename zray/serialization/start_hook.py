@@ -19,6 +19,8 @@ from functools import cache
 from types import CoroutineType, FunctionType, ModuleType
 from typing import Any
 
+from zray.protocol import knobs
+
 from .blob import PLAIN
 from .module_sources import is_users_class
 
@@ -26,7 +28,9 @@ START_HOOK, DECLARATION = "__zray_start__", "__zray_transient__"
 UNSET: Any = object()
 """The value of an attribute that does not exist."""
 _CONTAINERS = (dict, list, set, frozenset, tuple, deque)
-_WRAPPER_DEPTH = 3
+_WRAPPER_DEPTH = knobs.tunes(3)
+"""A value wraps an attribute's earlier value if at most this many references lead to that. Any
+other value is saved whole, like other data."""
 _log = logging.getLogger("zray")
 
 

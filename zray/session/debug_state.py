@@ -6,7 +6,7 @@ the session's lock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from itertools import islice
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -25,7 +25,7 @@ T = TypeVar("T")
 Row = dict[str, Any]
 
 AWAITED_MAX = knobs.counts(16)
-"""The most dependencies that are listed for one call. Later ones appear as these finish."""
+"""The most dependencies that are listed for one call. The others are counted."""
 
 _READY = {
     outcome.STORED: "in shared memory",
@@ -35,12 +35,13 @@ _READY = {
 }
 
 
-def ids_of(session: Session, keys: Iterable[Key]) -> list[bytes]:
-    """Return the ids of the first AWAITED_MAX keys."""
-    first = [*islice(keys, AWAITED_MAX + 1)]
-    if len(first) > AWAITED_MAX:
+def awaited_fields(session: Session, keys: Collection[Key]) -> Row:
+    """Return the ids of the first keys as "waits_for", and the number of others as "unlisted"."""
+    row: Row = {"waits_for": [session.references.id_of(key) for key in islice(keys, AWAITED_MAX)]}
+    if len(keys) > AWAITED_MAX:
         knobs.reached("AWAITED_MAX")
-    return [session.references.id_of(key) for key in first[:AWAITED_MAX]]
+        row["unlisted"] = len(keys) - AWAITED_MAX
+    return row
 
 
 def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:
@@ -121,7 +122,7 @@ def _describe_waiting(session: Session, waiting: Waiting) -> dict[str, Any]:
         "name": _label(session.actors.routes.get(actor), name),
         "actor": actor,
         "since_s": session.resolver.clock() - waiting.since,
-        "waits_for": ids_of(session, waiting.ref_args),
+        **awaited_fields(session, waiting.ref_args),
     }
 
 

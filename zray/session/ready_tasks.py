@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 
 from zray.interrupts.atomic import run_all
+from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
 from zray.protocol.limits import BATCH_BYTES_MAX, BATCH_TASKS_MAX
 
 from .batches import TaskClass
 
-_DEPTHS = 16
+_DEPTHS = knobs.tunes(16, tiny=2)
 """The dependency depths that get separate blocks. A chain of thousands would gain nothing."""
 
 

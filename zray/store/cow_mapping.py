@@ -22,6 +22,7 @@ from resource import RUSAGE_SELF, getrusage
 from typing import Any
 
 from zray.host.syscalls import libc
+from zray.protocol import knobs
 
 from .memfd import PAGE_BYTES, memory_file
 
@@ -36,7 +37,7 @@ _MAP_FAILED = ctypes.c_void_p(-1).value
 _MINOR_FAULTS, _MAJOR_FAULTS = 6, 7
 """Indexes into the result of getrusage(). Access by index takes half as long as by name."""
 _ENTRY_BYTES = 8
-_SCAN_BYTES = 64 << 20
+_SCAN_BYTES = knobs.tunes(64 << 20, tiny=1 << 20)
 """The size of the memory that one read of the page map covers."""
 _UNWRITTEN = bytes(byte for byte in range(256) if not byte & 0xC0 or byte & 0x20)
 """The top bytes of page map entries that mean absent (neither 0x80 nor 0x40) or file-backed (0x20).

@@ -23,6 +23,8 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import NamedTuple
 from zlib import crc32
 
+from zray.protocol import knobs
+
 from .journal import DamagedFileError
 from .journal_reader import DatabaseVersion
 
@@ -37,7 +39,8 @@ _NODE = struct.Struct("=IHH")
 _WORD = struct.Struct("=Q")
 _BRANCH, _LEAF, _OVERFLOW_NODE = 1, 2, 1
 _NO_PAGE = 2**64 - 1
-_READ_PAGES = 64
+_READ_PAGES = knobs.tunes(64, tiny=1)
+"""The pages that one system call reads for a checksum."""
 
 Row = tuple[bytes, bytes]
 

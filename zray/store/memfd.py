@@ -12,9 +12,10 @@ import tempfile
 
 from zray.host import syscalls
 from zray.host.syscalls import MFD_ALLOW_SEALING, MFD_CLOEXEC, MFD_NOEXEC_SEAL, UNSUPPORTED, libc
+from zray.protocol import knobs
 
 PAGE_BYTES = mmap.PAGESIZE
-_STEP_BYTES = 64 << 20
+_STEP_BYTES = knobs.tunes(64 << 20, tiny=1 << 20)
 """The memory committed by one system call, which takes 20 to 50 ms."""
 
 

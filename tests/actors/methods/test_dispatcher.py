@@ -14,10 +14,12 @@ from zray.actors.methods import dispatcher, thread_pool
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
 from zray.actors.replay.reply_log import ReplyLog
+from zray.actors.telemetry import stack_dump
 from zray.actors.work_queue import ActorEnd
 from zray.errors import ActorUnavailableError
 from zray.protocol import outcome
-from zray.protocol.rows import ActorStart
+from zray.protocol.packing import packb, unpackb
+from zray.protocol.rows import ActorStart, QueueWait
 from zray.serialization.exceptions import report_or_error_of
 
 ACTOR = b"a" * 16
@@ -187,12 +189,18 @@ def test_a_long_repr_is_truncated_in_the_prefix_of_output(serial):
 
 
 @pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
-def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial):
+@pytest.mark.parametrize("further_restarts", [0, 1, 2])
+def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial, further_restarts):
     """Regression: the call was dropped as a duplicate, and its caller waited for ever."""
     serial.send("note")
     replies, unsent = ReplyLog(serial.context, Mock(), None), serial.context.outbound.unsent
     replies.restore([unsent.pop()])
     replies.trim_sent()
+    for _ in range(further_restarts):
+        replies.unconfirmed.clear()  # Later replies have replaced them.
+        stored = unpackb(packb(replies.to_store()))
+        replies = ReplyLog(serial.context, Mock(), None)
+        replies.restore([*map(tuple, stored)])
     call = ActorCall(CALLER, 0, ACTOR, 1, "note", 1, pickle.dumps((), 5))
     assert not replies.resend(call, 1)
     serial.instance.recovery = Mock(log=Mock(replies=replies))
@@ -204,7 +212,7 @@ def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial)
 
 def test_the_stamps_of_a_shared_actor_end_with_it(serial):
     callers, serial.context.shared = serial.actors.dispatcher.callers, True
-    callers.is_superseded(ActorCall(CALLER, 0, ACTOR, 1, "note", 1, b""), Stamp(b"key", 1.0))
+    callers.stamps[ACTOR].admit(CALLER, Stamp(b"key", 1.0), 0.0)
     assert callers.stamps
     serial.actors.kill(ActorEnd(ACTOR, 0, killed=True))
     assert not callers.stamps
@@ -217,3 +225,12 @@ def test_a_worker_starts_no_work_until_its_callers_have_read_their_results(seria
     runtime.drain_outbound = lambda *_: setattr(runtime.transport, "backlog_bytes", backlogs.pop())
     serial.context.wait_for_readers()
     assert runtime.transport.backlog_bytes == 100
+
+
+@pytest.mark.reaches("actors.telemetry.stack_dump._WAITS_MAX", 2)
+def test_a_worker_reports_its_longest_waits_and_counts_the_others(serial, monkeypatch):
+    waits = [QueueWait("id", "", "C", "", "m", 1, "call", seconds) for seconds in (2, 5, 1, 4, 3)]
+    monkeypatch.setattr(stack_dump, "queue_waits", lambda _actors, _now: waits)
+    monkeypatch.setattr(serial.context, "runtime", Mock())
+    rows = stack_dump.WorkerInspector(serial.context, serial.actors).details({}, False)
+    assert [(row.stalled_s, row.unlisted) for row in rows["queue_waits"]] == [(5, 0), (4, 3)]

@@ -169,3 +169,20 @@ def test_no_number_of_other_deaths_revives_a_killed_incarnation(lives: Incarnati
     forgotten = others[0].actor
     assert lives.lookup([ActorCall(CALLER, 0, forgotten, 1, "m", 1, b"")]) is None
     assert lives.register(Actor(1, forgotten)) == []
+
+
+@pytest.mark.parametrize("how", ["exited", "killed", "killed before its start", "replaced"])
+def test_nothing_stays_of_a_kill_or_a_call_after_the_death(lives: Incarnations[Actor], how) -> None:
+    if how == "killed before its start":
+        lives.resolve_end(end(0))
+        assert not lives.may_start(start(0))
+    else:
+        lives.register(actor := Actor(0))
+        if how == "killed":
+            lives.resolve_end(end(0))
+        lives.record_death(actor, b"")
+    if how == "replaced":
+        lives.register(Actor(1))
+    assert lives.resolve_end(end(0)) is None
+    assert lives.lookup([call(1, 0)]) is None
+    assert (lives._killed, lives.waiting()) == (set(), [])

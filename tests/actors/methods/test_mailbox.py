@@ -20,9 +20,8 @@ def runs(callers, client, number, stamp=None):
 def test_an_older_value_is_skipped_after_any_number_of_other_keys():
     callers = Callers(b"node", {})
     assert runs(callers, FAST, 1, Stamp(b"key", 2.0))
-    other = ActorCall(FAST, 0, ACTOR, 2, "m", 1, b"")
     for key in range(100_001):
-        assert not callers.is_superseded(other, Stamp(b"%d" % key, 3.0))
+        assert not callers.stamps[ACTOR].admit(FAST, Stamp(b"%d" % key, 3.0), 0.0)
     assert not runs(callers, SLOW, 1, Stamp(b"key", 1.0))
     assert runs(callers, SLOW, 2, Stamp(b"another key", 1.0))
 
@@ -42,3 +41,16 @@ def test_the_cancellations_of_finished_calls_do_not_accumulate():
     for hour in range(10):
         callers.cancel_early(FAST, hour, 3600.0 * hour)
     assert [*callers.early_cancels] == [(FAST, 8), (FAST, 9)]
+
+
+@pytest.mark.reaches("actors.methods.mailbox._STAMPS_MAX", 2)
+def test_old_stamps_do_not_accumulate_and_a_value_that_they_might_supersede_fails():
+    stamps = Callers(b"node", {}).stamps[ACTOR]
+    for hour in range(1, 11):
+        assert stamps.admit(FAST, Stamp(b"%d" % hour, hour), 3600.0 * hour) is None
+    assert [*stamps.newest] == [b"9", b"10"]
+    now = 36000.0
+    assert stamps.admit(SLOW, Stamp(b"8", 7.5), now) is Reason.EXPIRED
+    assert stamps.admit(SLOW, Stamp(b"9", 8.5), now) is Reason.CANCELLED
+    assert stamps.admit(FAST, Stamp(b"7", 7.5), now) is None, "one publisher's values are in order"
+    assert stamps.admit(SLOW, Stamp(b"8", 9.5), now) is None

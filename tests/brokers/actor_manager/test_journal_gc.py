@@ -57,6 +57,7 @@ class World:
         )
 
 
+@pytest.mark.reaches("brokers.actor_manager.journal_gc._BATCH", 1)
 def test_the_collector_polls_the_owner_node_until_it_reports_the_actor_dead() -> None:
     world = World()
     for answer in ((1, None), (0, ActorUnavailableError("late")), (0, None)):

@@ -146,6 +146,7 @@ def test_records_appended_during_a_transfer_go_in_the_next_part(
     assert [ack.calls for _worker, ack in world.told] == [1, 4]
 
 
+@pytest.mark.reaches("brokers.actor_manager.journal_replication._PART_BYTES", 4096)
 def test_the_journal_is_resent_after_a_reconnect(world: World, tmp_path: Path) -> None:
     journal = written(tmp_path, 3)
     world.is_cut_off = True

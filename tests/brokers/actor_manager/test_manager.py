@@ -572,3 +572,15 @@ def test_only_the_latest_names_and_namespaces_are_remembered() -> None:
     for row in (("a", "x", A), ("b", "x", B), ("a", "y", C), ("c", "x", A)):
         names.add(*row)
     assert [names.holders(name) for name in "abc"] == [{"y": C}, {}, {"x": A}]
+
+
+@pytest.mark.reaches("brokers.actor_manager.manager._INCARNATIONS_MAX", 1)
+def test_an_actor_stays_dead_after_its_last_incarnation(actors: Actors) -> None:
+    actors.create(A, restarts=-1)
+    actors.place(A, W1)
+    actors.dispatcher.worker_died(W1, "it crashed")
+    assert actors.state(A) == RESTARTING
+    actors.place(A, W2)
+    actors.dispatcher.worker_died(W2, "it crashed")
+    assert A not in actors.dispatcher.actors
+    assert "which is the limit" in actors.dispatcher.dead[A].cause

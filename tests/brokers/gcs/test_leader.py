@@ -295,6 +295,7 @@ def test_a_malformed_command_gets_an_error_and_consumes_its_sequence_number(worl
     assert answers[2] == [True, True]
 
 
+@pytest.mark.reaches("brokers.gcs.apply._DROP_STEP", 1)
 def test_abandoned_function_chunks_are_collected_even_after_a_gcs_restart(world):
     one = world.client()
     dead, whole = b"d" * 16, code_hash(b"ab")
@@ -327,6 +328,7 @@ def test_a_session_stores_and_fetches_functions(world):
     assert got == [(True, None), (code, None)]
 
 
+@pytest.mark.reaches("brokers.gcs.state_machine._SCAN_STEP", 1)
 def test_replies_of_several_batches_survive_a_crash_until_they_are_acknowledged(world):
     frames = [frame_of(OPEN)]
     frames += [frame_of(put(b"k%d" % n, b"v", False), first=n) for n in range(2, 6)]

@@ -67,9 +67,8 @@ def parts_of(store, between=lambda number: None):
 
 
 @pytest.mark.reaches("brokers.gcs.snapshot.CHUNK_BYTES", 100)
-def test_a_backup_is_a_consistent_snapshot_despite_concurrent_writes(world, populated, monkeypatch):
-    monkeypatch.setattr(backup, "_PART_BYTES", 50)
-
+@pytest.mark.reaches("brokers.gcs.backup._PART_BYTES", 50)
+def test_a_backup_is_a_consistent_snapshot_despite_concurrent_writes(world, populated):
     def between(number):
         if number < 30:  # Write on both sides of the current page.
             put(populated, b"00", b"%d" % number)

@@ -26,3 +26,13 @@ def test_the_process_ends_if_its_commits_keep_failing():
         GcsServer._check_commit_failures(server, now)
     with pytest.raises(GcsUnavailableError, match="make room on the disk"):
         GcsServer._check_commit_failures(server, 6.0)
+
+
+@pytest.mark.reaches("brokers.gcs.server._BATCH_MESSAGES", 2)
+def test_the_next_iteration_reads_the_rest_of_a_burst():
+    server = Mock()
+    server._peers.poll_disconnects.return_value = []
+    server._peers.receive.side_effect = ["a", "b", "c", None]
+    for handled in ("ab", "abc"):
+        GcsServer._receive_all(server, 0.0)
+        assert "".join(each.args[0] for each in server._handle_event.call_args_list) == handled

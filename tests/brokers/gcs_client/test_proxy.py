@@ -101,3 +101,16 @@ def test_replies_wait_in_order_while_their_link_is_congested(proxy):
     links.queued.return_value = 1, 10
     proxy.serve()
     assert [call.kwargs["payloads"][0] for call in members.send_on_link.call_args_list] == frames
+
+
+@pytest.mark.reaches("brokers.gcs_client.proxy._BATCH_FRAMES", 2)
+def test_the_next_iteration_reads_the_rest_of_a_burst(proxy, stream):
+    burst, dispatched = [[b"%d" % number] for number in range(3)], []
+    stream.receive, stream.has_message = lambda: burst.pop(0), lambda: bool(burst)
+    proxy._dispatch, proxy._loop.is_dirty = dispatched.extend, False
+    stream.take_activity = lambda: (False, False)
+    proxy._on_readable()
+    assert (len(burst), proxy._loop.is_dirty) == (1, True)
+    proxy.serve()
+    proxy.serve()
+    assert dispatched == [b"0", b"1", b"2"]

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
+from tests.knobs import shrunk
 from zray.brokers.gcs.records import code_hash
 from zray.brokers.lineage.job_logs import FlushedRange
 from zray.brokers.lineage.local_tables import _LOGGED_FAILURES_MAX, LocalTables
@@ -97,10 +98,15 @@ def test_non_durable_tables_are_not_written_at_close(tmp_path, durable, monkeypa
         again.close(time.time())
 
 
-@pytest.mark.reaches("brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
-def test_only_the_latest_dead_actors_are_kept_even_across_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr("zray.brokers.lineage.local_tables._DEAD_IDS_PER_GROUP", 2)
+@pytest.fixture
+def small_groups():
+    with shrunk({"brokers.lineage.local_tables._DEAD_IDS_PER_GROUP": 2}):
+        yield
 
+
+@pytest.mark.reaches("brokers.lineage.local_tables._DEAD_ACTORS_MAX", 3)
+@pytest.mark.usefixtures("small_groups")
+def test_only_the_latest_dead_actors_are_kept_even_across_a_restart(tmp_path):
     def lives(catalog: LocalTables, numbers: range) -> list[int]:
         for number in numbers:
             name = f"named {number}" if number % 2 else None

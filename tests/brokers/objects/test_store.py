@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -380,3 +381,10 @@ def test_a_write_in_progress_at_close_does_not_reach_the_store(memory: Memory) -
     target[:4] = b"late"
     assert used_bytes(memory) == 0
     assert memory.store.segment.read_copy(offset, 4) == bytes(4)
+
+
+@pytest.mark.reaches("brokers.objects.store._HOLDERS_SHOWN", 1)
+def test_the_error_of_a_full_store_counts_the_holders_that_it_leaves_out(memory: Memory) -> None:
+    leases = {at: (bytes([at]), at, False) for at in (1, 3, 2)}
+    with patch.object(memory.store, "leased", leases):
+        assert "process 03: 3 bytes; and 2 more" in str(memory.store._full_error(MB))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from zray.brokers.node_process import _last_line
 from zray.brokers.processes import log_rotation
 from zray.brokers.processes.log_rotation import OutputLog, rotate_log
 
@@ -77,6 +78,7 @@ def test_a_log_is_rotated_while_another_writer_has_it_open(tmp_path: Path) -> No
     assert (tmp_path / "node.log.1").stat().st_size == 101
 
 
+@pytest.mark.reaches("brokers.processes.log_rotation._TAIL_BYTES")
 def test_a_log_keeps_its_last_lines_if_a_full_disk_prevents_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,3 +97,9 @@ def test_a_log_keeps_its_last_lines_if_a_full_disk_prevents_rotation(
     assert "No space left" in note
     assert path.stat().st_size < 1 << 17
     assert not (tmp_path / "node.log.1").exists()
+
+
+@pytest.mark.reaches("brokers.node_process._LAST_LINE_MAX", 6)
+def test_the_error_of_a_failed_start_shows_that_the_last_line_is_truncated(tmp_path):
+    (tmp_path / "node.log").write_text("first\nthe last line\n\n")
+    assert _last_line(str(tmp_path)) == ", and its log ends with: the l…"

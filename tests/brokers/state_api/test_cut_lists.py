@@ -1,5 +1,6 @@
 """Tests that the state API says so when it shortens a list, and refuses oversized queries."""
 
+from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
@@ -12,20 +13,24 @@ from zray.brokers.state_api import (
     cluster_queries,
     gcs_rows,
     health,
+    journal_backup,
     lineage_rows,
     local_handlers,
     pending_reasons,
     state_rows,
     task_rows,
 )
-from zray.brokers.state_api.explain import _worker
+from zray.brokers.state_api.explain import _driver, _waiting_for_arguments, _worker
 from zray.brokers.state_api.scatter_gather import GatherResult
-from zray.brokers.state_api.stalled_actors import QueueWait
+from zray.brokers.state_api.stalled_actors import QueueWait, stall_problems
 from zray.brokers.storage.lineage_log import LineageLog
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import RemoteProtocolError, UserError
 from zray.protocol.events import EVENT_FIELDS
 from zray.protocol.ids import object_id
+from zray.store.journal import Journal
+from zray.store.journal_files import JournalPart
+from zray.store.journal_reader import CALLS
 
 OWN = b"node" + bytes(4)
 WORKER = b"nodework"
@@ -206,3 +211,38 @@ def test_a_lineage_log_is_read_in_parts_that_leave_nothing_out(tmp_path, monkeyp
             position, *rows = lineage_rows._part(log, position)
             parts.append(rows)
     assert parts == [[b"a", b"b"], [b"c"], []]
+
+
+def test_why_counts_the_objects_that_a_process_has_not_listed():
+    waiter = {"name": "f", "task": OBJECTS[0], "actor": b"", "waits_for": OBJECTS, "unlisted": 97}
+    assert "100 objects" in _worker(7, {"running": [waiter]}, b"")["text"]
+    assert "100 objects" in _driver(7, {"threads": [waiter]})["text"]
+    assert "100 objects" in _driver(7, {"awaited": waiter})["text"]
+    assert "100 arguments" in _waiting_for_arguments(Mock(), OBJECTS[0], waiter)["text"]
+
+
+def test_status_counts_the_waiting_actors_that_a_worker_has_not_listed():
+    row = QueueWait("id", "", "C", "", "m", 1, "call", 60.0, unlisted=7)
+    assert [*stall_problems([row], 30.0)][-1].startswith("up to 7 more actors are stalled")
+
+
+@pytest.mark.reaches("brokers.state_api.health._KINDS_SHOWN", 2)
+def test_a_problem_counts_the_kinds_that_it_leaves_out():
+    assert health._counted(Counter("abbccc")) == "3 × c, 2 × b and 1 more"
+
+
+@pytest.mark.reaches("brokers.state_api.journal_backup._PART_BYTES", 4096)
+def test_a_backup_reads_a_long_journal_in_parts(node, tmp_path, monkeypatch):
+    path, record = str(tmp_path / "actor.journal"), bytes(range(256)) * 40
+    with closing(Journal(path, create=True)) as journal:
+        journal.append(CALLS, record)
+    node.revival.store.path.return_value = path
+    node.revival.catalog.records = {b"key": Mock(actor=b"actor")}
+    monkeypatch.setattr(journal_backup, "_holds", lambda _holder, _record: True)
+    arguments, parts = {"key": b"key", "actor": b"actor", "file": 0, "end": 0}, []
+    while not (parts and parts[-1].page):
+        ((fields,),) = outcome(journal_backup.read_local_part(node, arguments))
+        parts.append(part := JournalPart(*fields))
+        arguments |= {"file": part.file, "end": part.end}
+    assert len(parts) == 3
+    assert record in b"".join(part.data for part in parts)

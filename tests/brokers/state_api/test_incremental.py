@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from tests.brokers.virtual_loop import VirtualLoop, outcome
-from zray.brokers.state_api.incremental import TimeSlicer, in_steps
+from zray.brokers.state_api.incremental import TimeSlicer, ends_step, in_steps
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import GcsError
 from zray.protocol.events import decode_events
@@ -50,8 +50,12 @@ def test_the_caller_receives_a_disk_read_error():
     assert "the disk is gone" in str(done[0])
 
 
-def test_in_steps_splits_rows_into_chunks():
-    assert list(in_steps(range(5), 2)) == [[0, 1], [2, 3], [4]]
+@pytest.mark.reaches("brokers.state_api.incremental._STEP_ROWS", 2)
+def test_a_step_has_a_bounded_number_of_rows():
+    assert [at for at in range(7) if ends_step(at)] == [1, 3, 5]
+    assert [at for at in range(7) if ends_step(at, times=2)] == [3]
+    assert list(in_steps(range(5), times=2)) == [[0, 1, 2, 3], [4]]
+    assert list(in_steps(range(5))) == [[0, 1], [2, 3], [4]]
 
 
 @pytest.fixture

@@ -39,6 +39,7 @@ def test_events_are_listed_in_order_before_and_after_a_flush(ring):
         ring.flush(6.0)
 
 
+@pytest.mark.reaches("brokers.telemetry.events._READ_BYTES", 1)
 def test_a_query_filters_by_kind_time_and_limit(ring):
     for second in range(100):
         ring.record(

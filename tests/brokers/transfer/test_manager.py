@@ -33,6 +33,7 @@ from zray.protocol.transfer_messages import (
 OBJECT = name_of(1)
 
 
+@pytest.mark.reaches("brokers.transfer.push_manager.SEND_BYTES")
 def test_an_object_arrives_complete_and_nothing_leaks():
     world = World()
     world[0].store(OBJECT, 20 * MIB + 5)

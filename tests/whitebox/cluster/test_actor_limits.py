@@ -12,8 +12,8 @@ from tests import probes
 from tests.waiting import wait_until
 from zray import errors
 from zray.client import global_state
+from zray.protocol import messages
 from zray.topics.publisher import Publisher
-from zray.util import state
 
 pytestmark = pytest.mark.usefixtures("own_node")
 
@@ -175,20 +175,34 @@ def test_a_refused_upgrade_counts_the_calls_that_it_does_not_name():
     zray.kill(actor)
 
 
-@pytest.mark.reaches("actors.telemetry.stack_dump._WAITS_MAX", 0)
-def test_the_calls_of_an_actor_whose_wait_is_not_reported_are_listed(tmp_path):
-    @zray.remote
-    class Busy:
-        def work(self):
-            (tmp_path / "started").touch()
-            wait_until((tmp_path / "gate").exists)
+@pytest.mark.reaches("actors.replay.checkpointer._CALLS_MAX", 5)
+@pytest.mark.parametrize("recovery", ["state", "replay"])
+def test_an_actor_ends_before_the_numbers_of_its_journal_overflow(recovery):
+    bank = Bank.options(recovery=recovery, checkpoint_every=1, max_restarts=-1).remote()
+    for payer in range(5):
+        zray.get(bank.pay.remote(payer))
+    with pytest.raises(errors.ActorDiedError, match="numbered 5 calls"):
+        zray.get([bank.pay.remote(5), bank.paid.remote()])
 
-    actor = Busy.remote()
-    refs = [actor.work.remote() for _ in range(3)]
-    wait_until((tmp_path / "started").exists)
-    wait_until(lambda: sum(row["name"] == "Busy.work" for row in state.list_tasks()) == 3)
-    (tmp_path / "gate").touch()
-    zray.get(refs)
+
+@pytest.mark.reaches("brokers.scheduling.scheduler._FINISHED_MAX", 1)
+def test_a_driver_tells_its_node_which_results_have_arrived(monkeypatch):
+    session = global_state.runtime().session
+    message, sent = type(session.outbox).message, []
+
+    def record(outbox, to, each, *args, **kwargs):
+        sent.append(each)
+        return message(outbox, to, each, *args, **kwargs)
+
+    monkeypatch.setattr(type(session.outbox), "message", record)
+    negate = zray.remote(lambda value: -value)
+
+    def has_answered():
+        assert zray.get(negate.map(range(100))) == [-each for each in range(100)]
+        return any(isinstance(each, messages.Received) for each in sent)
+
+    wait_until(has_answered)
+    assert has_answered()
 
 
 @zray.remote(num_cpus=0)

@@ -112,4 +112,5 @@ def test_an_ellipsis_stands_for_further_culprits(capsys: pytest.CaptureFixture[s
 
 @pytest.mark.reaches("serialization.inspect._MEMBERS_MAX", 2)
 def test_the_container_is_named_for_a_culprit_beyond_the_search() -> None:
-    assert culprits({"rows": [1, 2, LOCK]}, "v") == ["v['rows']"]
+    assert culprits({"rows": [1, 2, LOCK]}, "v") == ["v['rows']", "…"]
+    assert culprits({"rows": [1, LOCK]}, "v") == ["v['rows'][1]"]

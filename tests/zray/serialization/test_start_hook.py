@@ -5,10 +5,11 @@ import threading
 
 import pytest
 
+from tests.knobs import shrunk
 from zray.errors import SerializationError
 from zray.serialization import start_hook
 from zray.serialization.instance_state import StateCodec
-from zray.serialization.start_hook import UNSET, run_start_hook
+from zray.serialization.start_hook import UNSET, _wraps, run_start_hook
 
 
 class Box:
@@ -92,3 +93,9 @@ def test_a_wrapper_is_saved_as_its_content_with_a_warning_unless_declared(declar
 
 def test_declared_data_is_left_out():
     assert started(None, lambda _self: [1], __zray_transient__=["x"])[1]() is None
+
+
+def test_a_wrapper_is_recognized_up_to_a_depth_of_references():
+    inner = object()
+    with shrunk({"serialization.start_hook._WRAPPER_DEPTH": 2}):
+        assert [_wraps(each, inner) for each in ([[inner]], [[[inner]]])] == [True, False]

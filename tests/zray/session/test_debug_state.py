@@ -105,6 +105,7 @@ def test_further_missing_arguments_are_listed_when_the_first_have_arrived():
     number = session.resolver.submit_task(task_class, record(), ref_args, None)
     ids = [object_id(PROCESS, each) for each in awaited]
     assert about(session, number)["waits_for"] == ids[:2]
+    assert about(session, number)["unlisted"] == 1
     session.tasks.results_arrived(awaited[0], 0, 1, [b"\x80value"], False)
     session.after_arrival()
     assert about(session, number)["waits_for"] == ids[1:]
