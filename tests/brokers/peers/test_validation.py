@@ -119,7 +119,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.AddRefAck: [3],
     peer_messages.CopyDropped: [[_object(OURS)]],
     peer_messages.AclUpdate: [{"keys": []}],
-    peer_messages.Lineage: [1, _job(OTHER), [0, 3]],
+    peer_messages.Lineage: [1, _job(OTHER), [0, 3], 1 << 30],
     peer_messages.LineageAck: [_job(OTHER), 3],
     peer_messages.LineageEnded: [1, _job(OTHER)],
     peer_messages.RenewActorLease: [1.5],
