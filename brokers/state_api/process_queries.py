@@ -111,9 +111,13 @@ def check_state(state: dict[str, Any]) -> None:
         raise RemoteProtocolError("STATE with malformed rows")
 
 
-class _Wait(Struct, kw_only=True):
-    name: str
+class _Awaited(Struct, kw_only=True):
     waits_for: list[ObjectId] = []
+    unlisted: Count = 0
+
+
+class _Wait(_Awaited, kw_only=True):
+    name: str
     stack: list[str] = []
     since_s: float | None = None
 
@@ -151,7 +155,7 @@ class _State(Struct):
     held: list[_Work] = []
     unsent: list[_Work] = []
     unread: list[ObjectId] = []
-    awaited: list[ObjectId] = []
+    awaited: _Awaited = field(default_factory=_Awaited)
     threads: list[_Wait] = []
     timers: list[tuple[str, Seconds | None, Seconds | None, Count]] = []
     shards: list[ShardCounts] = []
