@@ -249,13 +249,9 @@ class DirectChannel:
             return
         body = memoryview(inbound.large)
         if inbound.flags & MORE:
-<<<<<<< HEAD
             if len(inbound.frames) >= _FRAMES_MAX:
                 raise _too_many_frames()
-            self._commit(arrived, [], Inbound([], [*inbound.frames, bytes(body)]))
-=======
             self._commit(commit, arrived, [], Inbound([], [*inbound.frames, bytes(body)]))
->>>>>>> f0046085 (Keep a message's first fragment when its read also ends the one before)
             return
         message = deliver(self, inbound.frames, body)
         self._commit(commit, arrived, [] if message is None else [message], Inbound([], []))

@@ -178,11 +178,7 @@ class Reassembly:
         if not fragment & _MORE:
             return source, *_unpack_fragments(BufferChain(fragments))
         if sum(map(len, fragments)) > DIRECT_MESSAGE_BYTES_MAX:
-<<<<<<< HEAD
             knobs.reached("DIRECT_MESSAGE_BYTES_MAX")
-            self._partial.pop(source, None)
-=======
->>>>>>> f0046085 (Keep a message's first fragment when its read also ends the one before)
             raise RemoteProtocolError(f"a message of more than {DIRECT_MESSAGE_BYTES_MAX} bytes")
         self._partial[source] = fragments
         return None
