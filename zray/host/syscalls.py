@@ -30,6 +30,8 @@ _PR_SET_CHILD_SUBREAPER = 36
 _UCRED = struct.Struct("iII")
 _COPY_BYTES = knobs.tunes(1 << 20)
 """The size of one read."""
+_RANGE_BYTES = knobs.tunes(1 << 30)
+"""The bytes that one system call copies. Its result must fit into a C int."""
 
 
 @cache
@@ -88,7 +90,7 @@ def copy_file_range(source: int, target: int, nbytes: int, *, read_at: int, writ
         from ctypes import byref, c_int64, c_size_t
 
         read, write = byref(c_int64(read_at)), byref(c_int64(write_at))
-        count = c_size_t(min(nbytes, 1 << 30))  # The result must fit into a C int.
+        count = c_size_t(min(nbytes, _RANGE_BYTES))
         return call_libc("copy_file_range", source, read, target, write, count, 0)
     except OSError as error:
         if error.errno not in (*UNSUPPORTED, errno.EXDEV):

@@ -34,6 +34,8 @@ _PREFIX = "zray-"
 _SIGKILL_BIT = 1 << signal.SIGKILL - 1
 _EXITING = 0x4
 """The flag PF_EXITING in /proc/PID/stat."""
+_READ_BYTES = knobs.tunes(65536)
+"""The size of one read of a node's first report."""
 _LOG_TAIL_LEN_MAX = knobs.counts(2000)
 """The end of a node's log that an error quotes."""
 
@@ -227,7 +229,7 @@ def _wait_ready(descriptor: int, process: subprocess.Popen[bytes], log_path: str
                 f"the node was not ready after {NODE_START_TIMEOUT_S} s; its log:"
                 f" {log_tail(log_path)}"
             )
-        part = os.read(descriptor, 65536)
+        part = os.read(descriptor, _READ_BYTES)
         if not part:
             raise errors.NodeStartError(
                 f"the node ended with status {process.wait()} before it was ready; its log:"

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import os
 
+from zray.protocol import knobs
+
+_READ_BYTES = knobs.tunes(4096)
+"""The size of the read that clears the descriptor."""
+
 
 class _Descriptor:
     """A descriptor that stays open while it is referenced.
@@ -55,7 +60,7 @@ class WakeupFd:
         if end is None:
             return
         try:
-            os.read(end.number, 4096)
+            os.read(end.number, _READ_BYTES)
         except BlockingIOError:
             return
 
