@@ -331,7 +331,7 @@ class SimRelaySender:
                 who = f"{self.world.name(source)} .. {self.world.name(process)}"
                 self.world.log_message(who, header)
                 self.world.post(source, process, header, tuple(payloads), DELIVERIES)
-            parts.release_completed()
+            parts.commit()
         return True
 
     def call_when_flushed(self, _process: bytes, then: Callable[[], None]) -> None:
