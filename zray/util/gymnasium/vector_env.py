@@ -59,7 +59,7 @@ _CLOSE_S = 10.0
 """The time that environments get to close, for example to write a video."""
 
 
-_ROW_BYTES_MAX = knobs.tunes(1024, tiny=1)
+_ROW_BYTES_MAX = knobs.tunes(1024)
 """Larger observations are pickled, which copies them fewer times."""
 _COLUMNS = ("observation", "reward", "ended", "cut")
 
