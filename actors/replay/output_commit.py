@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from weakref import WeakValueDictionary
@@ -63,9 +64,11 @@ class OutputCommit:
         acknowledgement for an earlier incarnation may still arrive."""
         self._unrequested: dict[ObjectId, None] = {}
         """The objects that no request has listed yet."""
-        self._request_id = self._acknowledged = instance.incarnation << 32
+        uptime_ns = int(time.clock_gettime(time.CLOCK_BOOTTIME) * 1e9)
+        self._request_id = self._acknowledged = uptime_ns
         """The last request that listed objects, and the last whose objects are replicated. The ids
-        exceed those of earlier incarnations, whose acknowledgements may still arrive."""
+        start at the host's uptime in nanoseconds. They therefore exceed those of any earlier
+        incarnation, whose acknowledgements may still arrive."""
         self._progress = threading.Condition()
         handlers = runtime.connection.control_handlers
         router = handlers.setdefault(messages.JournalAck, _AckRouter())

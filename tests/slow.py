@@ -1,3 +1,0 @@
-"""The former home of sweep()."""
-
-from tests.tiers import sweep as sweep
