@@ -3,8 +3,8 @@
 A member has one key, or several during a rotation. Each change increments the ACL's version. Only
 *authorities*, the members whose nodes replicate the GCS tables, may change it; all other members
 accept newer versions. A key's state only moves forward (valid, retired, revoked), so concurrent
-changes by two authorities can be merged. A revoked key stays revoked while it is listed. The ACL
-contains no secrets.
+changes by two authorities can be merged. A revoked key stays revoked, even after a full ACL has
+dropped it. The ACL contains no secrets.
 """
 
 from __future__ import annotations
@@ -157,6 +157,16 @@ class Acl:
             if is_new:
                 missing.append(key)
         return missing
+
+    def forgotten_keys(self, older: Acl) -> set[bytes]:
+        """Return the keys of an older ACL that this one may have dropped because it is full.
+
+        They must not come back, because they were retired or revoked.
+        """
+        if len(self.keys) < KEYS_MAX:
+            return set()
+        newest = max(key.since for key in self.keys)
+        return {key.public for key in older.keys if key.since <= newest} - self.by_public.keys()
 
     def with_changes(self, changes: Iterable[ListedKey], version: int) -> Self:
         """Return the ACL with another member's changes merged in.

@@ -432,7 +432,11 @@ class ClusterKeys:
             agreed = local  # An ACL of another cluster name predates these keys.
         # An ACL older than the local one was restored from a backup. Merge all local keys into it,
         # so that no revoked key becomes valid again.
-        changes = local.keys if local.version > agreed.version else self._contents.changes
+        changes = self._contents.changes
+        if local.version > agreed.version:
+            changes = local.keys
+            if forgotten := local.forgotten_keys(agreed):
+                agreed = agreed.with_state(forgotten, KeyState.REVOKED)
         proposal = agreed.with_changes(changes, local.version)
         if authorities:
             proposal = proposal.with_authorities(
@@ -608,7 +612,9 @@ def _with_agreed(contents: _KeyFile, agreed: Acl) -> _KeyFile:
     if agreed.cluster != contents.acl.cluster:
         return contents
     if agreed.version < contents.acl.version:
-        return _KeyFile(contents.own, _merged(contents.acl, agreed.keys), contents.changes)
+        forgotten = contents.acl.forgotten_keys(agreed)
+        keys = (key for key in agreed.keys if key.public not in forgotten)
+        return _KeyFile(contents.own, _merged(contents.acl, keys), contents.changes)
     pending = tuple(agreed.missing_changes(contents.changes))
     return _KeyFile(contents.own, _merged(agreed, pending), pending)
 

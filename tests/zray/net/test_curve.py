@@ -384,7 +384,6 @@ def test_a_concurrent_replacement_of_the_key_file_is_not_overwritten(keys, tmp_p
     assert os.listdir(keys.directory) == ["keys.json"]
 
 
-@pytest.mark.xfail(reason="a full ACL drops a revoked key, which an old backup then makes valid")
 @pytest.mark.reaches("net.acl.KEYS_MAX", 5)
 def test_an_old_acl_does_not_revive_a_revoked_key_of_a_full_one(keys):
     stolen = make_pair().public
@@ -396,6 +395,9 @@ def test_an_old_acl_does_not_revive_a_revoked_key_of_a_full_one(keys):
     keys.revoke("one")
     keys.apply_agreed(backup)
     assert keys.role_of(stolen) is None
+    keys.apply_agreed(keys.propose(backup))
+    assert keys.role_of(stolen) is None
+    assert keys.acl.valid_keys("two")
 
 
 @pytest.mark.reaches("net.acl._VERSION_MAX")
