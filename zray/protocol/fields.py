@@ -13,7 +13,7 @@ from .units import RESOURCE_UNITS_MAX
 
 COUNT_BOUND = 1 << 62
 """Integers stay below this, so that sums of them fit a header."""
-LABELS_MAX = knobs.raises(256)
+LABELS_MAX = knobs.raises(264)
 """The number of labels of a node, with 8 reserved for zray. A node with more does not start."""
 
 Count = Annotated[int, Meta(ge=0, lt=COUNT_BOUND)]

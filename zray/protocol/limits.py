@@ -160,7 +160,8 @@ ENVIRONMENT_FILES_BYTES_MAX = knobs.raises(500 * 1024 * 1024)
 """The maximum size of one directory or module of a runtime_env."""
 
 SCRIPT_MODULES_BYTES_MAX = knobs.raises(8 * 1024 * 1024)
-"""The total size of the source files below a script's folder that are sent to other machines."""
+"""The total size of the source files below a script's folder that are sent to other machines.
+A warning names the rest, whose import fails there."""
 
 SCRIPT_MODULES_FILES_MAX = knobs.raises(2_000)
 """The number of source files below a script's folder that are sent to other machines."""
@@ -395,7 +396,8 @@ METRIC_TAGS_MAX = knobs.raises(32)
 """The maximum number of tags of a metric."""
 
 METRIC_TEXT_MAX = knobs.raises(500)
-"""The maximum length of a metric's name, description or tag, in characters."""
+"""The maximum length of a metric's name, description or tag, in characters. A longer tag value
+is truncated, and ends with a hash that keeps its series apart."""
 
 METRIC_BUCKETS_MAX = knobs.raises(200)
 """The maximum number of bucket boundaries of a histogram."""

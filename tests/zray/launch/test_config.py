@@ -417,5 +417,5 @@ def test_whitespace_around_a_variable_is_ignored(project: Path) -> None:
 def test_settings_that_other_nodes_could_not_decode_are_rejected(project: Path) -> None:
     with pytest.raises(OptionError, match="TiB or less"):
         _resolve(project, {"object_store_memory": 1 << 62})
-    with pytest.raises(OptionError, match="at most 248 labels"):
-        _resolve(project, {"labels": {f"label{number}": "" for number in range(249)}})
+    with pytest.raises(OptionError, match="at most 256 labels"):
+        _resolve(project, {"labels": {f"label{number}": "" for number in range(257)}})
