@@ -11,13 +11,16 @@ from tests.behaviour.features import FEATURES
 from tests.behaviour.kinds import SERVED, Case, get
 from zray import errors
 
-# A remote driver starts a node of its own.
-pytestmark = [pytest.mark.cluster, pytest.mark.quick]
+pytestmark = pytest.mark.cluster
 
 
 def pytest_generate_tests(metafunc):
     chosen = product() if metafunc.config.getoption("--every-combination") else all_pairs()
-    metafunc.parametrize("combination", sorted(chosen), ids=_id_of)
+    cases = [
+        pytest.param(each, marks=() if each.caller == "local" else pytest.mark.slow)
+        for each in sorted(chosen)
+    ]
+    metafunc.parametrize("combination", cases, ids=_id_of)
 
 
 def _id_of(combination):

@@ -207,6 +207,7 @@ def test_the_node_client_keeps_arrays_and_integers_and_fails_only_an_undecodable
     assert (process.returncode, output) == (0, ""), output
 
 
+@pytest.mark.slow
 def test_a_client_without_a_key_gets_no_reply_from_a_gateway_that_requires_keys(
     guarded_endpoint: str, tmp_path: Path
 ):

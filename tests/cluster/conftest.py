@@ -49,7 +49,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if metafunc.config.getoption("--elsewhere"):
         roles = [ELSEWHERE]
     elif metafunc.definition.get_closest_marker("any_driver"):
-        roles = [LOCAL, ELSEWHERE]
+        roles = [LOCAL, pytest.param(ELSEWHERE, marks=pytest.mark.slow)]
     else:
         return
     metafunc.parametrize("node", roles, indirect=True, scope="module")

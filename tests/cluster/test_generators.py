@@ -49,6 +49,7 @@ def size(path):
     return os.path.getsize(path) if os.path.exists(path) else 0
 
 
+@pytest.mark.quick
 def test_items_arrive_in_order():
     assert [zray.get(ref) for ref in count_to.remote(1000)] == list(range(1000))
 

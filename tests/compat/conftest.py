@@ -14,7 +14,11 @@ import zray
 from tests.shared_nodes import SharedNodes
 
 
-@pytest.fixture(scope="module", params=["one node", "three nodes"], autouse=True)
+@pytest.fixture(
+    scope="module",
+    params=["one node", pytest.param("three nodes", marks=pytest.mark.slow)],
+    autouse=True,
+)
 def nodes(request: Any, shared_nodes: SharedNodes) -> Iterator[None]:
     """Connect this process to one node, then to three."""
     yield from connected(request, shared_nodes)

@@ -133,6 +133,7 @@ def test_every_readme_command_is_covered_here_or_by_another_test():
     assert run_here, "the README shows no command to run"
 
 
+@pytest.mark.quick
 @pytest.mark.cluster
 def test_the_commands_of_the_readme_run_its_program(run_folder: Path, no_leaks: Snapshot):
     from tests.cluster.nodes import Place

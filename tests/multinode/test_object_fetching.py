@@ -14,7 +14,7 @@ from zray.testing import Cluster, TestNode
 
 
 @pytest.fixture(scope="module")
-def three_nodes() -> Iterator[Cluster]:
+def three_nodes(own_nodes: None) -> Iterator[Cluster]:
     """Start three nodes, each with a custom resource for pinning tasks to it."""
     with Cluster() as made:
         for name in ("first", "second", "third"):

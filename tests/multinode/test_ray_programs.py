@@ -20,7 +20,7 @@ PROGRAMS = {
 
 
 @pytest.fixture(scope="module")
-def three_nodes() -> Iterator[Cluster]:
+def three_nodes(own_nodes: None) -> Iterator[Cluster]:
     """Start three shared nodes, and connect to the one without CPUs."""
     with Cluster() as made:
         made.add_node(num_cpus=0)

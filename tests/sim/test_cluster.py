@@ -12,7 +12,7 @@ import pytest
 
 from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load, RunStats
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 MIX = Load(task_us=(100, 1_000, 10_000, 100_000), batch_us=20_000, seconds=0.3)
 IDLE = Load(task_us=(5_000,), batch_us=80_000, seconds=0.0)

@@ -11,7 +11,7 @@ from tests.sim.crash_points import NODE_POINTS, WORKER_POINTS
 from tests.sim.one_crash import simulate_crash_point
 from tests.tiers import sweep
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 SEEDS, DEATHS = 12, 2
 RESTORE_SEEDS, RESTORE_DEATHS = 100, 1

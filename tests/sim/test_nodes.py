@@ -27,6 +27,7 @@ was read, a handshake lost with its peer, and a worker that was not notified of 
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=len(REGRESSIONS)))
 def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> None:
     if seed is not None:
@@ -37,6 +38,7 @@ def test_only_state_on_failed_nodes_is_lost(group: int, seed: int | None) -> Non
         simulate_nodes(number, nodes, tiny=(number, nodes) not in REGRESSIONS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2008, 2340, 2383, 2483])
 def test_actors_survive_successive_deaths_of_their_owner_nodes(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -46,6 +48,7 @@ def test_actors_survive_successive_deaths_of_their_owner_nodes(
     simulate_nodes(seed, 3 + seed % 3, tiny=False)
 
 
+@pytest.mark.slow
 def test_a_multi_node_seed_gives_the_same_trace_in_every_process() -> None:
     program = (
         "from tests.sim.nodes_simulation import simulate_nodes as s; print(s(9).world.digest())"

@@ -30,11 +30,13 @@ def revive(seed):
     simulate_nodes(seed, kind=RevivalSimulation)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", sweep(range(100), in_ci=12))
 def test_a_detached_actor_comes_back_with_every_answered_call(number):
     revive(number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "functions"),
     [

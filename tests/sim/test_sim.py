@@ -37,6 +37,7 @@ RARE_PATHS = (
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))
 def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> None:
     if seed is not None:
@@ -47,6 +48,7 @@ def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> No
         simulate(number)
 
 
+@pytest.mark.slow
 def test_the_seeds_reach_every_path_of_the_lease_policy_and_the_resolver() -> None:
     missing = set(RARE_PATHS)
     for seed in range(SEEDS):
@@ -61,6 +63,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert first.world.lines() == second.world.lines()
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:
     """Set order depends on the hash seed, so no state machine may depend on it."""
     program = "from tests.sim.simulation import simulate; print(simulate(9).world.digest())"

@@ -26,6 +26,7 @@ def one_collection() -> Iterator[None]:
     gc.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))
 def test_voters_lose_no_acknowledged_write(group: int, seed: int | None) -> None:
     seeds = range(group, SEEDS, GROUPS) if seed is None else [seed] * (group == 0)
@@ -33,6 +34,7 @@ def test_voters_lose_no_acknowledged_write(group: int, seed: int | None) -> None
         simulate_voters(number, 4 if number % 5 == 4 else 0)  # The fourth is a spare.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", sweep((15, 60), in_ci=1))
 def test_voters_are_removed_and_added_during_faults(count: int) -> None:
     worlds = (voter_changes.ChurnWorld(seed, 3 + seed % 3, check_every=32) for seed in range(count))

@@ -128,6 +128,7 @@ def places() -> Iterator[Places]:
             one.process.close()
 
 
+@pytest.mark.slow
 def test_a_client_is_served_again_when_the_leader_is_killed(places: Places) -> None:
     for one in places.all[1:]:
         places.ask(gcs_commands.VoterAdd(one.voter_id, one.address))
