@@ -25,6 +25,7 @@ Checks of the project:
     typing/         the public API under mypy and pyright
     deploy/         the Kubernetes, Slurm, ssh and systemd launchers
     scripts/        the development scripts
+    for_workers/    a cheap stand-in for pytest, which workers import with a test's module
     mutants/        known bugs that scripts/mutants injects, each with a test that catches it
 
 The modules in this directory are shared helpers. tiers.py selects the tests of

@@ -53,6 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Save the terminal's stderr before pytest captures it, and register the markers."""
     config.stash[STDERR] = os.fdopen(os.dup(2), "w")
+    sys.path.insert(0, str(Path(__file__).parent / "for_workers"))
     # A background job of a shell script ignores SIGINT, and its children would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

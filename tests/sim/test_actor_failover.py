@@ -10,7 +10,7 @@ import zray
 from tests.sim.programs import Log, create_on, near
 from tests.sim.scenario import scenario
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 REPLICATED = {"recovery": "replay", "survives": "node"}
 

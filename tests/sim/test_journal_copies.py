@@ -10,7 +10,7 @@ from tests.sim.scenario import scenario
 from zray.cli.journal_copies import under_replicated
 from zray.errors import ReplayError
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 Copied = Log.options(name="log", lifetime="detached", recovery="state", survives="node", **ON_SLOT)
 

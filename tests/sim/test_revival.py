@@ -23,20 +23,18 @@ from zray.brokers.failover.revival_policy import revived_spec
 from zray.host.journal_store import JournalStore
 from zray.launch.admin_client import AdminClient
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 def revive(seed):
     simulate_nodes(seed, kind=RevivalSimulation)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", sweep(range(100), in_ci=12))
 def test_a_detached_actor_comes_back_with_every_answered_call(number):
     revive(number)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "functions"),
     [

@@ -59,6 +59,7 @@ def test_large_values_span_several_commits(world, commits):
     assert len(sizes) >= 3
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("brokers.gcs.state_machine.READ_BYTES_MAX", 1000)
 def test_reads_deferred_to_the_next_batch_are_answered_once_and_in_order(world):
     """Both the read limit and the command limit split one request."""
@@ -72,6 +73,7 @@ def test_reads_deferred_to_the_next_batch_are_answered_once_and_in_order(world):
     assert answers == [(bytes(100), None)] * (2 * COMMIT_COMMANDS_MAX)
 
 
+@pytest.mark.slow
 def test_the_deaths_of_many_nodes_span_several_commits(world, commits):
     client = world.client()
     nodes = [b"%04d" % number + bytes(4) for number in range(COMMIT_COMMANDS_MAX + 50)]

@@ -62,6 +62,7 @@ def test_a_dead_actor_is_not_pruned_while_it_keeps_its_name(world, small_limits)
     )
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("brokers.gcs.leader.DEAD_SESSION_S")
 def test_remote_drivers_are_pruned_without_evicting_successor_records(world, small_limits):
     world.client(HEIR).join(HEIR)

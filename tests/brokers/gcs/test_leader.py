@@ -213,6 +213,7 @@ def test_an_idle_session_detects_its_loss_through_the_heartbeat(world, tmp_path)
     assert isinstance(client.lost[0], GcsSessionLostError)
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("brokers.gcs.leader.SESSION_IDLE_S")
 def test_idle_sessions_expire_except_those_of_live_nodes(world):
     node, idle = world.client(b"node"), world.client(b"idle")

@@ -367,6 +367,7 @@ _values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(kind=st.sampled_from(list(HONEST)), data=st.data())
 def test_arbitrary_fields_pass_or_raise_a_breach_error(kind: type, data: st.DataObject) -> None:
     fields = [data.draw(_values | st.just(honest)) for honest in HONEST[kind]]

@@ -116,6 +116,7 @@ def test_a_node_sets_aside_untrusted_tables_and_salvages_the_readable_rows(
     assert "lost are 1 of table kv" in said
 
 
+@pytest.mark.slow
 def test_a_node_starts_even_if_its_data_file_is_garbage(tmp_path: Path, caplog) -> None:
     folder = tmp_path / "gcs"
     opened(folder).close(0.0)
@@ -155,6 +156,7 @@ directory.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["new", "there"])
 def test_a_table_can_be_opened_while_a_checkpoint_holds_the_write_lock(tmp_path, table):
     """Runs in a subprocess, because a failure deadlocks every thread."""

@@ -38,6 +38,7 @@ def path(tmp_path: Path) -> str:
     return str(tmp_path / "actor.journal")
 
 
+@pytest.mark.slow
 def test_records_are_read_as_they_were_written(path: str) -> None:
     written = Journal(path, create=True)
     records = [(kind, bytes([kind]) * kind * 10_000) for kind in range(1, 200)]
