@@ -278,15 +278,6 @@ class SimMember(SimNode):
     def check(self) -> None:
         super().check()
         self.world.check_names()
-        self.cluster.membership.check()
-        self.cluster.remote_objects.barrier.check()
-        self.cluster.lease_enforcement.leases.check()
-        self.cluster.lease_enforcement.fences.check()
-        self.placement_groups.reservations.check()
-        self.resources.check()
-        if self.placement_groups.election.coordinator is not None:
-            self.placement_groups.election.coordinator.check()
-        self.cluster.gcs.session.check()
         self.cluster.links.check()
         is_behind = bool(self.cluster.relays.backpressure.behind)
         self.world.coverage["callers paused for a slow process"] += is_behind

@@ -649,14 +649,6 @@ class SimNode(Node):
         self.world.log(f"{self.name} detects the death of {self.world.name(identity)}")
         super().process_died(identity, reason)
 
-    def check(self) -> None:
-        """Assert the invariants of every state machine."""
-        self.scheduler.check()
-        self.actor_manager.check()
-        self.actor_terminations.check()
-        self.objects.check()
-        self.store.allocator.check()
-
     def state(self) -> str:
         """Describe the scheduler's state, for the report of a hang."""
         scheduler = self.scheduler

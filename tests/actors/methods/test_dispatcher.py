@@ -199,6 +199,7 @@ def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial,
     for _ in range(further_restarts):
         replies.unconfirmed.clear()  # Later replies have replaced them.
         stored = unpackb(packb(replies.to_store()))
+        assert [*map(tuple, stored)] == [(CALLER, 1, b"\xfe", False)], "checkpoints have this row"
         replies = ReplyLog(serial.context, Mock(), None)
         replies.restore([*map(tuple, stored)])
     call = ActorCall(CALLER, 0, ACTOR, 1, "note", 1, pickle.dumps((), 5))
