@@ -49,6 +49,7 @@ _LONG_STEP_S = RESULT_DELAY_MAX_US / 1e6
 """The result of a longer task is sent before the next task starts, which is probably long too."""
 _STEP_MAX = knobs.tunes(256, tiny=2)
 """The most quick tasks that run between two checks for due results."""
+_DRAIN_POLL_S = 0.1
 _TIMED_EVERY = 8
 """One in this many single tasks reports its duration, because that message costs more."""
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
@@ -476,7 +477,12 @@ class TaskExecutor:
         if not record.record_outcomes(step.work.client, step.work.first, item, packed):
             with self.context.queue.lock:
                 self._send_so_far(step, len(step.outcomes))
-            self.context.runtime.sender.flush()
+            runtime = self.context.runtime
+            runtime.sender.flush()
+            # A crash would lose an outcome that is neither in the record nor in the kernel.
+            while not self.context.has_sent_all and runtime.connection.node_died is None:
+                runtime.receiver.drain_outbound(_DRAIN_POLL_S)
+                runtime.sender.flush()
             self.forget_sent()
             record.record_sent(item)
 

@@ -216,3 +216,20 @@ def test_the_stack_of_a_crashed_worker_is_printed_at_the_driver():
             zray.get(crash_here.remote(), timeout=20)
         expected = ("before the crash", "crash_here", "Segmentation")
         wait_until(lambda: all(each in said() for each in expected))
+
+
+def test_finished_tasks_without_retries_keep_results_that_their_caller_had_not_read(tmp_path):
+    """The results exceed both the worker's record of outcomes and the socket's buffer."""
+
+    @zray.remote(max_retries=0, num_cpus=2)
+    def work(is_last):
+        if is_last:
+            (tmp_path / "last").touch()
+            os._exit(1)
+        return bytes(30_000)
+
+    *finished, last = [work.remote(at == 300) for at in range(301)]
+    wait_until((tmp_path / "last").exists)
+    assert zray.get(finished, timeout=30) == [bytes(30_000)] * 300
+    with pytest.raises(WorkerCrashedError):
+        zray.get(last, timeout=30)

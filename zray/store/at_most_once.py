@@ -15,8 +15,8 @@ from zray.protocol import knobs
 from zray.protocol.at_most_once import AtMostOnceRecord
 
 AREA_BYTES = knobs.waits(1 << 18)
-"""The size of the record. If it is full, the worker sends its results before the next task. A page
-takes memory only once it is written."""
+"""The size of the record. If it is full, the next task waits until the callers have taken the
+results. A page takes memory only once it is written."""
 
 _USED, _LATEST = 0, 1
 """The indexes of two header words: the bytes used by outcomes, and which entry is current."""
