@@ -209,10 +209,10 @@ def cancel(
 ) -> None:
     """Cancel a task or an actor call. Getting its result then raises TaskCancelledError.
 
-    A task that has not started never runs. A running task gets KeyboardInterrupt, and a call of an
-    async actor gets asyncio.CancelledError. A finished task keeps its result. Cancelled tasks are
-    not retried. Any process that holds the ref can cancel the task, and the call does not report
-    whether it came too late.
+    A task that has not started when the cancellation reaches it never runs. A running task gets
+    KeyboardInterrupt, and a call of an async actor gets asyncio.CancelledError. A finished task
+    keeps its result. Cancelled tasks are not retried. Any process that holds the ref can cancel the
+    task, and the call does not report whether it came too late.
 
     Args:
         ref: the result of ``.remote()`` or ``.map()``.

@@ -119,7 +119,8 @@ def read_spec(group: bytes, fields: object, job: bytes, owner: bytes) -> GroupSp
         raise RemoteProtocolError("a placement group with a malformed name")
     if len(name_key(name, namespace)) > _NAME_BYTES_MAX:
         knobs.reached("_NAME_BYTES_MAX")
-        raise OptionError(f"a name is at most {_NAME_BYTES_MAX} bytes long", option="name")
+        message = f"a name and its namespace have at most {_NAME_BYTES_MAX} bytes together"
+        raise OptionError(message, option="name")
     if strategy not in STRATEGIES:
         message = f"a strategy is one of {', '.join(STRATEGIES)}, not {strategy!r}"
         raise OptionError(message, option="strategy")

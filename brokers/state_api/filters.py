@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from zray.errors import RemoteProtocolError
+from zray.errors import OptionError, RemoteProtocolError
 from zray.protocol import knobs
 from zray.protocol.limits import QUERY_ROWS_MAX
 from zray.protocol.state_schema import OPERATORS, STATE_TABLES, StateTable
 
 _FILTERS_MAX = knobs.raises(32)
-"""The filters of one query of the state API. More are refused."""
+"""The filters of one query of the state API. More raise OptionError."""
 _VALUE_TYPES = (str, int, float, bool)
 
 
@@ -114,9 +114,11 @@ def parse_query(arguments: Mapping[str, Any]) -> StateQuery:
     if type(limit) is not int or not 0 <= limit <= QUERY_ROWS_MAX:
         raise RemoteProtocolError(f"limit {limit!r} must be from 0 to {QUERY_ROWS_MAX}")
     raw_filters = arguments.get("filters", [])
-    if type(raw_filters) is not list or len(raw_filters) > _FILTERS_MAX:
+    if type(raw_filters) is not list:
+        raise RemoteProtocolError("filters must be a list")
+    if len(raw_filters) > _FILTERS_MAX:
         knobs.reached("_FILTERS_MAX")
-        raise RemoteProtocolError(f"filters must be a list of at most {_FILTERS_MAX}")
+        raise OptionError(f"a query has at most {_FILTERS_MAX} filters", option="filters")
     filters = [_parse_filter(table, each) for each in raw_filters]
     largest = arguments.get("largest") is True
     query = StateQuery(

@@ -20,7 +20,8 @@ from zray.protocol.limits import KV_VALUE_BYTES_MAX
 
 # LMDB's own limit is 511 bytes. A round number below it also suits other engines.
 KEY_BYTES_MAX = knobs.raises(500)
-"""The size of a key in the GCS's tables. A longer one raises GcsError."""
+"""The size of a key in the GCS's tables, such as an actor's name or a key of `kv`, together with
+its namespace and a separator. A longer one raises GcsError."""
 
 CHANGES_MAX = knobs.waits(4096)
 """The maximum number of changes that share one revision. The further changes of a command get the

@@ -12,6 +12,7 @@ from tests.knobs import KINDS, limits, name_of, resolve
 _LIKE_A_LIMIT = re.compile(
     r"(^|_)(MAX|KEPT|KEEP|RETAINED|RETENTION|TTL|EXPIRE|EXPIRY|HISTORY|CAPACITY|RING|CACHE)(_|$)"
 )
+_LEFT_OUT = ("pytest.mark.skip", "pytest.mark.long")
 
 
 def _calls(source: Source, *functions: str) -> Iterator[ast.Call]:
@@ -89,12 +90,20 @@ def test_every_limit_has_a_mark_and_every_mark_a_limit():
     assert not problems, report(problems)
 
 
+def _reached_in_ci(source: Source) -> Iterator[str]:
+    """Yield the limits of the file's tests, except those of tests that CI does not run."""
+    for node in source.nodes if "mark.reaches" in source.text else ():
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            markers = [
+                (ast.unparse(getattr(each, "func", each)), each) for each in node.decorator_list
+            ]
+            if not any(name in _LEFT_OUT for name, _marker in markers):
+                calls = (marker for name, marker in markers if name == "pytest.mark.reaches")
+                yield from (ast.literal_eval(call.args[0]) for call in calls)
+
+
 def test_every_limit_has_a_test_that_reaches_its_mark():
-    tested = {
-        ast.literal_eval(call.args[0])
-        for source in python_files("tests")
-        for call in _calls(source, "mark.reaches")
-    }
+    tested = {name for source in python_files("tests") for name in _reached_in_ci(source)}
     problems = [f"{name}: no such limit" for name in sorted(tested - limits().keys())]
     problems += [
         f'{name}: write a test with @pytest.mark.reaches("{name}", VALUE)'

@@ -33,8 +33,8 @@ OK, ERROR, ITEM = b"ok", b"error", b"item"
 
 _PROTOCOLS = (VERSION, majordomo.MDP_01, majordomo.MDP_02)
 _ENVELOPE_FRAMES_MAX = knobs.raises(32)
-"""The number of frames in the envelope of a gateway call, to which each proxy adds one. The gateway
-rejects and logs a message with more."""
+"""The number of frames in the envelope of a gateway call, with the routing id and the empty
+delimiter. Each proxy adds one. The gateway rejects and logs a message with more."""
 
 _LOG_LINES_MAX = knobs.counts(16, tiny=2)
 """The limit on the log lines about one client. All rejected messages are still counted."""

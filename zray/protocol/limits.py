@@ -241,7 +241,8 @@ UNNAMED_CONNECTIONS_MAX = knobs.raises(256)
 """The maximum number of connections that have not sent HELLO yet. One more closes the oldest."""
 
 OPTION_BYTES_MAX = knobs.raises(16 * 1024 * 1024)
-"""The maximum size of a user's option, name or key. A larger one is rejected before it is sent."""
+"""The maximum size of a user's option, name or key. A larger one is rejected before it is sent.
+The GCS has a smaller limit for names and keys, `KEY_BYTES_MAX`."""
 
 KV_VALUE_BYTES_MAX = knobs.raises(64 * 1024 * 1024)
 """The maximum size of a value in the key-value table. Larger values belong in the object store."""
@@ -309,8 +310,8 @@ CONTROL_BACKLOG_BYTES_MAX = knobs.waits(1024 * 1024, tiny=256)
 """If a control channel has this much unread data, the node skips requests that it will repeat."""
 
 GATEWAY_CALL_BYTES_MAX = knobs.raises(16 * 1024 * 1024)
-"""The maximum size of the arguments of one gateway call. They are sent inline, never through the
-bulk port."""
+"""The maximum size of the arguments of one data-only call, as a gateway on another machine sends
+them. They are sent inline, never through the bulk port."""
 
 GATEWAY_CLIENT_CALLS_MAX = knobs.raises(1000)
 """The maximum number of pending calls of one gateway client. Further calls are rejected."""
@@ -396,8 +397,8 @@ METRIC_TAGS_MAX = knobs.raises(32)
 """The maximum number of tags of a metric."""
 
 METRIC_TEXT_MAX = knobs.raises(500)
-"""The maximum length of a metric's name, description or tag, in characters. A longer tag value
-is truncated, and ends with a hash that keeps its series apart."""
+"""The maximum length of a metric's name, description or tag, in characters. A longer name raises
+OptionError. Descriptions and tag values are truncated, and a hash keeps their series apart."""
 
 METRIC_BUCKETS_MAX = knobs.raises(200)
 """The maximum number of bucket boundaries of a histogram."""

@@ -28,7 +28,7 @@ _TUPLE, _INTEGER, _COMPLEX, _SET, _FROZENSET, _ARRAY, _SCALAR = range(7)
 _DTYPE = re.compile(r"[<>|=]?[biufcmMSU][0-9]*(\[[0-9a-z]+\])?")
 _READ_ONLY = "read-only"
 _BUFFERS_MAX = knobs.raises(1 << 16)
-"""The number of arrays in one value of plain data, as gateways carry it. More raise
+"""The number of arrays in one value of plain data, as a data-only call carries it. More raise
 SerializationError."""
 _DIMENSIONS_MAX = knobs.raises(64)
 """The number of dimensions of such an array, which is numpy's own limit."""

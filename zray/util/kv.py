@@ -28,7 +28,7 @@ def put(key: str | bytes, value: bytes, *, namespace: str = "", overwrite: bool 
     """Store a value, and return whether the key is new.
 
     Args:
-        key: the key, which may have at most 500 bytes together with the namespace.
+        key: the key, which may have at most 499 bytes together with the namespace.
         value: the value, at most 64 MiB.
         namespace: the namespace of the key. Namespaces are independent of each other.
         overwrite: if false, keep an existing value.

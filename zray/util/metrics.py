@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zray.client import global_state
+from zray.errors import OptionError
 from zray.protocol import knobs
 from zray.protocol.limits import METRIC_BUCKETS_MAX, METRIC_TAGS_MAX, METRIC_TEXT_MAX
 
@@ -40,12 +41,12 @@ class Metric:
             raise TypeError(f"tag_keys must be a tuple of strings, not {tag_keys!r}")
         for label in (name, *keys):
             if not _NAME.fullmatch(str(label)) or len(label) > METRIC_TEXT_MAX:
-                raise ValueError(
+                raise OptionError(
                     f"{label!r} is not a valid metric or tag name: use letters, digits and _"
                 )
         if len(keys) > METRIC_TAGS_MAX:
             knobs.reached("METRIC_TAGS_MAX")
-            raise ValueError(f"{name} has {len(keys)} tags: the limit is {METRIC_TAGS_MAX}")
+            raise OptionError(f"{name} has {len(keys)} tags: the limit is {METRIC_TAGS_MAX}")
         self._name = name
         self._description = str(description or "")
         self._tag_keys = keys
@@ -135,7 +136,7 @@ class Histogram(Metric):
             raise ValueError(f"boundaries must be increasing numbers above 0, not {boundaries!r}")
         if len(bounds) > METRIC_BUCKETS_MAX:
             knobs.reached("METRIC_BUCKETS_MAX")
-            raise ValueError(f"{name} has {len(bounds)} boundaries: {METRIC_BUCKETS_MAX} at most")
+            raise OptionError(f"{name} has {len(bounds)} boundaries: {METRIC_BUCKETS_MAX} at most")
         self.boundaries = bounds
 
     def observe(self, value: float, tags: Mapping[str, str] | None = None) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from zray.brokers.state_api.filters import parse_query
-from zray.errors import RemoteProtocolError
+from zray.errors import OptionError, RemoteProtocolError
 from zray.protocol.state_schema import STATE_TABLES
 
 
@@ -91,5 +91,5 @@ def test_every_class_has_its_key_and_grouping_fields_among_its_columns():
 def test_too_many_filters_are_refused():
     one = ["state", "=", "ALIVE"]
     assert len(parse_query({"of": "actors", "filters": [one]}).filters) == 1
-    with pytest.raises(RemoteProtocolError, match="at most 1"):
+    with pytest.raises(OptionError, match="at most 1"):
         parse_query({"of": "actors", "filters": [one, one]})
