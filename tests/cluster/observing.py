@@ -71,7 +71,7 @@ def node_pid() -> int:
 
 def last_death_cause() -> str:
     """Return the cause that the GCS has recorded for the only dead actor."""
-    (row,) = wait_until(lambda: state.list_actors(filters=[("state", "=", "DEAD")]))
+    (row,) = wait_until(lambda: state.list_actors(filters=[("state", "=", "DEAD")], detail=True))
     return str(row.death_cause)
 
 

@@ -127,6 +127,9 @@ class SimulatedNode:
                 self.send(command.node, "died", command.worker, command.reason)
             case scheduling.ProbeWorker():
                 pass  # The model pauses no worker.
+            case Send(client, messages.AskReceived(worker, batches)):
+                # The model's callers never reconcile, so they need none of the finished ranges.
+                self.scheduler.received(client, messages.Received(worker, batches))
             case _:
                 raise AssertionError(f"unexpected command {command}")
 

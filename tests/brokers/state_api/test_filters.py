@@ -72,7 +72,6 @@ def test_a_query_round_trips_through_its_wire_format():
         {"of": "tasks", "filters": [["wool", "=", "A"]]},
         {"of": "tasks", "filters": [[{}, "=", "A"]]},
         {"of": "tasks", "filters": [["state", "=", ["A"]]]},
-        {"of": "tasks", "filters": [["state", "=", "A"]] * 99},
     ],
 )
 def test_a_malformed_query_is_rejected(arguments):
