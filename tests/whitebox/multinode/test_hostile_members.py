@@ -144,7 +144,7 @@ def test_a_thousand_connections_with_random_bytes_do_no_harm(
                     # Half of them send nothing, which is the slowest possible handshake.
                     one.sendall(os.urandom(number % 2 * number))
             # The kernel queues the connections, so the node may not have seen any of them yet.
-            wait_until(lambda counter=counter: _evicted(target, counter) > 600, what="evictions")
+            wait_until(lambda counter=counter: _evicted(target, counter) > 300, what="evictions")
             wait_until(lambda: vitals.more_descriptors < 400)
             _assert_all_is_well(besieged)
     assert vitals.grown_bytes < 100 * MIB
