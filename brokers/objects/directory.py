@@ -267,7 +267,8 @@ class ObjectDirectory:
     ) -> None:
         """Handle REGISTER: an extent contains this sealed object, which is for ``holder``."""
         entry = self._register_result(process, object_id, contained, holder)
-        if entry.outcome is not None and entry.outcome != self.all_copies_lost_outcome:
+        # A journaled actor keeps the result of a caller that has died, for that call's repeat.
+        if entry.outcome not in (None, self.all_copies_lost_outcome, self.owner_died_outcome):
             # A worker stored the object before it crashed, and may have told its caller that
             # location. All extents therefore stay until the entry is dropped.
             entry.duplicate_offsets.append(offset)

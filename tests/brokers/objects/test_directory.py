@@ -238,3 +238,16 @@ def test_released_results_are_not_reported_as_orphaned(objects: Objects) -> None
     objects.give_up(X)
     objects.directory.process_died(WORKER)
     assert objects.commands() == []
+
+
+def test_a_result_that_is_stored_after_its_callers_death_replaces_the_error():
+    """A journaled actor answers the repeat of that call with this object."""
+    objects = Objects()
+    directory = objects.directory
+    objects.share(X, None)
+    directory.add_refs(FRIEND, [X])
+    directory.process_died(OWNER)
+    assert directory.entries[X].outcome == DEAD
+    directory.register(WORKER, X, 4096, 100, [], OWNER)
+    assert directory.entries[X].outcome == outcome.stored(4096, 100)
+    directory.check()
