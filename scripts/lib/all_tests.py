@@ -2,9 +2,10 @@
 
 The suite is divided into parts, each a few files of one directory. Two processes run parts that
 start nodes and mostly wait. The third runs CPU-bound parts at a low priority.
-The output is the progress, the failures and one total. build/test-times.txt gets the time of each
-test, and failures are recorded for ``scripts/test --last-failed``. Ctrl-C and SIGTERM are
-forwarded, and this program waits for all processes to clean up.
+The output is the progress, the failures, the cost of each directory and one total.
+build/test-times.txt gets the time of each test, and failures are recorded for
+``scripts/test --last-failed``. Ctrl-C and SIGTERM are forwarded, and this program waits for all
+processes to clean up.
 """
 
 from __future__ import annotations
