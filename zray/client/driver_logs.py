@@ -6,8 +6,9 @@ Lines arrive on the control channel and go to stdout or stderr with the prefix `
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TextIO
+from typing import Any
 
+from zray.client.console import write_lines
 from zray.client.progress import bars
 from zray.protocol import messages
 from zray.protocol.log_lines import PROGRESS_PREFIX, SLOW_IMPORT_PREFIX
@@ -53,18 +54,3 @@ def _print_lines(advice: _PreloadAdvice, message: messages.Log) -> None:
     for is_stderr in (False, True):
         lines = [f"({label}) {text}" for label, is_err, text in rows if is_err == is_stderr]
         write_lines(sys.stderr if is_stderr else sys.stdout, lines)
-
-
-def write_lines(stream: TextIO | None, lines: list[str]) -> None:
-    """Write lines to a stream, ignoring a stream that is missing, closed or broken."""
-    if stream is None or not lines or getattr(stream, "closed", False):
-        return
-    text = "\n".join(lines) + "\n"
-    try:
-        try:
-            stream.write(text)
-        except UnicodeEncodeError as error:
-            stream.write(text.encode(error.encoding, "backslashreplace").decode(error.encoding))
-        stream.flush()
-    except (OSError, ValueError):
-        return  # The pipe is broken, or the stream has just been closed.

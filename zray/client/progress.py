@@ -12,6 +12,7 @@ import sys
 import threading
 from typing import Any, TextIO
 
+from zray.client import console
 from zray.protocol.log_lines import PROGRESS_PREFIX
 
 _CLEAR = "\r\x1b[K"
@@ -35,7 +36,7 @@ class Bars:
             state = json.loads(line.removeprefix(PROGRESS_PREFIX))
             self.update(state)
         except (ValueError, KeyError, TypeError):
-            print(line, file=sys.stderr)
+            console.write_lines(sys.stderr, [line])
 
     def update(self, state: dict[str, Any]) -> None:
         """Redraw after a bar has advanced or closed."""
@@ -49,9 +50,9 @@ class Bars:
         stream = sys.stderr
         is_terminal = _is_terminal(stream)
         if state["closed"]:
-            _write(stream, f"{_CLEAR if is_terminal else ''}{text}\n")
+            console.write(stream, f"{_CLEAR if is_terminal else ''}{text}\n")
         if is_terminal and shown:
-            _write(stream, _CLEAR + shown)
+            console.write(stream, _CLEAR + shown)
 
 
 def _format(state: dict[str, Any]) -> str:
@@ -66,15 +67,6 @@ def _is_terminal(stream: TextIO | None) -> bool:
         return stream is not None and stream.isatty()
     except ValueError:
         return False  # The stream is closed.
-
-
-def _write(stream: TextIO | None, text: str) -> None:
-    try:
-        if stream is not None:
-            stream.write(text)
-            stream.flush()
-    except (OSError, ValueError):
-        return  # The pipe is broken.
 
 
 bars = Bars()

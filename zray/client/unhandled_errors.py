@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 
 from zray import errors
 from zray.alias import variables as ray_variables
-from zray.client.driver_logs import write_lines
+from zray.client.console import write_lines
 from zray.protocol import knobs, messages
 from zray.protocol.limits import ERROR_MESSAGE_CHARACTERS_MAX
 from zray.protocol.rows import ErrorRow

@@ -5,7 +5,8 @@ from __future__ import annotations
 import io
 import sys
 
-from zray.client.driver_logs import control_handlers, write_lines
+from zray.client.console import write_lines
+from zray.client.driver_logs import control_handlers
 from zray.protocol import messages
 
 
