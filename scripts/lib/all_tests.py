@@ -1,7 +1,7 @@
 """Runs a test suite in three concurrent pytest processes, for scripts/test.
 
-The suite is divided into parts, each a few files of one directory. Two processes run parts that
-start nodes and mostly wait. The third runs CPU-bound parts at a low priority.
+The suite is divided into parts, each a few files of one directory. Most parts start nodes and
+mostly wait. One process runs the CPU-bound parts first, at a low priority.
 The output is the progress, the failures, the cost of each directory and one total.
 build/test-times.txt gets the time of each test, and failures are recorded for
 ``scripts/test --last-failed``. Ctrl-C and SIGTERM are forwarded, and this program waits for all
@@ -28,7 +28,6 @@ from xml.etree import ElementTree
 ROOT = Path(__file__).parents[2]
 COMPUTING = ("actors", "brokers", "property", "sim", "typing")
 """The directories of CPU-bound tests."""
-_WAITING_AT_ONCE = 2
 _AT_ONCE = 3
 LONG = ("netns", "faults", "differential", "multinode", "whitebox", "cluster")
 """The directories of long tests. Their parts are small and run last, in this order, so that all
@@ -69,13 +68,10 @@ class Part:
         return self.files[0] + more + (f" --limits {self.limits}" if self.limits else "")
 
 
-def tiny_parts(root: Path, computing: Collection[str], seeds: Iterable[str]) -> list[Part]:
+def tiny_parts(computing: Collection[str], seeds: Iterable[str]) -> list[Part]:
     """Return the parts that run with tiny limits."""
     return [
-        Part((f"tests/{name}",), name in computing, None, seed)
-        for seed in seeds
-        for name in TINY
-        if (root / "tests" / name).exists()
+        Part((f"tests/{name}",), name in computing, None, seed) for seed in seeds for name in TINY
     ]
 
 
@@ -90,7 +86,7 @@ def parts_of(root: Path, computing: Collection[str], *, slow: bool | None) -> li
         for at in range(0, len(names), size):
             parts.append(Part(tuple(names[at : at + size]), folder in computing, slow))
     if slow is not False:
-        parts += tiny_parts(root, computing, _TINY_SEEDS)
+        parts += tiny_parts(computing, _TINY_SEEDS)
     rank = {folder: at for at, folder in enumerate(LONG)}
     return sorted(parts, key=lambda part: rank.get(part.files[0].split("/")[1], -1))
 
@@ -238,18 +234,17 @@ class Runs:
             print(f"{len(self.ended) / self._count:4.0%}  {self.total()}", flush=True)
 
     def _next(self) -> Part | None:
-        """Return the part that may start now. CPU-bound parts fill the slots that no other part
-        needs.
+        """Return the part that may start now. A CPU-bound part has one slot, and more only if no
+        other part needs them.
         """
         if len(self._running) == _AT_ONCE:
             return None
         waiting, computing = (
             [part for part in self.left if part.computes == computes] for computes in (False, True)
         )
-        if computing and not (waiting and any(run.part.computes for run in self._running)):
-            return computing[0]
-        count = sum(not run.part.computes for run in self._running)
-        return waiting[0] if waiting and count < _WAITING_AT_ONCE else None
+        if any(run.part.computes for run in self._running):
+            return next(iter(waiting + computing), None)
+        return next(iter(computing + waiting), None)
 
 
 def verdict(codes: Sequence[int]) -> int:
@@ -310,6 +305,6 @@ def run_all(root: Path, parts: Iterable[Part]) -> int:
 if __name__ == "__main__":
     suite = "".join(sys.argv[1:])
     if suite == "--tiny":
-        sys.exit(run_all(ROOT, tiny_parts(ROOT, COMPUTING, _TINY_SEEDS_OF_LONG)))
+        sys.exit(run_all(ROOT, tiny_parts(COMPUTING, _TINY_SEEDS_OF_LONG)))
     is_slow = {"": False, "--slow": True, "--all": None}[suite]
     sys.exit(run_all(ROOT, parts_of(ROOT, COMPUTING, slow=is_slow)))
