@@ -138,6 +138,9 @@ class Holder(Ledger):
     def size(self) -> int:
         return len(zray.get(self.ref))
 
+    def pid(self) -> int:
+        return os.getpid()
+
     def collect(self) -> None:
         gc.collect()
         zray.put(b"y" * 200_000)
@@ -146,21 +149,29 @@ class Holder(Ledger):
 def test_the_objects_of_a_shared_actor_outlast_its_backoff() -> None:
     options = {"cls": Holder, "isolation": "shared", "recovery": "state"}
     actor = ledger(restart_policy=policy(backoff=0.5), **options)
-    neighbours = [ledger(**options) for _ in range(8)]  # Some in each shared worker.
+    neighbours = {}
+
+    def meet_a_neighbour() -> None:
+        """Put an actor into the worker of this incarnation. Workers are filled round robin."""
+        pid = get(actor.pid.remote())
+        while pid not in neighbours:
+            neighbour = ledger(**options)
+            neighbours.setdefault(get(neighbour.pid.remote()), neighbour)
+
+    def collect() -> list[None]:
+        return get([each.collect.remote() for each in neighbours.values()])
+
     is_stored = [("object_id", "=", get(actor.put.remote()))]
     for _ in range(2):
+        meet_a_neighbour()
         with pytest.raises(DatabaseError):
             get(actor.fail.remote())
         for _ in range(2):
-            get([each.collect.remote() for each in neighbours])
+            collect()
         assert get(actor.size.remote()) == 200_000
+    meet_a_neighbour()
     zray.kill(actor)
-    wait_until(
-        lambda: (
-            get([each.collect.remote() for each in neighbours])
-            and not state.list_objects(filters=is_stored)
-        )
-    )
+    wait_until(lambda: collect() and not state.list_objects(filters=is_stored))
 
 
 @pytest.mark.parametrize("recovery", ["restart", "replay"])
