@@ -154,11 +154,16 @@ class Fibers:
             self.poll_soon()
         self.hub.at(min(parked.deadline, time.monotonic() + _POLL_S), self._poll)
         loop = asyncio._get_running_loop()  # The method may be inside its own asyncio.run().
+        task = None if loop is None or loop is self.hub.loop else asyncio.current_task(loop)
+        if task is not None:  # Since Python 3.14, the current task belongs to the thread.
+            asyncio._leave_task(task.get_loop(), task)
         asyncio._set_running_loop(self.hub.loop)
         try:
             error = self._main.switch(parked)
         finally:
             asyncio._set_running_loop(loop)
+            if task is not None:
+                asyncio._enter_task(task.get_loop(), task)
             del self._parked[parked]
             if not self._parked:
                 self._followers.listener = None
