@@ -263,7 +263,7 @@ class Checkpointer:
         header = Checkpoint(
             log.completed,
             self._instance.mailbox.last_numbers,
-            log.replies.to_store(),
+            log.replies.unconfirmed,
             self.rng.dump(always=moves_start),
             log.interactions.has_interacted(),
             origin,
@@ -275,6 +275,7 @@ class Checkpointer:
             late=self._instance.mailbox.late_numbers(),
             attempts=self._outgoing.attempts.checkpoint(),
             transient=[*self._instance.transient.substitutes],
+            expired=log.replies.expired,
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])

@@ -19,8 +19,6 @@ from .output_commit import OutputCommit
 
 DEFERRED = b"\xff"
 """Prefixes a replayed result that is stored as an object only if its caller retries."""
-_EXPIRED = b"\xfe"
-"""In a checkpoint, the result of the row that has a caller's high-water mark of expired replies."""
 _RECOVERED_S = knobs.raises(600.0)
 """The time for which a restarted actor with recovery="state" keeps the replies that its callers may
 have missed. A caller that asks later, because it was stopped, gets ActorUnavailableError, and its
@@ -61,21 +59,10 @@ class ReplyLog:
 
     def restore(self, replies: list[Reply]) -> None:
         """Take over the unconfirmed replies of earlier incarnations."""
-        self.unconfirmed = []
+        self.unconfirmed = replies
         for reply in replies:
-            client, number, result, _special = reply
-            if result == _EXPIRED:
-                self.expired[client] = number
-            else:
-                self.unconfirmed.append(reply)
-                self.recovered.setdefault(client, {})[number] = reply
-
-    def to_store(self) -> list[Reply]:
-        """Return the rows of a checkpoint, for the next incarnation's restore()."""
-        if not self.expired:
-            return self.unconfirmed
-        marks = [(client, number, _EXPIRED, False) for client, number in self.expired.items()]
-        return self.unconfirmed + marks
+            client, number, _result, _special = reply
+            self.recovered.setdefault(client, {})[number] = reply
 
     @contextlib.contextmanager
     def muted(self) -> Generator[None]:

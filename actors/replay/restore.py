@@ -323,6 +323,7 @@ class Restorer:
             held = list[Any]()
         else:
             rows, held = pending.lost(rows, contents.answered)
+            log.replies.expired.update(checkpoint.expired)
         held += parts.timers.reserve(checkpoint.timers)
         held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)
         with parts.replaying(), log_prefix.silent():

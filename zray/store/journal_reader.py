@@ -63,8 +63,9 @@ FENCING = 40
 """A row of Fencing (actors/replay/fencing.py)."""
 
 _PENDING_TASKS_0_1 = 10
-_OUT_OF_BAND_0_1, _FORMAT = 0, 1
-"""The first byte of a CHECKPOINT. The small checkpoints of release 0.1 are a msgpack list."""
+_FORMAT = 2
+"""The first byte of a CHECKPOINT. Formats 0 and 1 have fewer fields, and the small checkpoints of
+release 0.1 are a msgpack list."""
 
 
 class Origin(NamedTuple):
@@ -159,6 +160,8 @@ class Checkpoint(NamedTuple):
     None in earlier releases, where that applies to all that the hook sets."""
     timer_count: int = 0
     """The number of the timers of a shard's keys."""
+    expired: Any = ()
+    """For each caller, the last call whose reply has expired. Formats 0 and 1 lack it."""
 
     @property
     def database_version(self) -> DatabaseVersion | None:
@@ -171,7 +174,7 @@ class Checkpoint(NamedTuple):
 
 
 def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
-    if data[0] in (_OUT_OF_BAND_0_1, _FORMAT):
+    if data[0] <= _FORMAT:
         end = 9 + int.from_bytes(data[1:9], "big")
         return Checkpoint(*unpackb(data[9:end], strict_map_key=False)), data[end:]
     *fields, state, is_final = unpackb(data, strict_map_key=False)

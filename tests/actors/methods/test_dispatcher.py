@@ -18,7 +18,6 @@ from zray.actors.telemetry import stack_dump
 from zray.actors.work_queue import ActorEnd
 from zray.errors import ActorUnavailableError
 from zray.protocol import outcome
-from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart, QueueWait
 from zray.serialization.exceptions import report_or_error_of
 
@@ -189,19 +188,12 @@ def test_a_long_repr_is_truncated_in_the_prefix_of_output(serial):
 
 
 @pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
-@pytest.mark.parametrize("further_restarts", [0, 1, 2])
-def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial, further_restarts):
+def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial):
     """Regression: the call was dropped as a duplicate, and its caller waited for ever."""
     serial.send("note")
     replies, unsent = ReplyLog(serial.context, Mock(), None), serial.context.outbound.unsent
     replies.restore([unsent.pop()])
     replies.trim_sent()
-    for _ in range(further_restarts):
-        replies.unconfirmed.clear()  # Later replies have replaced them.
-        stored = unpackb(packb(replies.to_store()))
-        assert [*map(tuple, stored)] == [(CALLER, 1, b"\xfe", False)], "checkpoints have this row"
-        replies = ReplyLog(serial.context, Mock(), None)
-        replies.restore([*map(tuple, stored)])
     call = ActorCall(CALLER, 0, ACTOR, 1, "note", 1, pickle.dumps((), 5))
     assert not replies.resend(call, 1)
     serial.instance.recovery = Mock(log=Mock(replies=replies))

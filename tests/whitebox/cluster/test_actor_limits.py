@@ -1,6 +1,7 @@
 """Tests actors and keys at the limits of their workers' tables and texts."""
 
 import asyncio
+import gc
 import os
 import signal
 import threading
@@ -11,6 +12,7 @@ import zray
 from tests import probes
 from tests.waiting import wait_until
 from zray import errors
+from zray.actors.replay.reply_log import ReplyLog
 from zray.client import global_state
 from zray.protocol import messages
 from zray.topics.publisher import Publisher
@@ -69,6 +71,31 @@ def test_a_retried_task_pays_once_beside_more_callers_than_the_table_holds(tmp_p
 @pytest.mark.reaches("actors.replay.dedup_table.BYTES_MAX", 2500)
 def test_a_retried_task_pays_once_beside_more_results_than_the_table_holds(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
+
+
+@zray.remote(num_cpus=0, recovery="state")
+class Forgetful:
+    def pid(self):
+        return os.getpid()
+
+    def expired(self):
+        (replies,) = (each for each in gc.get_objects() if type(each) is ReplyLog)
+        return dict(replies.expired)
+
+
+@pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
+def test_the_marks_of_expired_replies_outlast_further_restarts():
+    def marks_after_further_calls():
+        for _ in range(100):  # Recovered replies expire when later ones are trimmed.
+            zray.get(actor.pid.remote())
+        return zray.get(actor.expired.remote())
+
+    actor = Forgetful.remote()
+    silent_caller = zray.remote(lambda: zray.get(actor.pid.remote()))
+    os.kill(zray.get(silent_caller.remote()), signal.SIGKILL)
+    marks = wait_until(marks_after_further_calls)
+    os.kill(zray.get(actor.pid.remote()), signal.SIGKILL)
+    assert zray.get(actor.expired.remote()) == marks
 
 
 class Counter:

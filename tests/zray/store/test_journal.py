@@ -130,6 +130,17 @@ def test_a_checkpoint_inherits_the_rng_state_and_origin_that_it_omits(path: str)
     assert (found.state, found.rng_state, found.origin) == (b"state", b"streams", Origin(*origin))
 
 
+def test_a_checkpoint_of_format_2_opens(path: str) -> None:
+    stored = (
+        "0200000000000000239f0381c40663616c6c65720790c400c2c09090c0c09090c00081c40663616c6c657205"
+    )
+    written = Journal(path, create=True)
+    written.append(CHECKPOINT, bytes.fromhex(stored) + b"state")
+    found = JournalContents(written.records())
+    assert (found.checkpoint.completed, found.checkpoint.last_numbers) == (3, {b"caller": 7})
+    assert (found.checkpoint.expired, found.state) == ({b"caller": 5}, b"state")
+
+
 def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str) -> None:
     for _ in range(5):
         command = [sys.executable, "-c", WRITER, path]
