@@ -218,8 +218,6 @@ class Cluster:
                 self.rejections.rejected_by_peer(event.peer, event.reason)
             elif event.peer in self.members.joining:
                 self.rejections.accepted_by_peer(event.peer)
-        if self.relays.paused:
-            self.relays.resume()
         if self.relays.backpressure.behind:
             self.relays.backpressure.tick()
         if self.gcs_proxy is not None:

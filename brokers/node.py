@@ -26,6 +26,9 @@ Step 3 extends the guarantee across processes. An RPC that names an unknown obje
 deferred, because another process may have announced it on a stream that was read a moment too
 early. Every REMOVE_REF is deferred too, because the sender may have passed the reference on first.
 
+Both guarantees hold while a full link has paused a process's stream. That process's inbox messages,
+and all releases, wait until the stream has been read. A deferred RPC has it read at once.
+
 An iteration that only relays messages between processes of two nodes changes no local state, so it
 skips to the last step. The others would cost four times as much as the relaying. An iteration
 skips them too if workers report progress that calls for no decision.
@@ -96,6 +99,7 @@ from .processes.loop import SWEEP_S
 from .processes.outcomes import error_outcome
 from .processes.registry import Process, Processes
 from .processes.sender import ProcessSender
+from .processes.unread_streams import UnreadStreams
 from .processes.worker_pool import describe_exit
 from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
@@ -166,6 +170,7 @@ class Node:
         self.deferred_calls = DeferredRpcs(lambda process, packed: self.handle_rpc(process, packed))
         self.releases: list[tuple[bytes, list[Any], list[bytes]]] = []
         """The REMOVE_REF calls to apply after the streams have been read once more."""
+        self._unread_streams = UnreadStreams()
         self.loop.call_every(SWEEP_S, self._sweep)  # The timers of all components follow this one.
 
         # Objects.
@@ -352,13 +357,20 @@ class Node:
     ) -> None:
         """Run steps 2 to 8 of an iteration (see the module docstring)."""
         self.loop.run_callbacks(ready)
+        if self.cluster is not None and self.cluster.relays.paused:
+            self._read_resumed(self.cluster.relays.resume())
         if self.deferred_calls.waiting or self.releases:
             self._handle_deferred()
         self.scheduler.begin_batch()
         if self.cluster is not None:
             self.cluster.serve()
+        paused = self._paused() if received else {}
         for sender, header, payloads in received:
-            self._handle_message(sender, header, payloads)
+            if paused and sender[:PROCESS_ID_BYTES] in paused:
+                handle = partial(self._handle_message, sender, header, payloads)
+                self._unread_streams.hold({sender[:PROCESS_ID_BYTES]}, handle)
+            else:
+                self._handle_message(sender, header, payloads)
         self.scheduler.end_batch()
         self._run_timers()
         if self.cluster is not None:
@@ -385,9 +397,38 @@ class Node:
     def _handle_deferred(self) -> None:
         """Read all streams again, then handle the deferred RPCs and the released references."""
         releases, self.releases = self.releases, []
-        self.deferred_calls.retry(lambda: self.loop.run_callbacks(self.loop.poll(0)))
-        for process_id, deltas, results in releases:
-            self.objects.release(process_id, deltas, results)
+        # An RPC does not wait for the link of another process. A release may.
+        paused = self._paused() if self.deferred_calls.waiting else {}
+
+        def read() -> None:
+            self.loop.run_callbacks(self.loop.poll(0))
+            for process in paused.values():
+                self._read_rpc_stream(process)
+
+        def release() -> None:
+            for process_id, deltas, results in releases:
+                self.objects.release(process_id, deltas, results)
+
+        self.deferred_calls.retry(read)
+        if releases and (unread := self._paused()):
+            self._unread_streams.hold(set(unread), release)
+        else:
+            release()
+
+    def _paused(self) -> dict[bytes, Process]:
+        """Return the processes whose streams are not being read, by id."""
+        if self.cluster is None or not self.cluster.relays.paused:
+            return {}
+        return {process.process_id: process for process, _node in self.cluster.relays.paused}
+
+    def _read_resumed(self, processes: list[Process]) -> None:
+        """Read the streams that were paused, and then do what has waited for them."""
+        if not (resumed := {process.process_id: process for process in processes}):
+            return
+        for process in resumed.values():
+            self._read_rpc_stream(process)
+        for action in self._unread_streams.on_read(set(resumed)):
+            action()
 
     def defer_rpc(self, process: Process, rpc: messages.Rpc) -> bool:
         """Defer an RPC whose object or actor is unknown. Return False if it was deferred before."""

@@ -201,25 +201,28 @@ class Relays:
         held_bytes = self._cluster.remote_objects.barrier.waiting_bytes.get(node, 0)
         return held_bytes + self._members.links.queued(member.link)[1]
 
-    def resume(self) -> None:
-        """Resume reading from the processes whose link has drained or is gone."""
+    def resume(self) -> list[Process]:
+        """Resume the processes whose link has drained or is gone. Return them and the dead ones."""
         still_paused: list[tuple[Process, NodeId]] = []
+        resumed: list[Process] = []
         for process, node in self.paused:
             if self._processes.by_id.get(process.process_id) is not process:
-                continue
-            if (
+                resumed.append(process)
+            elif (
                 max(self._queued_bytes(node), self.lineage_barrier.nbytes(process.process_id))
                 > _PAUSE_BYTES // 4
             ):
                 still_paused.append((process, node))
             else:
                 self._resume_reading(process)
+                resumed.append(process)
         self.paused = still_paused
         for node in list(self._headroom_bytes):
             if self._queued_bytes(node) <= _PAUSE_BYTES // 4:
                 del self._headroom_bytes[node]
                 if node in self._members:
                     self._members.links.set_headroom(self._members[node].link, 0)
+        return resumed
 
     def _resume_reading(self, process: Process) -> None:
         stream = process.rpc_stream

@@ -2,8 +2,11 @@
 
 import pytest
 
+import zray
+from tests.sim import programs
+from tests.sim.scenario import scenario
 from tests.sim.tiny_limits import limits_of
-from tests.sim.traffic import simulate_traffic
+from tests.sim.traffic import Sink, simulate_traffic
 from tests.tiers import sweep
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -35,3 +38,65 @@ def test_the_seeds_with_tiny_links_reach_each_of_their_mechanisms():
 @pytest.mark.parametrize("number", sweep(range(SEEDS), in_ci=2))
 def test_full_links_lose_and_reorder_nothing(number):
     simulate_traffic(number)
+
+
+NBYTES = 200_000
+
+
+def fill_link(sink):
+    for _ in range(8):
+        sink.take.remote("", bytes(8000), 0.0)
+        programs.sleep(0.01)
+
+
+@zray.remote(num_cpus=0)
+class Keeper:
+    def call(self, function, *arguments):
+        return function(*arguments)
+
+    def keep(self, refs):
+        self.refs = refs
+
+    def size(self, refs=None):
+        return len(zray.get((refs or self.refs)[0]))
+
+
+def submit_a_new_kind_of_task(_keeper, sink, here):
+    fill_link(sink)
+    task = programs.call.options(**here, name=f"at {programs.now()}")
+    return zray.get(task.remote(abs, NBYTES), timeout=5)
+
+
+def pass_to_an_actor(keeper, sink, _here):
+    zray.put(bytes(NBYTES))  # The next put() reuses its extent, and needs no reply from the node.
+    fill_link(sink)
+    return zray.get(keeper.size.remote([zray.put(bytes(NBYTES))]))
+
+
+def lend_and_release(keeper, sink, _here):
+    zray.get(keeper.call.remote(fill_link, sink))
+    zray.get(keeper.keep.remote([zray.put(bytes(NBYTES))]))
+    programs.sleep(0.6)
+    return zray.get(keeper.size.remote())
+
+
+@pytest.mark.reaches("brokers.peers.relay._PAUSE_BYTES", 16384)
+@pytest.mark.reaches("protocol.link_streams.WINDOW_BYTES", 4096)
+@pytest.mark.parametrize("use", [submit_a_new_kind_of_task, pass_to_an_actor, lend_and_release])
+@scenario
+def test_a_sender_that_is_paused_for_a_full_link_loses_no_object(cluster, use):
+    def heal():
+        was_paused.append(bool(head.cluster.relays.paused))
+        cluster.heal()
+
+    head, far = cluster.start(), cluster.start()
+    with cluster.driver(head):
+        here, was_paused = programs.near(head, soft=False), []
+        sink = Sink.options(**programs.near(far, soft=False)).remote()
+        keeper = Keeper.options(**here).remote()
+        for _ in range(3):  # Later calls need no reply from the node.
+            assert use(keeper, sink, here) == NBYTES
+        cluster.partition(head, far)
+        cluster.world.after(0.5, "fault", heal)
+        assert use(keeper, sink, here) == NBYTES
+        assert cluster.run_until(lambda: was_paused) == [True]
