@@ -7,12 +7,14 @@ each, as a finalizer would. Nothing is raised in __del__, where Python discards 
 
 from __future__ import annotations
 
+import dis
 import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
+from functools import cache
+from types import CodeType, FrameType
 from typing import Any
 
 Place = tuple[str, str, int]
@@ -27,10 +29,25 @@ class Interrupted(BaseException):
     """The injected asynchronous exception."""
 
 
+@cache
+def _unprotected_nops(code: CodeType) -> set[int]:
+    """Return the offsets of the nested `try:` lines that Python leaves out of the outer block.
+
+    Such a line is a NOP, where no signal handler runs. An exception from a trace hook would skip
+    the outer block's handler, which no real interrupt can.
+    """
+    entries = dis.Bytecode(code).exception_entries
+    protected = {at for each in entries for at in range(each.start, each.end, 2)}
+    ends = {each.end for each in entries} - protected
+    return {at for at in ends if code.co_code[at : at + 1] == bytes([dis.opmap["NOP"]])}
+
+
 def _place(frame: FrameType, event: str) -> Place | None:
     """Return the hook's current point, or None if nothing may be injected there."""
     code = frame.f_code
     if code.co_filename.startswith(_SKIPPED) or code.co_name == "__del__":
+        return None
+    if event == "line" and frame.f_lasti in _unprotected_nops(code):
         return None
     return code.co_filename, event, frame.f_lineno if event == "line" else frame.f_lasti
 
