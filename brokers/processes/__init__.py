@@ -14,7 +14,7 @@ Files (P = pure state machine, S = does I/O):
     outbox.py          P  the ordered list of commands that a state machine emits
     sender.py          S  sends messages and replies to local and remote processes
     deferred_calls.py  S  defers RPCs that name an object or actor that is not known yet
-    unread_streams.py  S  holds back what must follow the RPCs on a paused stream
+    unread_streams.py  P  holds back what must follow the RPCs on a paused stream
     exit_status.py     S  reads the exit status of drivers
     handshake.py       S  accepts new connections and validates their HELLO
     outcomes.py        S  serializes errors that arise in the node
