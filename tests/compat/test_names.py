@@ -194,7 +194,7 @@ def test_progress_bars_of_tasks_are_shown_at_the_driver():
         wait_until(lambda: said().count("work: 10/10 100 % it\n") == 2, what="both bars")
 
 
-def test_actor_output_is_prefixed_with_its_repr(capfd):
+def test_actor_output_is_prefixed_with_its_repr():
     @ray.remote
     class Trainer:
         def __init__(self, index):
@@ -206,15 +206,10 @@ def test_actor_output_is_prefixed_with_its_repr(capfd):
         def greet(self):
             print("hello")
 
-    shown = []
-
-    def is_shown():
-        shown.append(capfd.readouterr().out)
-        return "(Trainer(index=7) " in "".join(shown)
-
-    trainer = Trainer.remote(7)
-    ray.get(trainer.greet.remote(), timeout=20)
-    wait_until(is_shown)
+    with printed() as said:
+        trainer = Trainer.remote(7)
+        ray.get(trainer.greet.remote(), timeout=20)
+        wait_until(lambda: "(Trainer(index=7) " in said())
 
 
 @pytest.mark.parametrize(

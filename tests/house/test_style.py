@@ -143,3 +143,17 @@ def test_no_test_asserts_a_short_wall_clock_limit():
         if isinstance(limit, ast.Constant) and limit.value < SHORT_S
     ]
     assert not problems, report(problems)
+
+
+def test_no_test_polls_the_output_that_pytest_captures():
+    problems = [
+        f"{source.name}:{node.lineno}: readouterr() loses concurrent output; use tests.printed"
+        for source in python_files("tests")
+        if "readouterr" in source.text and "wait_until" in source.text
+        for test in functions(source)
+        if test.name.startswith("test_")
+        for node in ast.walk(test)
+        if node is not test and isinstance(node, ast.Lambda | ast.FunctionDef | ast.While)
+        if ".readouterr()" in ast.unparse(node)
+    ]
+    assert not problems, report(problems)

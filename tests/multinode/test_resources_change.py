@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import zray
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray.state import ask
 from zray.testing import Cluster
@@ -27,26 +28,18 @@ class Holder:
 HOLDER: Any = Holder  # Type checkers see the undecorated class.
 
 
-def test_an_infeasible_request_warns_and_waits_for_a_suitable_node(
-    cluster: Cluster, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_an_infeasible_request_warns_and_waits_for_a_suitable_node(cluster: Cluster) -> None:
     """A single node must satisfy the whole request."""
     cluster.add_node(num_cpus=1, resources={"a": 1})
     cluster.add_node(num_cpus=1, resources={"b": 1})
     both: dict[str, float] = {"a": 1, "b": 1}
-    with zray.init(cluster.address):
+    with zray.init(cluster.address), printed() as said:
         task = where_it_runs.options(resources=both).remote()
         actor: Any = HOLDER.options(resources=both).remote()
         call = actor.node.remote()
-        told = ""
-
-        def both_are_told_of() -> bool:
-            nonlocal told
-            told += capfd.readouterr().err
-            return "task where_it_runs can't begin" in told and "actor Holder can't begin" in told
-
-        wait_until(both_are_told_of)
-        assert "add a node that has it" in told
+        for name in ("task where_it_runs", "actor Holder"):
+            wait_until(lambda name=name: f"{name} can't begin" in said(), what=name)
+        assert "add a node that has it" in said()
         assert "each has a part of it" in str(why(task))
         late = cluster.add_node(num_cpus=1, resources=both)
         assert zray.get([task, call], timeout=20) == [late.node_id] * 2

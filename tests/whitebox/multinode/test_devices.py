@@ -8,6 +8,7 @@ import pytest
 
 import zray
 import zray.testing
+from tests.printed import printed
 from tests.waiting import wait_until
 from zray.cli.status import status
 from zray.util import placement_group, remove_placement_group, state
@@ -34,10 +35,11 @@ def model(group, gpus, load_s=0):
     return Model.options(num_gpus=gpus, scheduling_strategy=strategy).remote(load_s)
 
 
-def test_actors_fill_the_bundles_of_all_nodes_and_status_names_them(capsys, tmp_path):
-    def printed(*, as_json):
-        status(zray.nodes()[0]["Directory"], as_json=as_json)
-        return capsys.readouterr().out
+def test_actors_fill_the_bundles_of_all_nodes_and_status_names_them(tmp_path):
+    def shown(*, as_json):
+        with printed() as said:
+            status(zray.nodes()[0]["Directory"], as_json=as_json)
+        return said()
 
     with zray.testing.Cluster() as cluster:
         for name in "ab":
@@ -53,9 +55,9 @@ def test_actors_fill_the_bundles_of_all_nodes_and_status_names_them(capsys, tmp_
             on_a = zray.remote(num_gpus=2, label_selector={"name": "a"})
             zray.get(on_a(exit_when).remote(tmp_path / "exit"), timeout=30)
             waiting = on_a(lambda: None).remote()
-            wait_until(lambda: "its processes have been exiting" in printed(as_json=True))
+            wait_until(lambda: "its processes have been exiting" in shown(as_json=True))
             wait_until(lambda: "processes are still exiting" in str(state.why(waiting)))
-            assert "none runs" not in printed(as_json=True)
+            assert "none runs" not in shown(as_json=True)
             (tmp_path / "exit").touch()
             zray.get(waiting, timeout=30)
 
@@ -67,11 +69,11 @@ def test_actors_fill_the_bundles_of_all_nodes_and_status_names_them(capsys, tmp_
             wait_until(
                 lambda: sorted(row["name"] for row in state.list_tasks(filters=live)) == expected
             )
-            report = json.loads(printed(as_json=True))
+            report = json.loads(shown(as_json=True))
             assert [row["free"] for row in report["devices"]] == [0.4] * 4
             for row in report["devices"]:
                 bundle, actor = row["holders"]
                 assert bundle["name"].endswith("of rollout")
                 assert (actor["name"], actor["note"]) == ("Model", "in __init__")
             assert sum(row["init_s"] is not None for row in report["actors"]) == 4
-            assert printed(as_json=False).count("2 × {GPU: 0.6} on") == 2
+            assert shown(as_json=False).count("2 × {GPU: 0.6} on") == 2
