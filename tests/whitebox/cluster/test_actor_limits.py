@@ -83,6 +83,13 @@ class Forgetful:
         return dict(replies.expired)
 
 
+@zray.remote(num_cpus=0)
+class SilentCaller:
+    def call(self, actor):
+        self.actor = actor  # A caller that drops its handle makes one more call.
+        return zray.get(actor.pid.remote())
+
+
 @pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
 def test_the_marks_of_expired_replies_outlast_further_restarts():
     def marks_after_further_calls():
@@ -91,8 +98,8 @@ def test_the_marks_of_expired_replies_outlast_further_restarts():
         return zray.get(actor.expired.remote())
 
     actor = Forgetful.remote()
-    silent_caller = zray.remote(lambda: zray.get(actor.pid.remote()))
-    os.kill(zray.get(silent_caller.remote()), signal.SIGKILL)
+    caller = SilentCaller.remote()
+    os.kill(zray.get(caller.call.remote(actor)), signal.SIGKILL)
     marks = wait_until(marks_after_further_calls)
     os.kill(zray.get(actor.pid.remote()), signal.SIGKILL)
     assert zray.get(actor.expired.remote()) == marks
