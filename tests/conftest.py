@@ -22,7 +22,7 @@ from tests.knobs import Marks, marks_file, shrunk, tiny_choice
 from tests.leaks import Snapshot
 from tests.node_reports import VARIABLE, NodeReports
 from tests.tiers import is_slow, is_state_machine
-from tests.watchdog import time_limit
+from tests.watchdog import set_hard_limit, time_limit
 
 if TYPE_CHECKING:
     from tests.shared_nodes import SharedNodes
@@ -221,6 +221,9 @@ def no_leaks(run_folder: Path) -> Iterator[Snapshot]:
 
 
 def _limit_s(item: pytest.Item) -> float:
+    """Return the test's time limit. A debugger or --timeout=0 makes it 0, which means none."""
+    if sys.gettrace() is not None:
+        return 0
     marker = item.get_closest_marker("timeout")
     if marker is not None:
         return float(marker.args[0] if marker.args else marker.kwargs.get("timeout", 0))
@@ -231,12 +234,17 @@ def _limit_s(item: pytest.Item) -> float:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Run each test's setup, call and teardown under the watchdog."""
-    limit_s = _limit_s(item)
-    # A debugger or --timeout=0 disables the watchdog.
-    if limit_s <= 0 or sys.gettrace() is not None:
+    if (limit_s := _limit_s(item)) <= 0:
         return (yield)
     with time_limit(item.nodeid, limit_s, item.config.stash[STDERR]):
         return (yield)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Limit the teardown of a failed test. pytest cancels all timers when a test fails."""
+    if isinstance(node, pytest.Item) and (limit_s := _limit_s(node)) > 0:
+        set_hard_limit(limit_s, node.config.stash[STDERR])
 
 
 @pytest.fixture

@@ -50,6 +50,11 @@ def describe_children(out: TextIO) -> None:
     out.flush()
 
 
+def set_hard_limit(limit_s: float, last_words: TextIO) -> None:
+    """End this process, with a dump of its stacks, well after ``limit_s`` seconds from now."""
+    faulthandler.dump_traceback_later(limit_s + AFTER_LIMIT_S, exit=True, file=last_words)
+
+
 @contextmanager
 def time_limit(name: str, limit_s: float, last_words: TextIO) -> Iterator[None]:
     """Watch one test that pytest-timeout ends after ``limit_s`` seconds.
@@ -69,7 +74,7 @@ def time_limit(name: str, limit_s: float, last_words: TextIO) -> Iterator[None]:
     timer.daemon = True
     timer.name = "test-watchdog"
     timer.start()
-    faulthandler.dump_traceback_later(limit_s + AFTER_LIMIT_S, exit=True, file=last_words)
+    set_hard_limit(limit_s, last_words)
     try:
         yield
     finally:
