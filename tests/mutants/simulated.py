@@ -6,6 +6,7 @@ from tests.mutants.fault import Fault
 
 _BANK = "tests/sim/test_shards.py::test_the_money_of_a_bank_of_keys_adds_up"
 _TRAFFIC = "tests/sim/test_traffic.py::test_full_links_lose_and_reorder_nothing"
+_PAUSED = "tests/sim/test_traffic.py -k paused_for_a_full_link"
 
 SIMULATED = (
     Fault(
@@ -75,8 +76,29 @@ SIMULATED = (
     Fault(
         "simulated links: a paused sender is never read again",
         "brokers/peers/relay.py",
-        "                self._resume_reading(process)\n        self.paused = still_paused",
-        "                pass\n        self.paused = still_paused",
+        "                self._resume_reading(process)\n",
+        "",
         "tests/sim/test_traffic.py -k tiny_links",
+    ),
+    Fault(
+        "simulated links: a task overtakes the RPCs on a paused stream",
+        "brokers/node.py",
+        "        paused = self._paused() if received else {}\n",
+        "        paused = {}\n",
+        _PAUSED,
+    ),
+    Fault(
+        "simulated links: a deferred RPC does not wait for a paused stream",
+        "brokers/node.py",
+        "self._paused() if self.deferred_calls.waiting else {}",
+        "{}",
+        _PAUSED,
+    ),
+    Fault(
+        "simulated links: a release overtakes the RPCs on a paused stream",
+        "brokers/node.py",
+        "if releases and (unread := self._paused()):",
+        "if releases and (unread := {}):",
+        _PAUSED,
     ),
 )
