@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 import zray
 from tests.printed import printed
 from tests.waiting import wait_until

@@ -35,4 +35,5 @@ def test_a_teardown_that_hangs_after_a_failure_ends_the_run(tmp_path):
         text=True,
         timeout=100,
     )
-    assert done.returncode == 1 and "Timeout (0:00:02)!" in done.stderr
+    assert done.returncode == 1
+    assert "Timeout (0:00:02)!" in done.stderr
