@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import inspect
 from collections.abc import Iterator
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -58,7 +59,7 @@ def _own_names(module: Any) -> list[str]:
 
 
 def _of_class(name: str, cls: type) -> Iterator[str]:
-    if not issubclass(cls, BaseException):
+    if not issubclass(cls, BaseException | Enum):  # Python defines their parameters.
         yield from _parameters(name, cls)
     for member in dir(cls):
         value = inspect.getattr_static(cls, member)

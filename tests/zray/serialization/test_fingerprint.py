@@ -20,7 +20,7 @@ def tax(amount, minimum=5):
     return max(minimum, amount * RATE)
 
 class Base:
-    LIMIT = 100
+    LIMIT = 1000
     @property
     def fee(self):
         return 3
@@ -59,7 +59,7 @@ def fingerprint(tmp_path, monkeypatch):
         ("minimum=5", "minimum=6"),
         ("= 2, time", "= 3, time"),
         ("return 3", "return 4"),
-        ("LIMIT = 100", "LIMIT = 101"),
+        ("LIMIT = 1000", "LIMIT = 1001"),
     ],
 )
 def test_a_change_of_behaviour_changes_the_fingerprint(fingerprint, old, new):
