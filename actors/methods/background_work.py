@@ -65,7 +65,8 @@ def owned_by(value: Any, candidates: Iterable[Work], *, is_shared: bool) -> list
     """Return the work that an instance's attributes hold, or whose variables hold the instance.
 
     The process also has the work of libraries and, if it is shared, of other actors. In a dedicated
-    worker, a variable with one of the instance's containers or resources counts too.
+    worker, a variable with one of the instance's containers or resources counts too. Pass tasks
+    only in the thread of their loop: the variables of a task that is running cannot be seen.
     """
     if not (candidates := [*candidates]):
         return []

@@ -11,12 +11,14 @@ The upgrade's call is a barrier in the mailbox, and runs in a thread of its own:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any
 
 from zray import errors
@@ -66,8 +68,7 @@ class Quiescence:
         if construction is None and not has_start_hook(self._value):
             self._await_work()
             return self._save_while_running(is_restarted=False)[0]
-        threads = [each for each in self._work() if isinstance(each, threading.Thread)]
-        if threads and hook is None and self._context.shared:
+        if hook is None and self._context.shared and (threads := self._threads()):
             raise NotUpgradableError(
                 f"its {describe(threads[0])} would go on in the shared worker. {_START_ADVICE}"
             )
@@ -125,8 +126,15 @@ class Quiescence:
             raise NotUpgradableError("it has ended")
 
     def _await_work(self) -> None:
-        if not self._wait(lambda: not self._work(), self._timeout_s):
-            names = _listed([*map(describe, self._work())])
+        until, running = time.monotonic() + self._timeout_s, list[str]()
+
+        def is_idle() -> bool:
+            tasks, blocked = self._on_loops(self._own_tasks, max(until - time.monotonic(), _STOP_S))
+            running[:] = [*map(describe, [*tasks, *self._threads()]), *blocked]
+            return not running
+
+        if not self._wait(is_idle, self._timeout_s):
+            names = _listed(running)
             raise NotUpgradableError(
                 f"a method has started background work ({names}) that has not ended within"
                 f" {self._timeout_s:g} s, and nothing would start it again. Stop it with a call"
@@ -141,9 +149,46 @@ class Quiescence:
             return [executor.default, *executor.loops()]
         return [executor] if isinstance(executor, EventLoop) else []
 
-    def _work(self) -> list[Work]:
-        alive = live_work(each.loop for each in self._loops())
-        return owned_by(self._value, alive, is_shared=self._context.shared)
+    def _threads(self) -> list[Work]:
+        return owned_by(self._value, live_work(()), is_shared=self._context.shared)
+
+    def _own_tasks(self) -> list[Work]:
+        return owned_by(self._value, asyncio.all_tasks(), is_shared=self._context.shared)
+
+    def _cancel_tasks(self) -> list[Work]:
+        # In a dedicated worker, no task at all may change the state after it is saved.
+        tasks: list[Any] = self._own_tasks() if self._context.shared else [*asyncio.all_tasks()]
+        for task in tasks:
+            task.cancel()
+        return tasks
+
+    def _on_loops(
+        self, find: Callable[[], list[Work]], timeout_s: float
+    ) -> tuple[list[Work], list[str]]:
+        """Run `find` on each loop, because only a suspended task shows its variables.
+
+        Return the tasks found, and a name for whatever blocks each loop that has not answered.
+        """
+        answers = {each.loop: Future[list[Work]]() for each in self._loops()}
+
+        def answer(future: Future[list[Work]]) -> None:
+            try:
+                future.set_result(find())
+            except Exception as error:
+                future.set_exception(error)
+
+        for loop, future in answers.items():
+            with contextlib.suppress(RuntimeError):  # The actor has ended, and closed the loop.
+                loop.call_soon_threadsafe(answer, future)
+        self._wait(lambda: all(each.done() for each in answers.values()), timeout_s)
+        tasks, blocked = list[Work](), list[str]()
+        for loop, future in answers.items():
+            if future.done():
+                tasks += future.result()
+            else:
+                running = asyncio.current_task(loop)
+                blocked.append("event loop callback" if running is None else describe(running))
+        return tasks, blocked
 
     def _shutdown_hook(self) -> Any:
         return getattr(self._value, "__ray_shutdown__", None)
@@ -181,17 +226,11 @@ class Quiescence:
             self._warn(f"its __ray_shutdown__ has not returned within {self._timeout_s:g} s")
 
     def _stop_work(self, *, waits_for_threads: bool) -> None:
-        work = self._work()
-        threads = [each for each in work if isinstance(each, threading.Thread)]
-        if not self._context.shared:  # No task may change the state after it is saved.
-            work = [*live_work(each.loop for each in self._loops())]
-        tasks = [each for each in work if isinstance(each, asyncio.Task)]
-        for task in tasks:
-            task.get_loop().call_soon_threadsafe(task.cancel)
-        awaited: list[Work] = [*tasks, *(threads if waits_for_threads else ())]
+        threads = self._threads()
+        tasks, blocked = self._on_loops(self._cancel_tasks, _STOP_S)
+        awaited = [*tasks, *(threads if waits_for_threads else ())]
         self._wait(lambda: not any(map(is_running, awaited)), _STOP_S)
-        stopped: list[Work] = [*tasks, *threads]
-        if running := [*map(describe, filter(is_running, stopped))]:
+        if running := [*blocked, *map(describe, filter(is_running, [*tasks, *threads]))]:
             self._warn(
                 f"its {_listed(running)} is still running, and what that receives from now on is"
                 " lost. Stop it in __ray_shutdown__"

@@ -306,6 +306,60 @@ def test_a_task_and_a_socket_without_a_hook_end_in_a_shared_worker_that_lives_on
     wait_until(lambda: get(tickers[second].read.remote())[0] > before)
 
 
+class Busy:
+    """Has a task that is nearly always running, and that no attribute holds."""
+
+    version = 1
+
+    def __init__(self, path):
+        self.path = path
+
+    async def start(self):
+        asyncio.create_task(self.work())  # noqa: RUF006
+
+    async def work(self):
+        while True:
+            with open(self.path, "a") as file:
+                file.write(str(self.version))
+            time.sleep(0.01)
+            await asyncio.sleep(0)
+
+
+class BusyFromInit(Busy):
+    def __init__(self, path):
+        self.path = path
+        asyncio.create_task(self.work_when_told())  # noqa: RUF006
+
+    async def work_when_told(self):
+        while not self.path.exists():
+            await asyncio.sleep(0.01)
+        await self.work()
+
+
+@pytest.mark.parametrize("isolation", ["process", "shared"])
+def test_an_upgrade_finds_a_task_that_is_running_at_that_moment(node, tmp_path, isolation):
+    actor = zray.remote(Busy).options(isolation=isolation).remote(tmp_path / "ticks")
+    get(actor.start.remote())
+    with pytest.raises(UpgradeError, match=r"asyncio task Busy.work.*nothing would start it again"):
+        zray.upgrade(actor, Busy, drain_timeout=0.1)
+    zray.kill(actor)
+
+
+def test_an_upgrade_stops_a_task_that_is_running_at_that_moment(node, tmp_path):
+    paths = [tmp_path / str(number) for number in range(6)]
+    shared, actors, pids = zray.remote(BusyFromInit).options(isolation="shared"), [], []
+    while len(set(pids)) == len(pids):  # A second actor keeps the worker alive.
+        actors.append(shared.remote(paths[len(actors)]))
+        pids.append(get(actors[-1].__ray_call__.remote(lambda _self: os.getpid())))
+    (path := paths[len(actors) - 1]).touch()
+    wait_until(path.read_text)
+    zray.upgrade(actors[-1], newer(BusyFromInit))
+    wait_until(lambda: path.read_text().count("2") > 20)
+    assert "21" not in path.read_text()
+    for actor in actors:
+        zray.kill(actor)
+
+
 def test_work_and_data_that_nothing_would_restore_fail_the_upgrade(node):
     class Manual:
         async def start(self):
