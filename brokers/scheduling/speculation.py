@@ -362,7 +362,9 @@ class Speculation:
             )
         for worker in self._state.workers.values():
             if worker.superseded is not None:
-                held = any(work.contains(*worker.superseded.task) for work in worker.outstanding)
+                # A withdrawn range counts too, because its worker still reports the attempt.
+                task = worker.superseded.task
+                held = any(Range.contains(work, *task) for work in worker.outstanding)
                 assert held or worker.blameless, "a finished attempt is superseded"
 
 

@@ -65,3 +65,8 @@ def test_a_multi_node_seed_gives_the_same_trace_in_every_process() -> None:
         for hash_seed in ("1", "2")
     ]
     assert digests[0] == digests[1]
+
+
+@pytest.mark.slow
+def test_a_withdrawn_attempt_may_still_be_superseded() -> None:
+    simulate_nodes(6628)
