@@ -215,7 +215,7 @@ RECOVERY = (
         "actors/replay/output_commit.py",
         "        self.waiting.append((call, self._request_id, reply))\n",
         "        self._send(*reply)\n",
-        _NODES + "test_an_actor_survives_its_executing_node",
+        "tests/sim/test_journal_copies.py -k a_reply_waits_until_the_replica",
     ),
     Fault(
         "a restarted actor gets no journal",

@@ -125,6 +125,20 @@ def test_an_actor_survives_its_executing_node(cluster, recovery, removal):
         assert zray.get([log.all.remote(), log.node.remote()]) == [list(range(200)), second.id]
 
 
+@pytest.mark.parametrize("recovery", ["replay", "state"])
+@scenario
+def test_a_reply_waits_until_the_replica_has_its_call(cluster, recovery):
+    here, replica = cluster.start(1, SLOT), cluster.start()
+    with cluster.driver(here):
+        log = Copied.options(recovery=recovery).remote()
+        assert zray.get(log.add.remote()) == 0
+        cluster.partition(here, replica)
+        late = log.add.remote()
+        assert zray.wait([late], timeout=0.5)[0] == []
+        cluster.heal()
+        assert zray.get(late) == 1
+
+
 @pytest.mark.parametrize("point", ["checkpoint: before", "checkpoint: after", "send: before"])
 @scenario
 def test_a_call_survives_the_death_of_its_worker_and_then_of_its_node(cluster, point):
