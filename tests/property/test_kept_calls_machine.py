@@ -63,8 +63,12 @@ class Keeper(RuleBasedStateMachine):
     def hand_over(self, caller, count, retries):
         first = 1 + sum(each == caller for each, _number in self.retries)
         numbers = range(first, first + count)
-        self.retries |= {(caller, each): retries for each in numbers}
-        self.kept.add(caller, batch_of(caller, numbers, retries))
+        try:
+            self.kept.add(caller, batch_of(caller, numbers, retries))
+        except PendingCallsLimitError:
+            assert self.kept.nbytes > kept_calls.KEPT_CALLS_BYTES_MAX
+        else:
+            self.retries |= {(caller, each): retries for each in numbers}
         self.perform()
 
     @precondition(lambda self: self.to_worker)

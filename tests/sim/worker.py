@@ -551,7 +551,12 @@ class SimWorker(SimRuntime):
             self.world.placement_oracle.actor_created(start.actor, start.details)
             self.world.coverage["start of a revived actor"] += 1
         if start.details.get("recovery"):
-            yield from self._load_code(start.class_id)
+            try:
+                yield from self._load_code(start.class_id)
+            except SimError as error:  # The job has ended.
+                failed = [*incarnation, user_error(error.kind)]
+                self.session.outbox.message(self.node, messages.ActorStarted([failed]))
+                return
             self.world.placement_oracle.actor_started(self, *incarnation)
             self.execution_context().start(start)
             return
