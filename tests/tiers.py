@@ -2,7 +2,7 @@
 
     fast   `scripts/test`: tests without nodes, and tests on nodes that a module or a session shares
     slow   `--slow` and CI: tests whose fixtures depend on `own_nodes`, or that are marked `slow`
-    long   `--long`: tests that are marked `long`
+    long   `--long`: tests that are marked `long`, and may start nodes as slow ones do
 
 A fast test that starts a node fails. The marker `quick` allows that, and keeps the test in the fast
 suite: it is for one short test of each feature that no shared node can show.
@@ -22,7 +22,7 @@ def is_slow(item: pytest.Item) -> bool:
     """Return whether the fast suite leaves a test out."""
     if item.get_closest_marker("quick"):
         return False
-    is_marked = item.get_closest_marker("slow") is not None
+    is_marked = any(item.get_closest_marker(name) for name in ("slow", "long"))
     return is_marked or "own_nodes" in item.fixturenames or is_state_machine(item)
 
 
