@@ -10,7 +10,7 @@ Packages:
     keyed/        the shards of zray.KeyedActors
     methods/      executes actor methods: serially, in threads or on an asyncio loop
     process/      the zygote, and the start, fencing and cleanup of worker processes
-    replay/       recovers actors by deterministic replay; deduplicates repeated calls
+    recovery/     journals, commits and recovers actors; deduplicates repeated calls
     runtime_env/  applies a runtime_env, visible devices and thread limits to a worker
     tasks/        executes tasks, with cancellation, prefetching and work stealing
     telemetry/    events, statistics, log prefixes, stack dumps and the debugger

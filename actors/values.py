@@ -17,7 +17,8 @@ from typing import Any
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
-from zray.protocol import knobs, legacy_arguments, messages, outcome
+from zray.compat import legacy_arguments
+from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX

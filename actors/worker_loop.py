@@ -41,8 +41,8 @@ from .methods.upgrade import with_new_executor
 from .process import forked_children
 from .process.reaper import end_own_subprocesses
 from .process.worker_process import DRAIN_S, WorkerProcess
-from .replay.context_switch import ContextSwitcher
-from .replay.idempotent_calls import IdempotentCalls
+from .recovery.context_switch import ContextSwitcher
+from .recovery.idempotent_calls import IdempotentCalls
 from .runtime_env.activation import ActiveRuntimeEnv
 from .tasks.blocked_detection import BlockedNotifier
 from .tasks.cancellation import TaskInterrupter

@@ -14,6 +14,7 @@ Packages:
     gcs/               the Global Control Store: the cluster's tables and their server process
     gcs_client/        this node's session with the GCS, and its view of the tables
     handlers/          dispatches messages and commands, and cleans up after dead processes
+    journals/          replicates the journals of actors, and revives actors from them
     lineage/           the node's local tables, and the lineage log with its replication
     objects/           reference counting, the object store, spilling, lineage reconstruction
     peers/             cluster membership, validation of peer messages, and the message relay
@@ -30,8 +31,6 @@ Packages:
 Files (P = pure state machine, S = does I/O):
     node.py            S  assembles the node and runs its event loop
     cluster.py         S  the node's links to other nodes, and its reaction when one is lost
-    gcs_service.py     S  finds the GCS leader and opens the node's session with it
-    local_replica.py   S  starts a GCS process on a node that is to have a replica
     memory_monitor.py  S  samples free memory and worker sizes for the OOM policy
     draining.py        S  drains a node, so that it can leave without any loss
     restart.py         S  restarts a node that was declared dead, under a new id

@@ -29,9 +29,6 @@ from zray.protocol.ids import node_of
 from zray.protocol.peer_messages import NodeDetails
 from zray.protocol.roles import Role
 
-from .actor_manager.journal_copies import JournalCopies
-from .actor_manager.journal_gc import JournalCollector
-from .actor_manager.journal_replication import JournalReplication
 from .actor_manager.lease_enforcement import LeaseEnforcement
 from .actor_manager.remote_actors import RemoteActors
 from .actor_manager.subscriptions import ActorSubscriptions
@@ -39,11 +36,14 @@ from .draining import Draining
 from .failover.actors import ActorFailover
 from .failover.lineage import LineageFailover
 from .gcs_client.function_table import RemoteFunctions
-from .gcs_service import GcsService
+from .gcs_client.gcs_service import GcsService
 from .handlers import consumer_probes, process_death
 from .handlers.commands import kill_worker, perform_objects
 from .handlers.process_rpc import code_arrived
 from .handlers.spillback import SpillbackHandlers
+from .journals.journal_copies import JournalCopies
+from .journals.journal_gc import JournalCollector
+from .journals.journal_replication import JournalReplication
 from .lineage.replicas import LineageReplicas
 from .objects.remote_objects import RemoteObjects
 from .peers.acl_sync import KeyListSharing

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 if TYPE_CHECKING:
-    from zray.host.journal_store import JournalStore
     from zray.host.resources import NodeResources
+    from zray.journal.journal_store import JournalStore
     from zray.net.node_sockets import Context, NodeRouter, ProcessDealers
     from zray.net.peer_inbox import PeerInbox
     from zray.net.peer_links import PeerLinks

@@ -70,10 +70,7 @@ from zray.protocol.roles import Role
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
 from .failover import object_recovery
-from .failover.disk_jobs import DiskJobs
-from .failover.journaled_names import JournaledNames
 from .failover.lost_jobs import LostJobs
-from .failover.revival import Revival
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
 from .handlers import preloading
 from .handlers.commands import perform_all
@@ -84,6 +81,9 @@ from .handlers.process_messages import MESSAGE_HANDLERS
 from .handlers.process_rpc import (
     RPC_HANDLERS,
 )
+from .journals.disk_jobs import DiskJobs
+from .journals.journaled_names import JournaledNames
+from .journals.revival import Revival
 from .memory_monitor import MemoryMonitor
 from .objects.directory import ObjectDirectory
 from .objects.restart_pins import RestartPins

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import node_directory, node_port, resources
-from zray.host.journal_store import JournalStore
 from zray.host.slurm_allocation import Allocation
+from zray.journal.journal_store import JournalStore
 from zray.net import node_sockets, tokens, unix_stream
 from zray.net.fds import ACCEPT_RESERVE, has_room_for_peer
 from zray.net.poller import new_poller
@@ -259,7 +259,7 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
     from zray.store.lease_table import LeaseTable
 
     from .cluster import Cluster
-    from .local_replica import LocalReplica
+    from .gcs_client.local_replica import LocalReplica
 
     keys = None if settings.get("keys") is None else ClusterKeys.load(settings["keys"])
     host = settings.get("host", "127.0.0.1")

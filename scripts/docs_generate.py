@@ -83,11 +83,11 @@ def message_table(kinds: Iterable[Any]) -> list[str]:
 
 def protocol_page() -> str:
     """Return the protocol page: ids, framing, and the messages of each channel."""
+    from zray.compat import legacy_arguments
     from zray.protocol import (
         arguments,
         codec,
         ids,
-        legacy_arguments,
         limits,
         messages,
         metrics,

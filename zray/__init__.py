@@ -52,6 +52,8 @@ The runtime:
     options/              parses the options of tasks, actors and methods
     serialization/        pickles values, functions and exceptions
     store/                the shared-memory object store and other files shared with the node
+    journal/              the journals of actors, and the directories of durable ones
+    compat/               readers for the stored formats of earlier releases
     protocol/             message formats, ids and limits
     net/                  sockets, transports and encryption
     host/                 the local machine: resources, paths and files
@@ -61,7 +63,7 @@ The runtime:
 Tools:
     cli/                  the zray-node command
     launch/               configures, starts and finds nodes
-    launchers/            generates deployment files for ssh, Slurm, Kubernetes and systemd
+    deploy/               the templates of deployment files for ssh, Slurm, Kubernetes and systemd
     autoscaler/           starts and drains nodes as the work changes
     jobs/                 detached jobs, whose driver runs on a node
     dashboard/            the web dashboard

@@ -22,8 +22,8 @@ from .timers import KeyTimer
 from .turn import ActiveKey, Turn
 
 if TYPE_CHECKING:
-    from .scheduler import Scheduler
     from .shard import Shard
+    from .shard_executor import Scheduler
     from .stored_refs import Ref
 
 _ACTIVE_MAX = knobs.rebuilds(2048, tiny=2)

@@ -1,9 +1,9 @@
 """The LMDB file beside a shard's journal: an ordered table of checksummed rows.
 
 The journal is the commit point. Each checkpoint names a generation of this file with the checksum
-of its pages (zray/store/lmdb_pages.py), and an open goes back to exactly that generation. LMDB
+of its pages (zray/journal/lmdb_pages.py), and an open goes back to exactly that generation. LMDB
 keeps only one earlier generation, so a synced checkpoint must lie between any two commits. A
-replica must have that checkpoint too (zray/store/journal_copy.py).
+replica must have that checkpoint too (zray/journal/journal_copy.py).
 
 In format 2, the first byte of a row's key gives its kind:
 
@@ -39,13 +39,13 @@ from zlib import crc32
 import lmdb
 
 from zray import errors
-from zray.host.durable_directory import damage_advice
 from zray.host.fsync import sync_directory
+from zray.journal.durable_directory import damage_advice
+from zray.journal.journal import DamagedFileError
+from zray.journal.journal_reader import DatabaseAnchor, DatabaseVersion
+from zray.journal.lmdb_pages import PageFile, Row
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
-from zray.store.journal import DamagedFileError
-from zray.store.journal_reader import DatabaseAnchor, DatabaseVersion
-from zray.store.lmdb_pages import PageFile, Row
 
 STATE, LONG_STATE, CODE, FORMAT_KEY = b"k", b"h", b"c", b"#"
 TIMER, DUE, REFERENCES, RESULT = b"u", b"t", b"r", b"v"

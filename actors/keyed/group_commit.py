@@ -6,14 +6,14 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from zray.journal.journal import RUNNING
 from zray.protocol import knobs
 from zray.session.routes import HeldCall
-from zray.store.journal import RUNNING
 
-from ..replay.deduplication import Reply
+from ..recovery.deduplication import Reply
 
 if TYPE_CHECKING:
-    from .scheduler import Scheduler
+    from .shard_executor import Scheduler
 
 _METHODS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of methods whose peak durations are remembered. A forgotten one is measured again."""

@@ -23,13 +23,13 @@ from zray.protocol.specs import MethodSpec
 
 from ..actor_call import ActorCall
 from ..methods.instance import TERMINATE, Instance, Method
-from ..replay.idempotency_keys import split_key
+from ..recovery.idempotency_keys import split_key
 from .database import SUBSCRIPTIONS
 from .timers import END, FIRE
 from .turn import RESTARTS, Turn
 
 if TYPE_CHECKING:
-    from .scheduler import Scheduler
+    from .shard_executor import Scheduler
 
 UNLOAD = "__zray_unload__"
 _CALL_0_2 = "__zray_call__"

@@ -2,7 +2,7 @@
 
 - A checkpoint has each caller's highest call number, and a row for each *hole*: a lower call that
   has not finished. After a crash the caller sends that call again, and it is no duplicate.
-- A turn with an output has rows with its attempts (replay/attempts.py).
+- A turn with an output has rows with its attempts (recovery/attempts.py).
 - A turn that has called a journaled actor is *open*: a row has its call, which runs again first
   after a crash, even if its caller is gone.
 """
@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from zray.journal.journal_reader import AttemptRecord
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, unpackb
 from zray.refs import restore
-from zray.store.journal_reader import AttemptRecord
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.instance import Instance
 from ..methods.mailbox import CallId
-from ..replay.attempts import AttemptTable, call_id_of
+from ..recovery.attempts import AttemptTable, call_id_of
 from .database import ATTEMPT, HOLE, OPEN_CALL
 from .turn import ActiveKey, LocalCall, Turn
 

@@ -25,7 +25,7 @@ from .stored_refs import StoredRefs
 if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
     from ..methods.instance import Instance
-    from .scheduler import Scheduler
+    from .shard_executor import Scheduler
 
 _PAGE_BYTES = 4096
 _FLUSH_BYTES_MIN = knobs.tunes(256 << 10, tiny=1)
@@ -110,7 +110,7 @@ class Shard:
             check_states(self)
 
     def _zray_schedule(self, actors: ActorExecutor, instance: Instance) -> Scheduler:
-        from .scheduler import Scheduler  # A driver imports this module too.
+        from .shard_executor import Scheduler  # A driver imports this module too.
 
         self.scheduler = Scheduler(actors, instance, self)
         return self.scheduler

@@ -31,8 +31,8 @@ from .database import DUE, TIMER
 from .turn import ActiveKey, LocalCall, Turn
 
 if TYPE_CHECKING:
-    from ..replay.timer_table import Payload
-    from .scheduler import Scheduler
+    from ..recovery.timer_table import Payload
+    from .shard_executor import Scheduler
     from .stored_refs import Ref
 
 FIRE, END = "__zray_fire__", "__zray_end__"

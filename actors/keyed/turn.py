@@ -9,7 +9,7 @@ from zray.client.task_context import Execution, ExecutionInfo
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.mailbox import Mailbox
-from ..replay.attempts import call_id_of
+from ..recovery.attempts import call_id_of
 
 if TYPE_CHECKING:
     from greenlet import greenlet
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from zray.serialization.start_hook import Transient
     from zray.session.routes import HeldCall
 
-    from ..replay.deduplication import Entered, Reply
-    from ..replay.idempotent_calls import IdempotentCalls
-    from ..replay.object_archive import Ref
+    from ..recovery.deduplication import Entered, Reply
+    from ..recovery.idempotent_calls import IdempotentCalls
+    from ..recovery.object_archive import Ref
     from .timers import KeyTimer, TimerRow
     from .turn_hooks import TurnAttempts
     from .wait_graph import Wait

@@ -25,17 +25,17 @@ from zray.session.reference_counter import Key
 from zray.session.routes import ActorRoute, HeldCall
 
 from .. import current_task
-from ..replay.attempt_log import AttemptLog
-from ..replay.attempts import Attempts
-from ..replay.checksums import checksum_of_output
-from ..replay.idempotency_keys import parent_id_of, split_key
-from ..replay.idempotent_calls import IdempotentCalls
+from ..recovery.attempt_log import AttemptLog
+from ..recovery.attempts import Attempts
+from ..recovery.checksums import checksum_of_output
+from ..recovery.idempotency_keys import parent_id_of, split_key
+from ..recovery.idempotent_calls import IdempotentCalls
 from .timers import KeyTimer
 from .turn import Effects, Turn
 from .wait_graph import Wait, deadlocked_keys
 
 if TYPE_CHECKING:
-    from .scheduler import Scheduler
+    from .shard_executor import Scheduler
 
 _HELD_WARNING_S = 10.0
 

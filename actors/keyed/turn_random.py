@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..replay import rng_state
-from ..replay.attempts import Attempts
+from ..recovery import rng_state
+from ..recovery.attempts import Attempts
 from .turn import Turn
 
 _SEQUENCE = "the global generators"

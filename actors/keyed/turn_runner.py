@@ -15,6 +15,7 @@ from greenlet import getcurrent
 
 from zray import errors
 from zray.client.actor_client import STREAMING
+from zray.journal.journal import FATAL, RUNNING
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
 from zray.protocol.method_names import name_of
@@ -22,20 +23,19 @@ from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.serialization.instance_state import EncodedState
 from zray.session.routes import sending_key
-from zray.store.journal import FATAL, RUNNING
 
 from .. import current_task
 from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
-from ..replay.idempotency_keys import key_bytes_of
-from ..replay.recorded_clocks import monotonic as _now
+from ..recovery.idempotency_keys import key_bytes_of
+from ..recovery.recorded_clocks import monotonic as _now
 from .open_calls import open_row
 from .timers import END, FIRE
 from .turn import RESTARTS, Turn
 
 if TYPE_CHECKING:
-    from .scheduler import Scheduler
+    from .shard_executor import Scheduler
     from .stored_refs import Ref
 
 _ANSWERED_MIN = 64

@@ -33,7 +33,7 @@ from zray.serialization.start_hook import START_HOOK
 
 from .. import current_task
 from ..execution_context import ExecutionContext
-from ..replay.recovery import Recovery
+from ..recovery.recovery import Recovery
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
 from . import exit_requests

@@ -26,7 +26,7 @@ from zray.serialization.exceptions import encode_exception
 from .. import current_task
 from ..actor_call import ActorCall, Delivery
 from ..kept_calls import ANSWERED
-from ..replay.context_switch import ContextSwitcher
+from ..recovery.context_switch import ContextSwitcher
 from ..telemetry.events import CoalescedSpan
 from .batches import BATCHED, members_of
 from .call_executor import CallExecutor

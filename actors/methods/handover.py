@@ -25,10 +25,10 @@ from zray.serialization.module_sources import imported, stored_sources
 from zray.serialization.start_hook import Transient, has_start_hook
 
 from ..execution_context import ExecutionContext
-from ..replay import rng_state
-from ..replay.object_archive import Ref
-from ..replay.pending_refs import PendingSubmissions, Row, load_arguments, refs_in
-from ..replay.sent_calls import SentCalls
+from ..recovery import rng_state
+from ..recovery.object_archive import Ref
+from ..recovery.pending_refs import PendingSubmissions, Row, load_arguments, refs_in
+from ..recovery.sent_calls import SentCalls
 from .background_work import ConstructionRecorder, keeping_attributes
 from .instance import Instance
 from .versions import ClassVersion

@@ -38,7 +38,7 @@ from zray.serialization.start_hook import (
 )
 
 from ..actor_call import ActorCall
-from ..replay.idempotency_keys import split_key
+from ..recovery.idempotency_keys import split_key
 from ..work_queue import group_of
 from .background_work import Construction
 from .code_changes import CodeChanges
@@ -178,7 +178,7 @@ class Instance:
         self.error: bytes | None = None
         """The outcome of every call, if __init__ has failed."""
         self.recovery: Any = None
-        """The actor's Recovery (replay/recovery.py), if it has a journal."""
+        """The actor's Recovery (recovery/recovery.py), if it has a journal."""
         self.crashes: Any = None
         """The actor's CrashHandler (crashes.py), if its restart_policy lists exceptions."""
         self.executor: Executor | None = None
@@ -188,7 +188,7 @@ class Instance:
         self.make_loop: Callable[[Instance], SerialLoop] | None = None
         """Creates that loop. It is None unless the actor has recovery="state"."""
         self.keys: Any = None
-        """The Scheduler (keyed/scheduler.py) of a shard, whose keys have their own mailboxes."""
+        """The ShardExecutor of a shard, whose keys have their own mailboxes."""
         self.methods: dict[str | bytes, Method] = {}
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""

@@ -35,7 +35,7 @@ from ..work_queue import TaskRange
 from .stalls import has_thread, queue_waits
 
 if TYPE_CHECKING:
-    from ..keyed.scheduler import Scheduler
+    from ..keyed.shard_executor import Scheduler
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""

@@ -18,8 +18,5 @@ Files (P = pure state machine, S = does I/O):
     leases.py               P  the leases under which executing nodes run actors
     fencing.py              P  delays restarts until an unreachable worker has surely stopped
     lease_enforcement.py    S  the I/O layer of leases and fencing
-    journal_replication.py  S  replicates the journals of actors to a second node
-    journal_copies.py       P  restores the second copy of a journal, and reports missing copies
-    journal_gc.py           S  deletes the journals of dead actors
     spec_replication.py     P  replicates actor specs to the successor, for failover
 """

@@ -27,8 +27,10 @@ from msgspec.structs import replace
 from zray.errors import GcsError, GcsUnavailableError, ZrayError
 from zray.host.backup_file import read_parts
 from zray.host.fsync import make_directory, sync_directory
-from zray.host.journal_store import JournalStore
 from zray.host.log_stream import log_to_stdout
+from zray.journal.durable_journal import stage_durable_part, sync_replica
+from zray.journal.journal_files import JournalPart, install, stage_part, sync_database
+from zray.journal.journal_store import JournalStore
 from zray.protocol.detached_jobs import RETRY_ROWS
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId
 from zray.protocol.journal_records import (
@@ -40,8 +42,6 @@ from zray.protocol.journal_records import (
     JournalRecord,
 )
 from zray.protocol.packing import unpackb
-from zray.store.durable_journal import stage_durable_part, sync_replica
-from zray.store.journal_files import JournalPart, install, stage_part, sync_database
 
 from ..raft.configuration import Configuration
 from ..raft.log import HardState

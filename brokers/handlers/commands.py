@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
+from zray.journal.journal import journal_exists, journal_path
 from zray.protocol import knobs, messages, outcome, peer_messages
 from zray.protocol.arguments import calls_in
 from zray.protocol.cancelled import task_cancelled
@@ -18,7 +19,6 @@ from zray.protocol.ids import NODE_PREFIX_BYTES, node_of
 from zray.protocol.rows import ActorStart, ActorStatus
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.serialization.exceptions import encode_exception
-from zray.store.journal import journal_exists, journal_path
 
 from ..actor_manager import death_notices, manager
 from ..failover import object_recovery

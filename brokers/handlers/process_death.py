@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.host import node_directory
+from zray.journal.journal import journal_path
 from zray.net.unix_stream import Channel
 from zray.protocol import knobs, messages
 from zray.protocol.at_most_once import AtMostOnceRecord
@@ -22,7 +23,6 @@ from zray.protocol.end_reasons import CRASHED, EXITED, NODE_LOST, NODE_STOPPED, 
 from zray.protocol.ids import ActorId, node_of
 from zray.protocol.limits import WORKER_STARTS_FAILED_MAX
 from zray.protocol.roles import Role
-from zray.store.journal import journal_path
 from zray.store.started_calls import StartedCalls
 
 from ..actor_manager.manager import Actor

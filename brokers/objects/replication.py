@@ -1,6 +1,6 @@
 """Replicates the objects that actors with survives="node" produce, take or return.
 
-This is the object side of output commit (actors/replay/output_commit.py). An actor's worker names
+This is the object side of output commit (actors/recovery/output_commit.py). An actor's worker names
 its objects before it sends anything that depends on them. Each object that only this node has is
 replicated to its owner node or, if this node is the owner node, to the successor (REPLICATE). Once
 all replicas are acknowledged, the Replicated command informs the worker. An object stays replicated

@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import astuple, replace
 
 from zray import errors
+from zray.journal.durable_journal import is_from_this_boot
+from zray.journal.journal import DATABASE_SUFFIX, DamagedFileError, write_at
+from zray.journal.journal_copy import CopyCursor, has_database
+from zray.journal.journal_files import JournalPart, read_part
+from zray.journal.lmdb_pages import PageFile
 from zray.protocol import knobs
 from zray.protocol.journal_records import Holder, JournalRecord
-from zray.store.durable_journal import is_from_this_boot
-from zray.store.journal import DATABASE_SUFFIX, DamagedFileError, write_at
-from zray.store.journal_copy import CopyCursor, has_database
-from zray.store.journal_files import JournalPart, read_part
-from zray.store.lmdb_pages import PageFile
 
 from ..processes.loop import SWEEP_S, Loop
 
 if TYPE_CHECKING:
-    from ..failover.disk_jobs import DiskJobs
+    from ..journals.disk_jobs import DiskJobs
     from ..node import Node
 
 _PART_BYTES = knobs.waits(256 << 10, tiny=4096)

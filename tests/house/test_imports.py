@@ -18,19 +18,21 @@ from tests.house.sources import PACKAGES, Source, python_files, report
 LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.protocol.knobs",),
     ("zray.host.syscalls", "zray.host.operating_system", "zray.host.stdlib_patches"),
+    ("zray.compat", "zray.compat.moved_modules"),
     (
         "zray.errors",
         "zray.serialization.exception_fields",
         "zray.alias.import_hooks",
         "zray.interrupts*",
     ),
-    ("zray.protocol*", "zray.exceptions"),
+    ("zray.protocol*", "zray.exceptions", "zray.compat.legacy_arguments"),
     ("zray.alias", "zray.alias.activation", "zray.alias.variables"),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
+        "zray.compat.*",
         "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),
-    ("zray.host*", "zray.net*"),
+    ("zray.host*", "zray.net*", "zray.journal*"),
     ("zray.launch*", "zray.job_config"),
     ("zray.client*", "zray.refs"),
     (
@@ -50,16 +52,16 @@ LAYERS: tuple[tuple[str, ...], ...] = (
 # The packages of zray.brokers, highest first. Each may import only later ones. The top-level
 # modules of zray.brokers connect them, and may import all.
 PACKAGE_ORDER = (
-    *("state_api", "placement_groups", "actor_manager", "scheduling", "gcs_client", "objects"),
-    *("lineage", "telemetry", "peers", "gcs", "processes", "storage", "raft", "resources"),
-    "transfer",
+    *("state_api", "journals", "placement_groups", "actor_manager", "scheduling", "gcs_client"),
+    *("objects", "lineage", "telemetry", "peers", "gcs", "processes", "storage", "raft"),
+    *("resources", "transfer"),
 )
 # Brokers and actors must not import each other. A broker also must not import the client or
 # anything that unpickles. Both sides share the layout of the store's segment.
 BROKERS_ALLOWED = (
     *("zray.brokers", "zray.protocol", "zray.net", "zray.errors"),
     "zray.serialization.exceptions",  # Only to encode the node's own errors.
-    *("zray.store", "zray.host"),
+    *("zray.store", "zray.host", "zray.journal", "zray.compat.legacy_arguments"),
 )
 # These run actor calls outside a worker: served objects, and the replay command. The state command
 # reads the rows that actors store. A driver gets its packages and files as a worker does.
@@ -74,7 +76,7 @@ PURE = (
         "zray.serialization.exception_fields",
         "zray.interrupts.atomic",
     ),
-    *("zray.options*", "zray.session*", "zray.protocol*"),
+    *("zray.options*", "zray.session*", "zray.protocol*", "zray.compat.legacy_arguments"),
     *("zray.actors.actor_call", "zray.actors.methods.batches", "zray.actors.methods.mailbox"),
     "zray.cli.doctor_checks",
     *("zray.autoscaler.backlog", "zray.autoscaler.packing", "zray.autoscaler.policy"),

@@ -54,7 +54,7 @@ def _is_within(module: str, packages: tuple[str, ...]) -> bool:
 
 @cache
 def _internal_modules() -> tuple[str, ...]:
-    from zray.alias.import_hooks import MOVED
+    from zray.compat.moved_modules import MOVED
 
     modules = {source.module for source in python_files(*PACKAGES)} | set(MOVED)
     return tuple(modules - set(MODULES) - set(RELEASED.read_text().splitlines()))

@@ -4,42 +4,42 @@ from __future__ import annotations
 
 from tests.mutants.fault import Fault
 
-_JOURNAL = "tests/zray/store/test_durable_journal.py::"
+_JOURNAL = "tests/zray/journal/test_durable_journal.py::"
 _FILES = "tests/property/test_durable_files.py -k "
 _EXACT = "tests/cluster/test_recovery_exact.py::"
 
 DURABLE = (
     Fault(
         "durable: a stale journal resumes",
-        "zray/host/durable_files.py",
+        "zray/journal/durable_files.py",
         "if (epoch, intact.commit) < (entry.commit_epoch, entry.commit):",
         "if False:",
         _FILES + "damage_gives",
     ),
     Fault(
         "durable: the pages of a key database are trusted",
-        "zray/store/lmdb_pages.py",
+        "zray/journal/lmdb_pages.py",
         "self.version_of(self.meta_of(version.generation)) != version:",
         "not self.version_of(self.meta_of(version.generation)):",
         _FILES + "damage_gives",
     ),
     Fault(
         "durable: a damaged key database replaces an intact copy",
-        "zray/store/journal_copy.py",
+        "zray/journal/journal_copy.py",
         "pages.checksum.verify()",
         "pass",
-        "tests/zray/store/test_journal_copy.py -k does_not_replace",
+        "tests/zray/journal/test_journal_copy.py -k does_not_replace",
     ),
     Fault(
         "durable: a copy gets the pages of a generation that does not follow its own",
-        "zray/store/lmdb_pages.py",
+        "zray/journal/lmdb_pages.py",
         "if self.version_after(old) == new:",
         "if True:",
-        "tests/zray/store/test_journal_copy.py -k after_each_part",
+        "tests/zray/journal/test_journal_copy.py -k after_each_part",
     ),
     Fault(
         "durable: the manifest counts an unsynced entry",
-        "zray/host/durable_manifest.py",
+        "zray/journal/durable_manifest.py",
         "os.fdatasync(self._descriptor)  # The header",
         "# The header",
         _FILES + "any_write",
@@ -53,77 +53,77 @@ DURABLE = (
     ),
     Fault(
         "durable: live cells undo a sealed call",
-        "zray/store/durable_journal.py",
+        "zray/journal/durable_journal.py",
         " or live[DONE] < sealed[DONE]:",
         ":",
         _JOURNAL + "test_no_flipped_bit_in_the_live_cells_drops_a_synced_call",
     ),
     Fault(
         "durable: a reply leaves before the sync",
-        "actors/replay/durability.py",
+        "actors/recovery/durability.py",
         "            each.sync()\n",
         "",
         "tests/faults/test_durable.py::test_a_single_reply_waits_for_the_sync",
     ),
     Fault(
         "durable: each commit overwrites the previous seal",
-        "zray/store/durable_journal.py",
+        "zray/journal/durable_journal.py",
         "_SLOTS[self._sequence % 2]",
         "_SLOTS[0]",
         _JOURNAL + "test_no_power_cut_loses_a_synced_call",
     ),
     Fault(
         "durable: damage is mistaken for a torn tail",
-        "zray/store/durable_journal.py",
+        "zray/journal/durable_journal.py",
         "if cells[END] < live[_SYNCED] or seal.sequence < live[_SYNCED_COMMIT]:",
         "if False:",
         _JOURNAL + "test_damage_to_synced_records_raises_and_changes_nothing",
     ),
     Fault(
         "durable: the page cache is trusted after a failed sync",
-        "zray/store/durable_journal.py",
+        "zray/journal/durable_journal.py",
         "page[_BOOT_BYTES], self._failure = bytes(16), error",
         "self._failure = error",
         _JOURNAL + "test_a_failed_sync_is_final_and_the_next_open_distrusts_the_cache",
     ),
     Fault(
         "durable: other users may write to the directory",
-        "zray/host/durable_directory.py",
+        "zray/journal/durable_directory.py",
         " or status.st_mode & 0o022:",
         ":",
         "tests/cluster/test_durable.py::test_the_directory_is_private_and_no_name_leaves_it",
     ),
     Fault(
         "durable: changed code replays calls",
-        "actors/replay/code_selection.py",
+        "actors/recovery/code_selection.py",
         "if self._has_calls():",
         "if False:",
         "tests/cluster/test_changed_modules.py::test_calls_are_not_replayed_by_changed_code",
     ),
     Fault(
         "durable: an unanswered call to another actor is not sent again",
-        "actors/replay/interaction_log.py",
+        "actors/recovery/replay/interaction_log.py",
         "elif route.is_journaled and earlier_id not in self.answered:",
         "elif False:",
         _EXACT + "test_a_call_that_is_not_awaited_runs_once_if_both_actors_die",
     ),
     Fault(
         "durable: a checkpoint keeps the attributes of __zray_start__",
-        "actors/replay/checkpointer.py",
+        "actors/recovery/checkpointer.py",
         "codec.encode(instance.value, instance.transient)",
         "codec.encode(instance.value)",
         _EXACT + "test_the_start_hook_runs_in_each_incarnation_and_is_not_saved",
     ),
     Fault(
         "durable: a replay sees the assignments of __zray_start__",
-        "actors/replay/hook_runner.py",
+        "actors/recovery/replay/hook_runner.py",
         "if not (names and has_calls) or left_out is None:",
         "if True:",
         "tests/cluster/test_stored_names.py -k start_hook",
     ),
     Fault(
         "durable: the timers of __zray_start__ double",
-        "actors/replay/hook_runner.py",
+        "actors/recovery/replay/hook_runner.py",
         "self._timers.cancel(timer)",
         "pass",
         "tests/cluster/test_stored_names.py -k start_hook",
@@ -137,21 +137,21 @@ DURABLE = (
     ),
     Fault(
         "revival: the new actor gets an empty journal",
-        "zray/host/journal_store.py",
+        "zray/journal/journal_store.py",
         "os.link(source + suffix, target + suffix)",
         "open(target + suffix, 'x').close()",
         "tests/sim/test_revival.py -k comes_back",
     ),
     Fault(
         "durable: an upgrade is not checkpointed",
-        "actors/replay/restore.py",
+        "actors/recovery/restore.py",
         "selection.is_changed and checkpointer.write_optional(may_postpone=False)",
         "selection.is_changed",
         "tests/cluster/test_upgrade.py::test_state_queued_calls_and_handles_carry_over",
     ),
     Fault(
         "keys: a checkpoint counts a waiting call as finished",
-        "actors/keyed/scheduler.py",
+        "actors/keyed/shard_executor.py",
         "self.open_calls.record_holes()",
         "pass",
         "tests/cluster/test_key_turns.py::"
@@ -159,7 +159,7 @@ DURABLE = (
     ),
     Fault(
         "keys: a call that release 0.2 has begun is repeated in the new form",
-        "actors/replay/idempotent_calls.py",
+        "actors/recovery/idempotent_calls.py",
         "journaled.is_from_0_2",
         "False",
         "tests/multinode/test_release_0_2.py -k calls_to_keys",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.fault import Fault
 
-_COPIES = "tests/brokers/actor_manager/test_journal_replication.py::"
+_COPIES = "tests/brokers/journals/test_journal_replication.py::"
 _HEIRS = "tests/brokers/actor_manager/test_spec_replication.py::"
 _MEMBERS = "tests/brokers/peers/test_membership.py::"
 
@@ -131,21 +131,21 @@ HOMES = (
     ),
     Fault(
         "a rejected journal segment is dropped silently",
-        "brokers/actor_manager/journal_replication.py",
+        "brokers/journals/journal_replication.py",
         "self._refuse(executing_node, actor, _NOT_PLACED_HERE)",
         "pass",
         _COPIES + "test_a_part_that_arrives_before_its_actor_is_known_is_resent",
     ),
     Fault(
         "a journal segment is acknowledged although the disk is full",
-        "brokers/actor_manager/journal_replication.py",
+        "brokers/journals/journal_replication.py",
         "            self._refuse(executing_node, actor, str(error))\n            return\n",
         "            pass\n",
         _COPIES + "test_a_part_is_resent_after_a_full_disk",
     ),
     Fault(
         "an actor restarts from a journal with a gap",
-        "brokers/actor_manager/journal_replication.py",
+        "brokers/journals/journal_replication.py",
         "        elif actor in self._unwritten:\n"
         "            return  # An earlier part is missing.\n",
         "",
@@ -202,25 +202,25 @@ HOMES = (
     ),
     Fault(
         "revival: a reply does not wait for the in-sync set",
-        "brokers/failover/in_sync_sets.py",
+        "brokers/journals/in_sync_sets.py",
         'while entry.waiting and entry.committed.get("holders") == entry.wanted["holders"]:',
         "while entry.waiting:",
-        "tests/brokers/failover/test_in_sync_sets.py::"
+        "tests/brokers/journals/test_in_sync_sets.py::"
         "test_replies_wait_until_a_missing_copy_has_left_the_set",
     ),
     Fault(
         "revival: a stale copy is usable",
-        "brokers/failover/revival_policy.py",
+        "brokers/journals/revival_policy.py",
         "        holder.directory_id == own.directory_id\n",
         "        True\n",
         "tests/sim/test_revival.py::test_a_stale_copy_never_revives_an_actor",
     ),
     Fault(
         "revival: a durable replica keeps the primary's seal",
-        "zray/store/durable_journal.py",
+        "zray/journal/durable_journal.py",
         "    page[at : at + len(slot)] = slot\n    fields",
         "    fields",
-        "tests/zray/store/test_durable_replica.py::"
+        "tests/zray/journal/test_durable_replica.py::"
         "test_any_mix_of_old_and_new_sectors_has_the_acknowledged_calls",
     ),
     Fault(

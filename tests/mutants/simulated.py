@@ -26,7 +26,7 @@ SIMULATED = (
     ),
     Fault(
         "simulated shards: a checkpoint counts a waiting call as finished",
-        "actors/keyed/scheduler.py",
+        "actors/keyed/shard_executor.py",
         "self.open_calls.record_holes()",
         "pass",
         _BANK,

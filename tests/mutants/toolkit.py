@@ -11,10 +11,10 @@ _BATCHES = "tests/cluster/test_batched_methods.py -k "
 TOOLKIT = (
     Fault(
         "mailbox: a reply waits for the checkpoint of a batch that is not full",
-        "actors/replay/checkpointer.py",
+        "actors/recovery/checkpointer.py",
         "and policy.batch_size:",
         "and False:",
-        "tests/actors/replay/test_checkpoint_policy.py",
+        "tests/actors/recovery/test_checkpoint_policy.py",
     ),
     Fault(
         "retries: a served generator is not retried",
@@ -46,14 +46,14 @@ TOOLKIT = (
     ),
     Fault(
         "timers: a checkpoint leaves out the timers",
-        "actors/replay/checkpointer.py",
+        "actors/recovery/checkpointer.py",
         "            timers,\n",
         "",
         _TIMERS + "late_rather_than_never",
     ),
     Fault(
         "batches: the calls of a batch are not deduplicated",
-        "actors/replay/journaled_executor.py",
+        "actors/recovery/journaled_executor.py",
         "            record = deduplicator.record_batch\n",
         "            record = lambda *_: None\n",
         _BATCHES + "retried_task",

@@ -6,11 +6,17 @@ from pathlib import Path
 import msgpack
 
 from zray.actors.keyed import database
-from zray.host import durable_directory, durable_files
+from zray.journal import durable_directory, durable_files
+from zray.journal.journal import DATABASE_SUFFIX, DONE
+from zray.journal.journal_reader import (
+    CALLS,
+    CHECKPOINT,
+    Checkpoint,
+    DatabaseAnchor,
+    JournalContents,
+)
+from zray.journal.lmdb_pages import PAGE_BYTES
 from zray.protocol.packing import packb, unpackb
-from zray.store.journal import DATABASE_SUFFIX, DONE
-from zray.store.journal_reader import CALLS, CHECKPOINT, Checkpoint, DatabaseAnchor, JournalContents
-from zray.store.lmdb_pages import PAGE_BYTES
 
 SECTOR = 512
 NAMES = ("replayed", "shard")

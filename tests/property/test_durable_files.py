@@ -24,10 +24,9 @@ from zray.cli import state
 from zray.cli.state_files import read_directory
 from zray.cli.state_salvage import salvage
 from zray.errors import DurabilityError
-from zray.host import durable_directory, durable_files
-from zray.store import durable_journal, journal
-from zray.store.journal import DONE, DamagedFileError, read_journal
-from zray.store.journal_reader import DatabaseAnchor
+from zray.journal import durable_directory, durable_files, durable_journal, journal
+from zray.journal.journal import DONE, DamagedFileError, read_journal
+from zray.journal.journal_reader import DatabaseAnchor
 
 pytestmark = pytest.mark.slow
 

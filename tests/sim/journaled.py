@@ -23,17 +23,17 @@ from zray.actors import current_task
 from zray.actors.execution_context import ExecutionContext
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.early_ready import EarlyReady
-from zray.actors.replay.idempotent_calls import IdempotentCalls
+from zray.actors.recovery.idempotent_calls import IdempotentCalls
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Hooks
 from zray.client.job_state import JobState
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.journal import journal, journal_reader
 from zray.protocol import outcome
 from zray.protocol.rows import ActorStart
 from zray.serialization import blob
 from zray.session.routes import ActorCall, ActorRoute
-from zray.store import journal, journal_reader
 
 if TYPE_CHECKING:
     from tests.sim.runtime import SimHandle, SimRuntime

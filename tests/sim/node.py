@@ -25,8 +25,8 @@ from zray.brokers.node import Node
 from zray.brokers.processes.loop import Loop
 from zray.brokers.telemetry.metrics import Metrics
 from zray.brokers.telemetry.task_stats import Failures, FunctionStats
-from zray.host.journal_store import JournalStore
 from zray.host.resources import NodeResources
+from zray.journal.journal_store import JournalStore
 from zray.net.tokens import SECRET_BYTES
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import node_id, node_of, process_id

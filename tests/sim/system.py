@@ -44,15 +44,17 @@ from tests.sim.kernel import Kernel, Variable
 from tests.sim.memory import SimAvailableMemory, SimSpillThread
 from zray.actors import current_task
 from zray.actors.keyed.database import StateDatabase
-from zray.actors.replay import components, rng_state
+from zray.actors.recovery import components, rng_state
 from zray.actors.tasks import blocked_detection
 from zray.actors.telemetry import log_prefix, resource_usage
 from zray.actors.telemetry.slow_imports import SlowImports
 from zray.brokers.objects.spill_thread import SpillThread
 from zray.client import asyncio_futures, global_state, placement_groups, thread_futures
 from zray.client.io_thread import IoThread
-from zray.host import durable_directory, journal_store, malloc_tuning, stdlib_patches
+from zray.host import malloc_tuning, stdlib_patches
 from zray.interrupts.locks import OwnedRLock, RepairingLock
+from zray.journal import durable_directory, journal_reader, journal_store
+from zray.journal.journal import Journal
 from zray.net import poller, unix_stream
 from zray.net.direct_transport import DirectTransport
 from zray.net.rpc_stream import RpcStream
@@ -60,9 +62,7 @@ from zray.net.tcp_probe import Prober
 from zray.net.wakeup_fd import WakeupFd
 from zray.serialization import bindings, class_cache, closures, module_sources, sources, stored_code
 from zray.serialization import sys_path as recorded_path
-from zray.store import journal_reader
 from zray.store.available_memory import AvailableMemory
-from zray.store.journal import Journal
 
 if TYPE_CHECKING:
     from tests.sim.world import World

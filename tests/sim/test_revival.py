@@ -18,9 +18,9 @@ from zray import errors
 from zray.actors.methods.call_executor import CallExecutor
 from zray.actors.methods.dispatcher import Dispatcher
 from zray.actors.methods.mailbox import Mailbox
-from zray.brokers.failover.journal_claims import JournalClaims
-from zray.brokers.failover.revival_policy import revived_spec
-from zray.host.journal_store import JournalStore
+from zray.brokers.journals.journal_claims import JournalClaims
+from zray.brokers.journals.revival_policy import revived_spec
+from zray.journal.journal_store import JournalStore
 from zray.launch.admin_client import AdminClient
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

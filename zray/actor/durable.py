@@ -1,4 +1,4 @@
-"""Creates durable actors. Their workers' side is in actors/replay/durability.py."""
+"""Creates durable actors. Their workers' side is in actors/recovery/durability.py."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 from zray import errors
 from zray.actor import remote_durable
 from zray.client.core_worker import CoreWorker
-from zray.host import durable_directory
-from zray.host.durable_placement import ClusterDirectory
+from zray.journal import durable_directory
+from zray.journal.durable_placement import ClusterDirectory
 from zray.options.table import ActorOptions
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef

@@ -18,15 +18,15 @@ from typing import Any
 
 from zray import errors
 from zray.client import global_state
-from zray.host import durable_directory, durable_site
-from zray.host.durable_placement import (
+from zray.host.state_directory import machine_id
+from zray.journal import durable_directory, durable_site
+from zray.journal.durable_placement import (
     ClusterDirectory,
     Site,
     Survey,
     choose_actor_site,
     choose_site,
 )
-from zray.host.state_directory import machine_id
 from zray.options.placement import group_strategy
 from zray.options.table import ActorOptions, TaskOptions
 from zray.protocol import messages

@@ -11,33 +11,7 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
 from typing import Any
 
-MOVED = {
-    "zray._decorators": "zray.decorators",
-    "zray._delegation": "zray.actor.delegation",
-    "zray._dynamic_returns": "zray.client.dynamic_returns",
-    "zray._exception_fields": "zray.serialization.exception_fields",
-    "zray._global_state": "zray.client.global_state",
-    "zray._ray_ids": "zray.client.ray_ids",
-    "zray._timeline": "zray.util.timeline",
-    "zray.actors.states": "zray.actors.replay.legacy_checkpoint",
-    "zray.client.put_off": "zray.client.placeholders",
-    "zray.current": "zray.client.global_state",
-    "zray.dynamic_returns": "zray.client.dynamic_returns",
-    "zray.exception_fields": "zray.serialization.exception_fields",
-    "zray.identities": "zray.client.ray_ids",
-    "zray.remote_decorators": "zray.decorators",
-    "zray.serialization.import_folders": "zray.serialization.sys_path",
-    "zray.serialization.made_anew": "zray.serialization.closure_tasks",
-    "zray.serialization.own_classes": "zray.serialization.legacy_pickles",
-    "zray.serialization.own_code": "zray.serialization.legacy_pickles",
-    "zray.trace": "zray.util.timeline",
-    "zray.util.collective.membership": "zray.util.collective.group_manager",
-}
-"""The current name of each module that a pickle of an earlier release can refer to.
-
-Journals, lineage logs and backups outlive a release. tests/house/stored_names.txt lists the
-functions and classes that they can name.
-"""
+from zray.compat.moved_modules import MOVED
 
 
 class _Finder:

@@ -12,11 +12,11 @@ from zray import errors
 from zray.cli import nodes, restore
 from zray.cli.options import Dir, Json, Keys
 from zray.host.backup_file import BackupFile
+from zray.journal.journal_files import JournalPart
 from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
 from zray.protocol.journal_records import BACKUP_PART, JournalRecord
 from zray.protocol.packing import packb
-from zray.store.journal_files import JournalPart
 
 _ATTEMPTS = 3
 _CONNECT_TIMEOUT_S = 2.0

@@ -22,7 +22,7 @@ LAUNCHERS = {
     ),
 }
 """The files of each template, and the command to run next."""
-_TEMPLATES = Path(__file__).parents[1] / "launchers"
+_TEMPLATES = Path(__file__).parents[1] / "deploy"
 
 
 def launch(kind: str) -> int:

@@ -24,7 +24,7 @@ from zray.cli import nodes
 from zray.protocol.packing import packb, unpackb
 
 if TYPE_CHECKING:
-    from zray.store.journal import Record
+    from zray.journal.journal import Record
 
 _FORMAT = 2
 """Format 1 has one class as `code`. Format 2 has all classes there, by their ids."""
@@ -46,13 +46,13 @@ def replay(actor: str, directory: str | None, request: ReplayRequest) -> int:
     """Replay an actor's calls. Return 1 if a result differs from the recorded one, else 0."""
     sys.path.append(os.getcwd())  # The actor's class may come from a module of its program.
     if os.path.isfile(actor):
-        from zray.store.journal_files import is_durable
+        from zray.journal.journal_files import is_durable
 
         return (_replay_durable if is_durable(actor) else _replay_file)(actor, request)
     import zray
     from zray.client import global_state
+    from zray.journal.journal import read_journal
     from zray.serialization import functions
-    from zray.store.journal import read_journal
 
     running = nodes.running_directory(directory)
     path, actor_id = _journal_of(actor, running)
@@ -123,7 +123,7 @@ def _export(
     fetch: Callable[[bytes], bytes],
     path: str,
 ) -> int:
-    from zray.store.journal_reader import JournalContents
+    from zray.journal.journal_reader import JournalContents
 
     code: dict[bytes, bytes] = {}
     for segment in JournalContents.split_at_checkpoints(records):
@@ -138,9 +138,9 @@ def _export(
 def _replay_durable(path: str, request: ReplayRequest) -> int:
     """Replay the journal of a durable actor, which contains its classes."""
     from zray.actors.values import ValueIO
+    from zray.journal.journal import DamagedJournalError, read_journal
+    from zray.journal.journal_reader import JournalContents
     from zray.serialization import functions
-    from zray.store.journal import DamagedJournalError, read_journal
-    from zray.store.journal_reader import JournalContents
 
     try:
         records = list(read_journal(path))
@@ -179,7 +179,7 @@ def _replay_file(path: str, request: ReplayRequest) -> int:
 def _step(
     records: Iterable[Any], values: Any, load: Callable[[bytes], type], request: ReplayRequest
 ) -> int:
-    from zray.actors.replay.stepper import Stepper
+    from zray.actors.recovery.replay.stepper import Stepper
 
     def run(
         number: int, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]

@@ -11,17 +11,17 @@ from msgspec import Struct, field, json
 
 from zray import errors
 from zray.actors.keyed import database
-from zray.actors.replay.timer_table import pending_timers
+from zray.actors.recovery.timer_table import pending_timers
 from zray.cli.state_files import StoredActor, intact_records, is_shard, noting, read_directory
 from zray.cli.state_salvage import salvage
 from zray.cli.status import format_size
-from zray.host import durable_directory, durable_files
+from zray.journal import durable_directory, durable_files
+from zray.journal.durable_journal import IntactJournal
+from zray.journal.journal import DATABASE_SUFFIX, DONE, END, PAGE_BYTES, START
+from zray.journal.journal_reader import JournalContents
+from zray.journal.lmdb_pages import PageFile
 from zray.protocol.packing import packb
 from zray.serialization.module_sources import code_version
-from zray.store.durable_journal import IntactJournal
-from zray.store.journal import DATABASE_SUFFIX, DONE, END, PAGE_BYTES, START
-from zray.store.journal_reader import JournalContents
-from zray.store.lmdb_pages import PageFile
 
 
 class StateRequest(Struct, frozen=True):

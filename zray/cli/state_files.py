@@ -10,14 +10,14 @@ from collections.abc import Generator
 from msgspec import Struct, field
 
 from zray import errors
-from zray.host import durable_directory, durable_files, durable_site
-from zray.host.durable_manifest import DirectoryManifest, Entry, stamp_of
-from zray.host.journal_store import ID_FILE, unpack_manifest
 from zray.host.paths import journal_directory
-from zray.store.durable_journal import IntactJournal, read_stamp
-from zray.store.journal import MANIFEST_SUFFIX, DamagedFileError, Record, read_records
-from zray.store.journal_files import is_durable, is_open
-from zray.store.journal_reader import JournalContents
+from zray.journal import durable_directory, durable_files, durable_site
+from zray.journal.durable_journal import IntactJournal, read_stamp
+from zray.journal.durable_manifest import DirectoryManifest, Entry, stamp_of
+from zray.journal.journal import MANIFEST_SUFFIX, DamagedFileError, Record, read_records
+from zray.journal.journal_files import is_durable, is_open
+from zray.journal.journal_reader import JournalContents
+from zray.journal.journal_store import ID_FILE, unpack_manifest
 
 
 class StoredActor(Struct):

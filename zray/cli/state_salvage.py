@@ -23,15 +23,11 @@ from msgspec import Struct, field
 from zray import errors
 from zray.actors.keyed import database
 from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, is_shard, noting
-from zray.host import durable_directory
-from zray.host.durable_manifest import MANIFEST_FILE, Entry, label, pack_manifest
 from zray.host.fsync import make_directory, sync_directory, write_atomically
-from zray.protocol import knobs
-from zray.protocol.packing import packb, unpackb
-from zray.protocol.sizes import first_items
-from zray.store import journal_reader
-from zray.store.durable_journal import DurableJournal, Seal, read_seals
-from zray.store.journal import (
+from zray.journal import durable_directory, journal_reader
+from zray.journal.durable_journal import DurableJournal, Seal, read_seals
+from zray.journal.durable_manifest import MANIFEST_FILE, Entry, label, pack_manifest
+from zray.journal.journal import (
     DATABASE_SUFFIX,
     DIGESTS,
     DIGESTS_MAX,
@@ -42,8 +38,11 @@ from zray.store.journal import (
     DamagedFileError,
     Record,
 )
-from zray.store.journal_reader import CHECKPOINT, DatabaseVersion, JournalContents
-from zray.store.lmdb_pages import KeyRange, Meta, PageFile, Row
+from zray.journal.journal_reader import CHECKPOINT, DatabaseVersion, JournalContents
+from zray.journal.lmdb_pages import KeyRange, Meta, PageFile, Row
+from zray.protocol import knobs
+from zray.protocol.packing import packb, unpackb
+from zray.protocol.sizes import first_items
 
 _KEPT_WITHOUT_CALLS = (
     journal_reader.ANSWERED,

@@ -4,7 +4,7 @@ A timer is an entry in a heap and a placeholder reference. When it is due, the I
 embedding loop sends an ordinary call, whose outcome becomes that of the placeholder. A timer holds
 no reference to its target. It ends with its target, and with the process or actor that has set it.
 
-A journaled actor keeps its timers in its journal too (actors/replay/timer_table.py).
+A journaled actor keeps its timers in its journal too (actors/recovery/timer_table.py).
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from zray import errors
-from zray.host import durable_directory
+from zray.journal import durable_directory
 from zray.protocol import messages, outcome
 from zray.protocol.limits import HANDOVER_WAIT_S
 from zray.protocol.specs import DurableSpec

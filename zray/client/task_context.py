@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import asyncio
     from weakref import WeakSet
 
-    from zray.store.journal_reader import DatabaseAnchor
+    from zray.journal.journal_reader import DatabaseAnchor
 
 MethodField = str | bytes | list[str | bytes]
 """The method field of an actor call, or that of each call in a batch."""

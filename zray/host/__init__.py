@@ -3,14 +3,8 @@
 archives.py           Packs directories and modules into reproducible zip files.
 backup_file.py        The file format of a GCS backup.
 descendants.py        Traces processes to the worker that has started them.
-durable_directory.py  The permissions, file names and locks of a `durable=` directory.
-durable_files.py      Verifies the files of a durable actor, and opens its journal.
-durable_manifest.py   The manifest of a `durable=` directory.
-durable_placement.py  Decides which machine has the `durable=` directory of a remote creator.
-durable_site.py       The stored record of that decision.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
-journal_store.py      The journals that outlive a node, and their manifests.
 log_stream.py         Timestamped lines in node.log.
 malloc_tuning.py      Makes malloc retain freed memory for reuse.
 node_directory.py     The ownership, lock and stale files of a node's directory.

@@ -239,8 +239,8 @@ def _is_unretained(path: str) -> bool:
 
 
 def _is_retained(journal: str) -> bool:
-    from zray.store.journal import MANIFEST_SUFFIX
-    from zray.store.journal_files import is_durable
+    from zray.journal.journal import MANIFEST_SUFFIX
+    from zray.journal.journal_files import is_durable
 
     try:
         return os.path.exists(journal + MANIFEST_SUFFIX) or is_durable(journal)

@@ -19,7 +19,6 @@ No module of this package opens a socket, reads a clock or draws a random number
     journal_records.py    The records from which lost actors are revived.
     knobs.py              Declares limits, and lets tests shrink them.
     labels.py             Label selectors for nodes.
-    legacy_arguments.py   Readers for the argument formats of release 0.1.
     limits.py             All limits, timeouts and sizes.
     link_batches.py       The messages that share one packet.
     link_fragments.py     Fragments and reassembles the messages that exceed a frame.

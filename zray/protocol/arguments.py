@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zray.compat import legacy_arguments
 from zray.errors import RemoteProtocolError
 
-from . import legacy_arguments, outcome
+from . import outcome
 from .ids import ObjectId
 from .packing import unpackb
 

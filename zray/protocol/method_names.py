@@ -1,7 +1,7 @@
 """Parses the method field of an actor call.
 
 The field is a name, "name@group", or the packed array [name, group, call options], which may also
-have an idempotency key (actors/replay/idempotency_keys.py). The functions trust their input:
+have an idempotency key (actors/recovery/idempotency_keys.py). The functions trust their input:
 brokers/peers/authorization.py validates the calls of gateways.
 """
 

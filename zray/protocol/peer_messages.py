@@ -626,7 +626,7 @@ class FailoverWorkers(PeerMessage, tag=188):
 
 
 class JournalData(PeerMessage):
-    """The base of the messages that carry a part of a journal (zray/store/journal_files.py)."""
+    """The base of the messages that carry a part of a journal (zray/journal/journal_files.py)."""
 
     payload = "data and first page"
     payloads = (2, 2)

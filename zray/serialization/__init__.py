@@ -26,7 +26,6 @@ Code that is pickled by value:
     main_module.py        lets plain pickle find by-value code in a worker
     child_processes.py    sends by-value code to the multiprocessing children of a worker
     annotations.py        reads annotations on all Python versions
-    legacy_pickles.py     loads the pickles of earlier releases
     stored_code.py        the code that values name by digest, for journals
 
 The state of an actor:
@@ -38,7 +37,6 @@ The state of an actor:
     start_hook.py         runs __zray_start__, and finds the transient attributes
     aliasing.py           keeps the views and gradients of arrays and tensors
     module_sources.py     records, compares and imports the source of the user's modules
-    fingerprint.py        checks the code of a journal of release 0.2
 
 Exceptions and diagnosis:
     exceptions.py         carries a task's exception to its caller

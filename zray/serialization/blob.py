@@ -42,6 +42,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from zray.compat.legacy_arguments import register_extension_codes
 from zray.errors import (
     NodeDiedError,
     NotInitializedError,
@@ -50,7 +51,6 @@ from zray.errors import (
     ZrayError,
 )
 from zray.interrupts.atomic import succeeds_on_retry
-from zray.protocol.legacy_arguments import register_extension_codes
 
 from . import arrays, contained_refs
 from .pickler import Output, dump_fast, dump_with_cloudpickle

@@ -15,10 +15,11 @@ from functools import lru_cache, partial
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
+from zray.compat import legacy_pickles
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 
-from . import class_cache, functions, legacy_pickles
+from . import class_cache, functions
 from .pickler import dump_fast
 from .snapshots import is_by_reference
 

@@ -183,7 +183,7 @@ class ActorRoute:
         self.data_only = False
         """The actor accepts only plain data as arguments, not pickles."""
         self.is_journaled = False
-        """The actor deduplicates repeated calls (actors/replay/dedup_table.py)."""
+        """The actor deduplicates repeated calls (actors/recovery/dedup_table.py)."""
         self.has_order = True
         """Calls run in order within each group, because the actor is neither async nor threaded."""
         self.pending: dict[int, ActorCall] = {}

@@ -7,13 +7,7 @@ This package provides access to the bytes. The node decides which process may us
     available_memory.py     The memory that the host and the cgroups have left.
     client_locks.py         File locks that protect the extents which a disconnected client reads.
     cow_mapping.py          Copy-on-write mappings of the segment.
-    durable_journal.py      A journal that survives a power cut.
-    lmdb_pages.py           Checksums and reads the pages of a key database without LMDB.
     fallback_allocation.py  Extents on disk, for objects that do not fit into the segment.
-    journal.py              The journal file of a recoverable actor.
-    journal_copy.py         Reads a journal and its key database as the parts of a copy.
-    journal_files.py        The inspection and replication of journal files.
-    journal_reader.py       The record types of a journal, and their parser.
     lease_table.py          The expiry times of actor leases, shared with the zygote.
     memfd.py                Anonymous memory files.
     segment.py              The shared-memory segment of a node.

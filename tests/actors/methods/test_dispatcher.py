@@ -13,7 +13,7 @@ from zray.actors.actor_call import ActorCall, Stamp
 from zray.actors.methods import dispatcher, thread_pool
 from zray.actors.methods.actor_executor import ActorExecutor
 from zray.actors.methods.instance import Instance
-from zray.actors.replay.reply_log import ReplyLog
+from zray.actors.recovery.reply_log import ReplyLog
 from zray.actors.telemetry import stack_dump
 from zray.actors.work_queue import ActorEnd
 from zray.errors import ActorUnavailableError
@@ -187,7 +187,7 @@ def test_a_long_repr_is_truncated_in_the_prefix_of_output(serial):
     assert serial.instance.place.printed_name == "['a …"
 
 
-@pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
+@pytest.mark.reaches("actors.recovery.reply_log._RECOVERED_S", -1.0)
 def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial):
     """Regression: the call was dropped as a duplicate, and its caller waited for ever."""
     serial.send("note")

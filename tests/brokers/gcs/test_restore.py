@@ -18,11 +18,11 @@ from zray.brokers.storage.voter_id import load_voter_id
 from zray.brokers.storage.wal_store import open_wal_store
 from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
-from zray.host.journal_store import JournalStore
+from zray.journal.journal import read_journal
+from zray.journal.journal_store import JournalStore
 from zray.protocol.journal_records import LOST, JournalRecord, record_key
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb, unpackb
-from zray.store.journal import read_journal
 
 NODE = b"node" + bytes(4)
 ACTOR = b"nodedriv" + bytes(8)

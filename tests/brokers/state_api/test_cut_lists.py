@@ -26,11 +26,11 @@ from zray.brokers.state_api.stalled_actors import QueueWait, stall_problems
 from zray.brokers.storage.lineage_log import LineageLog
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import RemoteProtocolError, UserError
+from zray.journal.journal import Journal
+from zray.journal.journal_files import JournalPart
+from zray.journal.journal_reader import CALLS
 from zray.protocol.events import EVENT_FIELDS
 from zray.protocol.ids import object_id
-from zray.store.journal import Journal
-from zray.store.journal_files import JournalPart
-from zray.store.journal_reader import CALLS
 
 OWN = b"node" + bytes(4)
 WORKER = b"nodework"

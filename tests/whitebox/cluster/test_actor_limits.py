@@ -12,7 +12,7 @@ import zray
 from tests import probes
 from tests.waiting import wait_until
 from zray import errors
-from zray.actors.replay.reply_log import ReplyLog
+from zray.actors.recovery.reply_log import ReplyLog
 from zray.client import global_state
 from zray.protocol import messages
 from zray.topics.publisher import Publisher
@@ -56,19 +56,19 @@ def payments_after_retries(tmp_path):
     return zray.get(bank.paid.remote())
 
 
-@pytest.mark.reaches("actors.replay.deduplication._PREFIXES_MAX", 1)
+@pytest.mark.reaches("actors.recovery.deduplication._PREFIXES_MAX", 1)
 def test_a_retried_task_pays_once(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 
 
 @pytest.mark.xfail(reason="the deduplication table evicts a live caller", raises=AssertionError)
-@pytest.mark.reaches("actors.replay.dedup_table.PARENTS_MAX", 2)
+@pytest.mark.reaches("actors.recovery.dedup_table.PARENTS_MAX", 2)
 def test_a_retried_task_pays_once_beside_more_callers_than_the_table_holds(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 
 
 @pytest.mark.xfail(reason="the deduplication table evicts a live caller", raises=AssertionError)
-@pytest.mark.reaches("actors.replay.dedup_table.BYTES_MAX", 2500)
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 2500)
 def test_a_retried_task_pays_once_beside_more_results_than_the_table_holds(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 
@@ -90,7 +90,7 @@ class SilentCaller:
         return zray.get(actor.pid.remote())
 
 
-@pytest.mark.reaches("actors.replay.reply_log._RECOVERED_S", -1.0)
+@pytest.mark.reaches("actors.recovery.reply_log._RECOVERED_S", -1.0)
 def test_the_marks_of_expired_replies_outlast_further_restarts():
     def marks_after_further_calls():
         for _ in range(100):  # Recovered replies expire when later ones are trimmed.
@@ -141,7 +141,7 @@ def opened(path):
 @pytest.mark.reaches("actors.keyed.activations._ACTIVE_BYTES_MAX", 10_000)
 @pytest.mark.reaches("actors.keyed.fibers._IDLE_MAX", 1)
 @pytest.mark.reaches("actors.keyed.group_commit._METHODS_MAX", 1)
-@pytest.mark.reaches("actors.keyed.scheduler._STARTING_MAX", 1)
+@pytest.mark.reaches("actors.keyed.shard_executor._STARTING_MAX", 1)
 @pytest.mark.reaches("actors.keyed.timers._WINDOW", 2)
 @pytest.mark.reaches("actors.keyed.timers._FIRED_PER_RUN", 1)
 def test_a_shard_with_tiny_tables_runs_each_call_and_timer_once(tmp_path):
@@ -209,7 +209,7 @@ def test_a_refused_upgrade_counts_the_calls_that_it_does_not_name():
     zray.kill(actor)
 
 
-@pytest.mark.reaches("actors.replay.checkpointer._CALLS_MAX", 5)
+@pytest.mark.reaches("actors.recovery.checkpointer._CALLS_MAX", 5)
 @pytest.mark.parametrize("recovery", ["state", "replay"])
 def test_an_actor_ends_before_the_numbers_of_its_journal_overflow(recovery):
     bank = Bank.options(recovery=recovery, checkpoint_every=1, max_restarts=-1).remote()

@@ -11,21 +11,21 @@ import signal
 import pytest
 
 import zray
-from zray.actors.replay import checkpointer
+from zray.actors.recovery import checkpointer
 
 pytestmark = pytest.mark.slow
 
-REPLAY = "zray.actors.replay.replayer:Replayer.run"
+REPLAY = "zray.actors.recovery.replay.replayer:Replayer.run"
 STEPS = [
-    ("replay", "zray.actors.replay.call_log:CallLog._add_queued"),
+    ("replay", "zray.actors.recovery.replay.call_log:CallLog._add_queued"),
     ("replay", REPLAY),
     *(
         (recovery, step)
         for recovery in ("replay", "state")
         for step in (
-            "zray.actors.replay.checkpointer:Checkpointer.write",
-            "zray.store.journal:Journal.append",
-            "zray.store.journal:Journal.start_at",
+            "zray.actors.recovery.checkpointer:Checkpointer.write",
+            "zray.journal.journal:Journal.append",
+            "zray.journal.journal:Journal.start_at",
             "zray.actors.result_batcher:ResultBatcher._messages",
             "zray.client.sender:Sender._send_outbox",
             "zray.net.direct_transport:DirectTransport.send",
@@ -96,7 +96,7 @@ class Log:
 @pytest.mark.parametrize("passes", [3, 6, 9])
 def test_pipelined_calls_run_once_across_a_checkpoint(node, tmp_path, passes):
     log = Log.options(recovery="replay", checkpoint_every=7).remote(str(tmp_path))
-    log.arm.remote("zray.actors.replay.checkpointer:Checkpointer.write", "after", passes)
+    log.arm.remote("zray.actors.recovery.checkpointer:Checkpointer.write", "after", passes)
     assert zray.get([log.add.remote(each) for each in range(CALLS)], timeout=20) == [*range(CALLS)]
     call_until_it_dies(log, tmp_path, Log.remote(str(tmp_path)))
 

@@ -5,8 +5,8 @@ import pytest
 import zray
 from tests.cluster.test_recovery_callers import ROWS, Log, Relay, add_and_die, die_once
 from tests.waiting import wait_until
-from zray.store import journal_reader
-from zray.store.journal import Journal
+from zray.journal import journal_reader
+from zray.journal.journal import Journal
 
 pytestmark = pytest.mark.node(num_cpus=3)
 
@@ -15,7 +15,7 @@ def count_known(_log):
     """Return the number of parent tasks in the actor's deduplication table."""
     import gc
 
-    from zray.actors.replay.dedup_table import DedupTable
+    from zray.actors.recovery.dedup_table import DedupTable
 
     return next(len(each.parents) for each in gc.get_objects() if type(each) is DedupTable)
 

@@ -48,7 +48,7 @@ def open_few(_log, count):
     """Limit the worker's open journals, and return the previous limit."""
     import gc
 
-    from zray.actors.replay.context_switch import ContextSwitcher
+    from zray.actors.recovery.context_switch import ContextSwitcher
 
     floor = next(each for each in gc.get_objects() if type(each) is ContextSwitcher)
     floor._open_max, former = count, floor._open_max

@@ -13,7 +13,7 @@ def test_the_objects_of_the_previous_checkpoint_are_still_there(cluster, tmp_pat
             self.refs = refs
 
         def take(self):
-            from zray.actors.replay.output_commit import OutputCommit
+            from zray.actors.recovery.output_commit import OutputCommit
 
             if not (tmp_path / "taken").exists():
                 OutputCommit._request = lambda *_: None  # Nothing more reaches the replica.

@@ -23,7 +23,7 @@ from tests.multinode.test_revival import (
 )
 from tests.multinode.test_voters import start
 from tests.waiting import wait_until
-from zray.host.journal_store import pack_manifest, unpack_manifest
+from zray.journal.journal_store import pack_manifest, unpack_manifest
 from zray.protocol.journal_records import Manifest
 
 pytestmark = pytest.mark.timeout(150)

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from zray.serialization import closure_tasks, legacy_pickles, sources
+from zray.compat import legacy_pickles
+from zray.serialization import closure_tasks, sources
 from zray.serialization.functions import export
 
 SCALE = 2

@@ -1,0 +1,183 @@
+"""Journals the attempts of an actor's calls: the I/O layer of attempts.py."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Generator
+from typing import Any
+
+from zray import errors
+from zray.interrupts.reentrancy import calls_user_code
+from zray.journal.journal import FATAL
+from zray.journal.journal_reader import ATTEMPT, AttemptRecord
+from zray.protocol.ids import number_of, owner_of
+from zray.protocol.method_names import key_of, name_of
+from zray.protocol.packing import packb
+from zray.session.routes import ActorRoute
+
+from ..actor_call import ActorCall
+from ..execution_context import ExecutionContext
+from ..generators import iterator_of
+from ..methods.instance import Instance
+from .attempts import POISON_CRASHES, REFUSED, Attempts, AttemptTable, call_id_of
+from .checksums import checksum_of_output
+from .output_commit import OutputCommit
+from .replay.call_log import CallLog
+
+
+class AttemptLog:
+    """The attempts of one actor's calls. Only the thread that runs those calls may use it."""
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        instance: Instance,
+        log: CallLog,
+        output_commit: OutputCommit | None,
+    ) -> None:
+        self._instance, self._log, self._output_commit = instance, log, output_commit
+        self._tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
+        self.earlier = AttemptTable()
+        self._call: tuple[bytes, int, str | bytes] = (b"", 0, "")
+        self._first_number = 0
+        """This process's first number for something that the running call has created."""
+        self._running: Attempts | None = None
+        """Created on first use, because most calls read and send nothing."""
+        self._uncommitted: list[Attempts] = []
+        """The finished calls that wait for a checkpoint. A later call's output depends on them."""
+        self.is_repeat = False
+
+    def begin(self, call: ActorCall) -> errors.CallRecoveryError | None:
+        """Start an attempt of a call that still has its key, or return why it must not run."""
+        self._call = identity = call.client, call.number, call.method
+        self._first_number, log = self._tasks.next_number, self._log
+        if self._running is not None:
+            if log.replies.withheld:
+                self._uncommitted.append(self._running)
+            self._running, self.is_repeat = None, False
+        if not log.is_replayed:  # Otherwise a record of the journal has the running call.
+            log.journal.cells[FATAL] = call_id_of(*identity)
+        if self.earlier and (attempts := self.earlier.get(call_id_of(*identity))) is not None:
+            if attempts.crashes >= POISON_CRASHES:
+                attempts.crashes = REFUSED
+                return self._poison_error()
+            self._running, self.is_repeat = self.earlier.pop(attempts.call_id), True
+        return None
+
+    @property
+    def running(self) -> Attempts:
+        if self._running is None:
+            self._running = Attempts(call_id_of(*self._call))
+        return self._running
+
+    def read(self, name: str, source: Callable[[], Any]) -> Any:
+        """Return a value of the running call, which is that of an earlier attempt if it had one."""
+        is_running = self._log.running > self._log.completed
+        return self.running.read(name, source) if is_running else source()
+
+    # -- Outputs ---------------------------------------------------------------------------------
+
+    def before_output(self, *, has_record: bool = False) -> None:
+        """Make all that the next output depends on as safe as the actor's state.
+
+        Args:
+            has_record: the caller has written a record that the output depends on too.
+        """
+        for each in (*self._uncommitted, self._running):
+            if each is not None and each.unlogged:
+                self._write(each)
+                has_record = True
+        self._uncommitted.clear()
+        if has_record and self._output_commit is not None:
+            self._output_commit.await_journal(self._log.journal)
+
+    def add_call(self, route: ActorRoute, method: str | bytes, checksum: int) -> None:
+        """Compare a call to a journaled actor with that of an earlier attempt."""
+        is_new = owner_of(route.actor) == self._process and route.durable is None
+        # Each attempt creates an actor of its own, which has seen no other attempt.
+        if not (is_new and number_of(route.actor) >= self._first_number):
+            self.running.add_call(
+                route.identity + (key_of(method) or b""), name_of(method), checksum
+            )
+
+    @calls_user_code
+    def checked_items(self, generator: Any) -> Generator[Any]:
+        """Yield the items of a generator, each after the journal has its checksum."""
+        iterator, count, has_consumer = iterator_of(generator), 0, True
+        with contextlib.ExitStack() as stack:
+            stack.callback(getattr(iterator, "close", lambda: None))
+            self.is_repeat = False  # A generator may stop early, because its consumer has gone.
+            for count, item in enumerate(iterator, 1):
+                self._refuse(self.running.add_item(count - 1, checksum_of_output(item)))
+                self.before_output()
+                if has_consumer:
+                    try:
+                        yield item
+                    except GeneratorExit:
+                        has_consumer = False
+                # The state must include whatever has led to the calls of an earlier attempt.
+                if not (has_consumer or self.running.unrepeated_call()):
+                    return
+        self._refuse(self.running.difference(count))
+
+    def check_result(self) -> None:
+        """Raise CallRecoveryError if a repeated call has returned with other outputs."""
+        if self.is_repeat:
+            self._refuse(self.running.difference())
+
+    def _refuse(self, difference: str) -> None:
+        if difference:
+            self._log.interactions.mark_unreplayable()  # A replay would not raise.
+            raise self._error(
+                f"a repeated attempt of {self._label()} has {difference}",
+                "What the first attempt has sent stands, and the state is that of the last attempt."
+                " Let outputs depend only on the state, the arguments and recorded values:"
+                " time.time() is recorded, and datetime.now(), files and tasks are not",
+            )
+
+    # -- Failures --------------------------------------------------------------------------------
+
+    def count_crash(self, call_id: int) -> None:
+        """Record that a call was running when the last incarnation died."""
+        attempts = self.earlier[call_id]
+        attempts.crashes += 1
+        self._write(attempts)
+
+    def count_failure(self) -> int:
+        """Record that the running call has raised a listed exception, and return how often."""
+        attempts = self.running
+        attempts.failures += 1
+        attempts.unlogged.clear()  # No output depends on them, and a retry may need a new time.
+        self._write(attempts)
+        return attempts.failures
+
+    def _poison_error(self) -> errors.CallRecoveryError:
+        return self._error(
+            f"its call {self._log.completed + 1}, of {self._label()}, has killed {POISON_CRASHES}"
+            " incarnations",
+            "The state is that from before the call, but what the call has sent stands."
+            " The worker's log may say why it has died",
+        )
+
+    def _label(self) -> str:
+        return f"{self._instance.class_name}.{name_of(self._call[2])}"
+
+    def _error(self, reason: str, advice: str) -> errors.CallRecoveryError:
+        text = f"{self._instance.description} fails one call and goes on: {reason}. {advice}"
+        print(text, file=sys.stderr)  # The caller may be gone.
+        return errors.CallRecoveryError(text, actor_id=self._instance.actor.hex(), reason=reason)
+
+    # -- The journal -----------------------------------------------------------------------------
+
+    def _write(self, attempts: Attempts) -> None:
+        data = packb(attempts.take_record(time.time()))
+        self._log.nbytes += len(data)
+        self._log.journal.append(ATTEMPT, data)
+
+    def checkpoint(self) -> list[AttemptRecord]:
+        """Forget the finished calls, and return the records of the others for a checkpoint."""
+        self._uncommitted.clear()
+        self._running, self.is_repeat = None, False
+        return self.earlier.snapshot(time.time()) if self.earlier else []

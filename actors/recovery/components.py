@@ -1,0 +1,179 @@
+"""Assembles the parts that journal one incarnation of an actor."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import time
+from collections.abc import Callable, Generator
+from threading import get_ident
+
+from zray import errors
+from zray.journal.journal import DATABASE_SUFFIX, Journal, is_partial, journal_exists, journal_path
+from zray.journal.journal_reader import DatabaseAnchor
+from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
+from zray.protocol.specs import DurableSpec
+from zray.serialization import earlier_run
+
+from .. import current_task
+from ..execution_context import ExecutionContext
+from ..methods.instance import Instance
+from .attempt_log import AttemptLog
+from .checkpointer import Checkpointer
+from .context_switch import ContextSwitcher
+from .deduplication import Deduplicator
+from .durability import Durability
+from .interactions import InteractionTracker
+from .journaled_executor import JournaledExecutor
+from .object_archive import ObjectArchive
+from .outgoing_calls import OutgoingCalls
+from .output_commit import OutputCommit
+from .reference_pins import ReferencePins
+from .replay.call_log import CallLog
+from .replay.determinants import DeterminantLog
+from .replay.interaction_log import InteractionLog
+from .reply_log import ReplyLog
+from .rng_state import RngState
+from .timer_table import TimerTable
+
+_DISK_FULL_STATUS = "nothing: its disk has no room for its journal"
+_DISK_FULL_RETRY_S = 0.5
+
+
+class Components:
+    """Opens an actor's journal, and creates everything that writes to it.
+
+    Args:
+        exits: called when a method exits the actor.
+        switcher: switches between the actors of a shared worker; None in a dedicated worker.
+    """
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        instance: Instance,
+        exits: Callable[..., None],
+        switcher: ContextSwitcher | None,
+    ) -> None:
+        runtime, main_thread = context.runtime, context.main_thread
+        commit = None
+        if _needs_replica(instance, runtime.connection.node):
+            commit = OutputCommit(runtime, instance, context.outbound.reply)
+        self.output_commit = commit
+        instance.place.database = DatabaseAnchor()
+        journal, self.durability = _open_journal(context, instance)
+        instance.place.journal_path = journal.path
+        self.rng_state = None if switcher is None else RngState()
+
+        def is_actor_thread() -> bool:
+            is_active = switcher.is_active_thread() if switcher else get_ident() == main_thread
+            return is_active and (instance.loop is None or not current_task.is_background())
+
+        archive = ObjectArchive(runtime, journal, is_durable=self.durability is not None)
+        self.log = log = CallLog(
+            journal,
+            instance.mailbox.inbox,
+            ReplyLog(context, journal, commit),
+            ReferencePins(context, journal, commit, archive),
+            InteractionTracker(runtime, switcher or runtime.receiver),
+            archive,
+            is_replayed=instance.details["recovery"] != "state",
+        )
+        self.deduplicator = deduplicator = Deduplicator(context, journal, instance)
+        instance.mailbox.is_repeat = deduplicator.is_repeat
+        self.attempts = attempts = AttemptLog(context, instance, log, commit)
+        self.outgoing = outgoing = OutgoingCalls(
+            context, log, deduplicator, attempts, commit, is_actor_thread=is_actor_thread
+        )
+        self.timers = TimerTable(
+            context,
+            instance,
+            outgoing,
+            lambda: is_actor_thread() and current_task.current() is instance.running,
+        )
+        self.checkpointer = checkpointer = Checkpointer(
+            runtime, instance, log, deduplicator, outgoing, self.timers, self.durability, commit
+        )
+        self.determinants = DeterminantLog(log, checkpointer, attempts)
+        self.recorder = recorder = InteractionLog(
+            context,
+            log,
+            self.determinants,
+            outgoing,
+            self.timers,
+            is_actor_thread=is_actor_thread,
+            after_wait=self.rng_state.drop_cached_gaussian if self.rng_state else lambda: None,
+        )
+        self.executor = JournaledExecutor(
+            context, instance, exits, log, deduplicator, checkpointer, outgoing, recorder
+        )
+
+    @contextlib.contextmanager
+    def replaying(self) -> Generator[None]:
+        """Run code whose interactions the journal already has."""
+        self.log.pins.is_replaying = True
+        try:
+            yield
+        finally:
+            self.log.pins.is_replaying = False
+
+    @contextlib.contextmanager
+    def outside_journal(self) -> Generator[None]:
+        """Run code that no replay repeats, such as __zray_start__."""
+        self.outgoing.has_keys = False
+        self.log.interactions.suspend()
+        try:
+            with self.recorder.paused(), earlier_run.loading(is_earlier=False):
+                yield
+        finally:
+            self.outgoing.has_keys = True
+            self.log.interactions.resume()
+
+
+def _needs_replica(instance: Instance, node: NodeId) -> bool:
+    """Return whether the actor must outlive its node. It cannot if its job dies with the node."""
+    details = instance.details
+    if details.get("survives") != "node":
+        return False
+    driver = bytes.fromhex(details["env"].get(JOB_VARIABLE, ""))
+    owner_nodes = {node_of(instance.actor), node_of(driver)}
+    return bool(details["detached"]) or OWNER_VARIABLE in details["env"] or owner_nodes != {node}
+
+
+def _open_journal(
+    context: ExecutionContext, instance: Instance
+) -> tuple[Journal, Durability | None]:
+    """Open or create the actor's journal. Unless it is durable, writes block on a full disk."""
+    is_reported = False
+
+    def wait_for_space(error: OSError) -> None:
+        nonlocal is_reported
+        if context.exiting is not None:
+            raise error
+        if not is_reported:
+            is_reported = True
+            context.report_failure(instance.class_name, error)
+        name, instance.running.name = instance.running.name, _DISK_FULL_STATUS
+        time.sleep(_DISK_FULL_RETRY_S)
+        instance.running.name = name
+
+    connection, details = context.runtime.connection, instance.details
+    directory = connection.welcome.get("journal_directory") or connection.directory
+    path = journal_path(directory, instance.actor)
+    while is_partial(path) or is_partial(path + DATABASE_SUFFIX):
+        # The node has no space for the rest of the replica.
+        wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
+    if spec := details.get("durable"):
+        durability = Durability(context, instance, DurableSpec(*spec), path)
+        return durability.journal, durability
+    has_journal = details.get("has_journal", False)
+    # Without that flag, an earlier incarnation may have died before it created the file.
+    exists = (has_journal or instance.incarnation > 0) and journal_exists(path)
+    if has_journal and not exists:
+        reason = f"its journal {path} is missing"
+        text = f"{instance.description} can't be recovered: {reason}"
+        raise errors.ReplayError(text, actor_id=instance.actor.hex(), reason=reason)
+    journal = Journal(path, create=not exists)
+    journal.on_full = wait_for_space
+    return journal, None

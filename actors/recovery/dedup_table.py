@@ -1,0 +1,299 @@
+"""The deduplication table: the outcomes of an actor's calls that may be repeated.
+
+A call with an idempotency key (idempotency_keys.py) is kept until its parent has finished for good.
+If any process repeats the call, it is answered from the table. Arguments are not compared. If a
+retried parent calls a different method than before, its calls from there on count as new.
+
+The table is bounded and evicts the oldest entries first, because a parent may have died with its
+worker, and another may read a gigabyte a minute. An evicted call runs again if it is repeated.
+
+The journal has the table up to some call, and a replay rebuilds the later entries. So most calls
+need no record of their own.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from itertools import islice
+from typing import Any
+
+from msgspec import Struct
+
+from zray.journal import journal_reader
+from zray.protocol import knobs, outcome
+from zray.protocol.method_names import key_of, name_of
+from zray.protocol.packing import packb, unpackb
+
+from .idempotency_keys import LANE_LEN, IdempotencyKey, ParentId
+
+PARENTS_MAX = knobs.raises(10_000)
+"""The number of unfinished tasks and calls whose own calls one journaled actor deduplicates."""
+BYTES_MAX = knobs.raises(256 << 20)
+"""The size of the results that one journaled actor keeps for deduplication, including those in
+shared memory."""
+_UNWRITTEN_MAX = knobs.tunes(4096, tiny=1)
+"""The most entries of one parent that wait for a record of the journal."""
+_REMOTE_BYTES = 1 << 20
+"""The assumed size of an outcome that is stored on its caller's node."""
+_END = 1 << 62
+_ENTRY_BYTES = 150
+"""The overhead of one entry."""
+IN_MEMORY = (outcome.STORED, outcome.REMOTE)
+"""The tags of outcomes that are in shared memory."""
+_FULL_ENTRY = 0x94
+"""The first byte of a full entry, a MessagePack list of four. A short entry is the method's name, a
+zero byte and a plain outcome, which needs no owner."""
+_NONE: dict[int, bytes] = {}
+_Calls = dict[ParentId, dict[int, bytes]]
+
+
+class FinishedCall(Struct):
+    """A finished call in the table."""
+
+    parent: ParentId
+    position: int
+    method: str | bytes
+    client: bytes
+    """The owner of those outcomes that are in shared memory."""
+    number: int
+    outcomes: list[bytes]
+
+
+class DedupTable:
+    """The deduplication table of one actor.
+
+    Args:
+        append: writes a journal record, given its kind and content.
+        dropped: called with the parent and position of a removed call that may hold objects.
+    """
+
+    def __init__(
+        self, append: Callable[[int, Any], int], dropped: Callable[[ParentId, int], None]
+    ) -> None:
+        self.parents: OrderedDict[ParentId, dict[int, bytes]] = OrderedDict()
+        """The entries by parent and position, least recently used parent first. They are bytes
+        because a task may make a million calls, and the garbage collector must not scan them."""
+        self.nbytes = 0
+        self.written_up_to = 0
+        """The last call up to which the journal has the table."""
+        self._last_added = 0
+        """The last call that was added."""
+        self._unwritten: dict[ParentId, list[int]] = {}
+        """The positions of the entries that are not in the journal yet."""
+        self.key = IdempotencyKey(b"", 0, [])
+        """The key of the running call, which the Deduplicator sets."""
+        self.method = ""
+        self._latest: ParentId = b""
+        self._latest_calls: dict[int, bytes] = {}
+        self._latest_unwritten: list[int] = []
+        self._large: dict[tuple[ParentId, int], int] = {}
+        """The sizes of the outcomes that are in shared memory."""
+        self._append = append
+        self._dropped = dropped
+
+    def find(self, key: IdempotencyKey, method: str | bytes) -> FinishedCall | None:
+        """Return the call that this one repeats, or None if it is new."""
+        finished_call = self.get(key)
+        if finished_call is not None and _target_of(finished_call.method) != _target_of(method):
+            self._remove_and_write([[key.parent, key.position, (key.position | LANE_LEN - 1) + 1]])
+            return None
+        return finished_call
+
+    def get(self, key: IdempotencyKey) -> FinishedCall | None:
+        entry = self.parents.get(key.parent, _NONE).get(key.position)
+        return None if entry is None else _decode_entry(key.parent, key.position, entry)
+
+    def with_objects(self) -> Iterator[FinishedCall]:
+        """Yield the calls whose outcomes may refer to objects."""
+        for parent, calls in self.parents.items():
+            for position, entry in calls.items():
+                if entry[0] == _FULL_ENTRY:
+                    yield _decode_entry(parent, position, entry)
+
+    # -- Adding calls ----------------------------------------------------------------------------
+
+    def add_plain(self, result: bytes, call: int) -> None:
+        """Add the running call, whose single outcome refers to no objects. This is the fast path.
+
+        The entry reaches the journal later. Until then, a replay would rebuild it.
+        """
+        parent, position = self.key.parent, self.key.position
+        calls = self._latest_calls if parent == self._latest else self._calls_of(parent)
+        calls[position] = entry = _entry_prefix(self.method) + result
+        self.nbytes += _ENTRY_BYTES + len(entry)
+        self._last_added = call
+        unwritten = self._latest_unwritten
+        unwritten.append(position)
+        if self.nbytes > BYTES_MAX or len(unwritten) > _UNWRITTEN_MAX:
+            self._evict()
+            self.write_update()
+
+    def add(self, finished_call: FinishedCall, *, call: int) -> None:
+        """Add a finished call, and write it to the journal at once.
+
+        Args:
+            call: its sequence number in the journal. The record is valid only if that call commits.
+        """
+        self.replace(finished_call)
+        self._latest_unwritten.append(finished_call.position)
+        self._last_added = call
+        self._evict()
+        self.write_update()
+
+    def replace(self, finished_call: FinishedCall) -> None:
+        """Replace an entry in memory only. A snapshot must follow."""
+        self._insert(finished_call.parent, finished_call.position, _encode_entry(finished_call))
+
+    def _calls_of(self, parent: ParentId) -> dict[int, bytes]:
+        """Return a parent's entries, and make it the most recently used one."""
+        calls = self.parents.get(parent)
+        if calls is None:
+            calls = self.parents[parent] = {}
+            self._unwritten[parent] = []
+            self._evict()
+        else:
+            self.parents.move_to_end(parent)
+        self._latest, self._latest_calls = parent, calls
+        self._latest_unwritten = self._unwritten.setdefault(parent, [])
+        return calls
+
+    def _insert(self, parent: ParentId, position: int, entry: bytes) -> None:
+        if position in self.parents.get(parent, _NONE):
+            self._remove([[parent, position, position + 1]])
+        self._calls_of(parent)[position] = entry
+        self.nbytes += _ENTRY_BYTES + len(entry)
+        if entry[0] != _FULL_ENTRY:
+            return
+        for result in _decode_entry(parent, position, entry).outcomes:
+            if result[0] in IN_MEMORY:
+                is_here = result[0] == outcome.STORED
+                _offset, nbytes = outcome.stored_location(result) if is_here else (0, _REMOTE_BYTES)
+                self._large[parent, position] = self._large.get((parent, position), 0) + nbytes
+                self.nbytes += nbytes
+
+    # -- Removing calls --------------------------------------------------------------------------
+
+    def remove_parents(self, parents: Iterable[ParentId]) -> None:
+        """Remove the calls of parents that have finished for good."""
+        ranges = [[parent, 0, _END] for parent in parents if parent in self.parents]
+        if ranges:
+            self._remove_and_write(ranges)
+
+    def _evict(self) -> None:
+        """Evict the oldest entries until the table is within its bounds."""
+        while len(self.parents) > PARENTS_MAX or self.nbytes > BYTES_MAX:
+            parent, calls = next(iter(self.parents.items()))
+            if not calls:
+                break  # This parent is about to get its first entry.
+            if len(self.parents) > PARENTS_MAX:
+                knobs.reached("PARENTS_MAX")
+            else:
+                knobs.reached("BYTES_MAX")
+            position = next(iter(calls))
+            self._remove_and_write([[parent, position, position + 1]])
+
+    def _remove_and_write(self, calls: list[list[Any]]) -> None:
+        self._remove(calls)
+        self.write_update(calls)
+
+    def _remove(self, forgotten: list[list[Any]]) -> None:
+        for parent, first, end in forgotten:
+            calls = self.parents.get(parent, {})
+            if first == 0 and end == _END:  # Fast path: many entries, most of them plain.
+                self.nbytes -= _ENTRY_BYTES * len(calls) + sum(map(len, calls.values()))
+                full = [each for each, entry in calls.items() if entry[0] == _FULL_ENTRY]
+                for position in full:
+                    self.nbytes -= self._large.pop((parent, position), 0)
+                    self._dropped(parent, position)
+                self._remove_parent(parent)
+                continue
+            positions = (
+                (first,) if end == first + 1 else [each for each in calls if first <= each < end]
+            )
+            for position in positions:
+                entry = calls.pop(position, None)
+                if entry is not None:  # Otherwise its call never committed.
+                    self.nbytes -= _ENTRY_BYTES + len(entry)
+                    self.nbytes -= self._large.pop((parent, position), 0)
+                    self._dropped(parent, position)
+            if not calls:
+                self._remove_parent(parent)
+
+    def _remove_parent(self, parent: ParentId) -> None:
+        self.parents.pop(parent, None)
+        self._unwritten.pop(parent, None)
+        self._latest = b""
+
+    # -- the journal -------------------------------------------------------------------------------
+
+    def write_update(self, forgotten: Iterable[list[Any]] = ()) -> None:
+        """Write the new entries and the removed ranges to the journal."""
+        if not self._unwritten and not forgotten:
+            return
+        rows: _Calls = {}
+        for parent in reversed([*islice(reversed(self.parents), len(self._unwritten))]):
+            calls, positions = self.parents[parent], self._unwritten[parent]
+            rows[parent] = {each: calls[each] for each in positions if each in calls}
+        self._mark_written()
+        self.written_up_to = max(self.written_up_to, self._last_added)
+        if rows or forgotten:
+            self._append(journal_reader.DEDUP_UPDATE, (self.written_up_to, rows, forgotten))
+
+    def _mark_written(self) -> None:
+        self._unwritten.clear()
+        self._latest = b""
+
+    def read(self, records: Iterable[tuple[int, Any]], *, finished: int) -> None:
+        """Rebuild the table from the journal records of earlier incarnations.
+
+        Args:
+            finished: the last committed call. Records of later calls are ignored.
+        """
+        is_complete = True
+        for kind, (call, rows, *forgotten) in records:
+            if call > finished:
+                is_complete = False
+                continue
+            if kind == journal_reader.DEDUP_SNAPSHOT:
+                self._remove([[parent, 0, _END] for parent in list(self.parents)])
+            for each in forgotten:
+                self._remove(each)
+            for parent, calls in rows.items():
+                if parent in self.parents:
+                    self._calls_of(parent)  # It has called since, but that entry was removed.
+                for position, entry in calls.items():
+                    self._insert(parent, position, entry)
+            self.written_up_to = call
+        self._mark_written()
+        if not is_complete:  # Another call will reuse that sequence number.
+            self.write_snapshot()
+
+    def write_snapshot(self) -> None:
+        """Write a snapshot of the whole table, which replaces all earlier records."""
+        self._mark_written()
+        self.written_up_to = max(self.written_up_to, self._last_added)
+        self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents)))
+
+
+def _target_of(method: str | bytes) -> tuple[str, bytes | None]:
+    """Leave out a call's options, which an earlier release may have encoded differently."""
+    return name_of(method), key_of(method)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _entry_prefix(method: str) -> bytes:
+    return method.encode() + b"\0"
+
+
+def _encode_entry(call: FinishedCall) -> bytes:
+    packed: bytes = packb((call.method, call.client, call.number, call.outcomes))
+    return packed
+
+
+def _decode_entry(parent: ParentId, position: int, entry: bytes) -> FinishedCall:
+    if entry[0] == _FULL_ENTRY:
+        return FinishedCall(parent, position, *unpackb(entry))
+    method, _zero, result = entry.partition(b"\0")
+    return FinishedCall(parent, position, method.decode(), b"", 0, [result])

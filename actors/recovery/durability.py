@@ -1,0 +1,165 @@
+"""The output gate of durable actors: no message leaves a worker before their journals are synced.
+
+The gate is in the sender, so it covers replies, calls and tasks alike. Calls commit to the mapped
+journal and go on, and one fdatasync() then covers all that a flush sends (group commit).
+
+If the disk fails or is full, the actor ends with DurabilityError. Its files then hold the state
+behind every reply that has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from typing import NoReturn
+
+from zray import errors
+from zray.client.core_worker import CoreWorker
+from zray.journal import durable_directory, durable_files
+from zray.journal.durable_journal import DurableJournal
+from zray.journal.journal import DamagedFileError
+from zray.protocol import messages, outcome
+from zray.protocol.codec import encode
+from zray.protocol.end_reasons import CRASHED
+from zray.protocol.specs import DurableSpec
+from zray.serialization.exceptions import encode_exception
+
+from ..execution_context import ExecutionContext
+from ..methods.instance import Instance
+
+_EXIT_WAIT_S = 1.0
+"""The node must learn why the actor has ended before it sees the worker's exit."""
+
+
+class _OutputGate:
+    """The Hooks.before_send of a worker with durable actors."""
+
+    def __init__(self) -> None:
+        self.unsynced: dict[Durability, None] = {}
+        self.active: Durability | None = None
+
+    def __call__(self) -> None:
+        for each in list(self.unsynced):
+            if each is not self.active:
+                del self.unsynced[each]
+                if each is self.active:  # Another thread has switched to it meanwhile.
+                    self.unsynced[each] = None
+            each.sync()
+
+
+class Durability:
+    """The locked and synced journal of one durable actor.
+
+    Args:
+        node_path: the journal's path if it is in the node's directory.
+
+    Raises:
+        DurabilityError: the journal is in use, damaged or missing, or the disk fails.
+    """
+
+    def __init__(
+        self, context: ExecutionContext, instance: Instance, spec: DurableSpec, node_path: str
+    ) -> None:
+        self._context, self._instance, self._spec = context, instance, spec
+        self._directory = spec.directory or os.path.dirname(node_path)
+        self._is_locked = False
+        try:
+            self.journal = self._open(node_path)
+        except BaseException as error:
+            self.unlock()
+            if spec.directory and not durable_directory.is_visible(spec):
+                context.load_failed(error)
+            raise
+        self.journal.on_full = self._on_full
+        hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
+        gate = hooks.before_send
+        self._gate = hooks.before_send = gate if isinstance(gate, _OutputGate) else _OutputGate()
+        self.activate()
+        if variables.get("PYTHONHASHSEED") == spec.hash_seed:
+            del variables["PYTHONHASHSEED"]  # The actor's tasks need no workers of their own.
+
+    def _open(self, path: str) -> DurableJournal:
+        spec, instance = self._spec, self._instance
+        try:
+            if spec.directory:
+                durable_directory.lock(spec)
+                self._is_locked = True
+                self._check_namespace()
+                path = durable_directory.journal_path_of(spec)
+            if instance.details.get("has_journal") and not os.path.exists(path):
+                raise self.damage_error(f"its journal {path} is missing")
+            journal = durable_files.open_journal(spec, path)
+        except DamagedFileError as error:
+            raise self.damage_error(str(error)) from None
+        except OSError as error:
+            raise self.error(f"{path} can't be written ({error})", _DISK_ADVICE) from None
+        instance.place.database.is_verified = True
+        if spec.directory:
+            durable_directory.describe_holder(spec, instance.description)
+        return journal
+
+    def _check_namespace(self) -> None:
+        """Refuse to start empty beside a state that has appeared since the creator has looked."""
+        if durable_directory.find_state(self._spec) not in (None, self._spec):
+            reason = f"{self._directory} has its state under the other default namespace"
+            raise self.error(reason, "create the actor again, which resumes that state")
+
+    def damage_error(self, reason: str) -> errors.DurabilityError:
+        is_on_node = not self._spec.directory
+        advice = durable_directory.damage_advice(self._directory, is_on_node=is_on_node)
+        return self.error(
+            reason, f"{advice}. zray.kill(actor, delete_state=True) gives the state up"
+        )
+
+    def error(self, reason: str, advice: str) -> errors.DurabilityError:
+        text = f"{self._instance.description} can't run: {reason}. To go on, {advice}"
+        return errors.DurabilityError(text, actor_id=self._instance.actor.hex(), reason=reason)
+
+    def salvage_advice(self, *, last_checkpoint: bool = False) -> str:
+        """Return the clause of an error that says how to go on with the last good state."""
+        return durable_directory.salvage_advice(
+            self._directory,
+            is_on_node=not self._spec.directory,
+            last_checkpoint_of=self._spec.name if last_checkpoint else "",
+        )
+
+    def activate(self) -> None:
+        """Make the gate sync this journal, which is about to be written."""
+        self._gate.active = self
+        self._gate.unsynced[self] = None
+
+    def sync(self) -> None:
+        try:
+            self.journal.sync()
+        except OSError as error:
+            self.abort(f"{self.journal.path} could not be synced ({error})")
+
+    def _on_full(self, error: OSError) -> None:
+        self.abort(f"{self.journal.path} can't grow ({error})")
+
+    def abort(self, reason: str, advice: str = "") -> NoReturn:
+        """End the actor, because its state cannot be stored (any thread)."""
+        abort_actor(
+            self._context.runtime, self._instance, self.error(reason, advice or _DISK_ADVICE)
+        )
+
+    def unlock(self) -> None:
+        if self._is_locked:
+            self._is_locked = False
+            durable_directory.unlock(self._spec)
+
+
+def abort_actor(runtime: CoreWorker, instance: Instance, error: errors.ZrayError) -> NoReturn:
+    """End an actor and its worker at once, and let no further message out (any thread)."""
+    connection = runtime.connection
+    cause = outcome.error(encode_exception(error, where=instance.class_name, pid=os.getpid()))
+    connection.send_lock.acquire()
+    with contextlib.suppress(OSError):
+        exit_message = encode(messages.ActorExit(instance.actor, cause, CRASHED))
+        connection.rpc_stream.send([exit_message], lambda: None)
+        time.sleep(_EXIT_WAIT_S)
+    os._exit(1)
+
+
+_DISK_ADVICE = "free or repair the disk, and create the actor again. No answered call is lost"

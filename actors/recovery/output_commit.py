@@ -1,0 +1,152 @@
+"""Output commit: withholds an actor's replies until another node could recover them.
+
+With survives="node", a reply leaves after another node has the journal up to its call, and every
+object that the reply or the journal names is stored on two nodes. The items of a generator wait
+only for the journal.
+
+One request about the journal is in flight at a time, and its acknowledgement covers all
+calls that had finished by then. The node chooses the replica
+(brokers/journals/journal_replication.py).
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from weakref import WeakValueDictionary
+
+from zray.client.core_worker import CoreWorker
+from zray.journal.journal import RUNNING, Journal
+from zray.protocol import messages, outcome
+from zray.protocol.ids import ActorId, ObjectId, object_id
+
+from ..methods.instance import Instance
+from .deduplication import Reply
+from .running_cell import MARK_MASK, MARK_UNIT, NUMBER_MASK
+
+_POLL_S = 0.5
+_NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
+"""The tags of outcomes that are in the node's memory, or refer to objects that are."""
+
+
+class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):
+    """Routes each JOURNAL_ACK to the OutputCommit of its actor."""
+
+    def __call__(self, ack: messages.JournalAck) -> None:
+        commit = self.get(ack.actor)
+        if commit is not None:  # Otherwise the actor has ended.
+            commit.on_ack(ack.calls, ack.started, ack.request)
+
+
+class OutputCommit:
+    """The withheld replies of one incarnation.
+
+    Args:
+        send: releases one reply.
+    """
+
+    def __init__(self, runtime: CoreWorker, instance: Instance, send: Callable[..., None]) -> None:
+        self._runtime = runtime
+        self._actor = instance.actor
+        self._send = send
+        self.waiting: deque[tuple[int, int, Reply]] = deque()
+        """Each reply, with its call's sequence number and the last request id that it waits for."""
+        self._superseded: deque[tuple[int, object]] = deque()
+        """The arguments of keep_for_replica(), oldest first."""
+        self._is_in_flight = False
+        self.replicated_start = 0
+        """The last call whose start the replica has."""
+        self._mark = self._replicated_mark = int.from_bytes(os.urandom(8), "big") & MARK_MASK
+        """The last mark of the RUNNING cell, and the replica's. It starts at random, because an
+        acknowledgement for an earlier incarnation may still arrive."""
+        self._unrequested: dict[ObjectId, None] = {}
+        """The objects that no request has listed yet."""
+        uptime_ns = int(time.clock_gettime(time.CLOCK_BOOTTIME) * 1e9)
+        self._request_id = self._acknowledged = uptime_ns
+        """The last request that listed objects, and the last whose objects are replicated. The ids
+        start at the host's uptime in nanoseconds. They therefore exceed those of any earlier
+        incarnation, whose acknowledgements may still arrive."""
+        self._progress = threading.Condition()
+        handlers = runtime.connection.control_handlers
+        router = handlers.setdefault(messages.JournalAck, _AckRouter())
+        assert isinstance(router, _AckRouter)
+        router[instance.actor] = self
+
+    def require_objects(self, objects: Iterable[ObjectId]) -> None:
+        """Withhold all later replies until these objects are replicated."""
+        self._unrequested.update(dict.fromkeys(objects))
+
+    def keep_for_replica(self, refs: object, done: int) -> None:
+        """Hold references until the replica has more than `done` finished calls."""
+        self._superseded.append((done, refs))
+
+    def withhold(self, call: int, reply: Reply) -> None:
+        """Withhold the reply of a call that has been committed to the local journal."""
+        client, number, result, special = reply
+        if special and result[0] in _NAMES_OBJECTS:
+            self._unrequested[object_id(client, number)] = None
+        objects = list(self._unrequested)
+        if objects:
+            self._unrequested.clear()
+            self._request_id += 1
+        self.waiting.append((call, self._request_id, reply))
+        if objects or not self._is_in_flight:
+            self._request(objects)
+
+    def _request(self, objects: list[ObjectId] | None = None) -> None:
+        self._is_in_flight = True
+        self._runtime.sender.notify(
+            messages.Journaled(self._actor, self._request_id, objects or [])
+        )
+
+    def await_started(self, call: int) -> None:
+        """Block until the replica has the start of this call (any thread)."""
+        self._await(lambda: self.replicated_start >= call)
+
+    def await_journal(self, journal: Journal) -> None:
+        """Block until the replica has every record so far."""
+        self._mark = mark = (self._mark + MARK_UNIT) & MARK_MASK or MARK_UNIT
+        journal.cells[RUNNING] = journal.cells[RUNNING] & ~MARK_MASK | mark
+        self._await(lambda: self._replicated_mark == mark)
+
+    def _await(self, is_replicated: Callable[[], bool]) -> None:
+        connection = self._runtime.connection
+        with self._progress:
+            while not is_replicated():
+                if connection.node_died is not None:
+                    return
+                if not self._is_in_flight:
+                    self._request()
+                self._progress.wait(_POLL_S)
+
+    def await_replicas(self, objects: list[ObjectId]) -> None:
+        """Block until these objects are stored on two nodes."""
+        self._request_id = request_id = self._request_id + 1
+        self._request(objects)
+        with self._progress:
+            while self._acknowledged < request_id and self._runtime.connection.node_died is None:
+                self._progress.wait(_POLL_S)
+
+    def on_ack(self, done: int, started: int, acknowledged: int) -> None:
+        """Handle JOURNAL_ACK, and release the replies that it covers (I/O thread)."""
+        self._acknowledged = max(self._acknowledged, acknowledged)
+        while self._superseded and self._superseded[0][0] < done:
+            self._superseded.popleft()
+        waiting = self.waiting
+        while waiting:
+            call, request_id, reply = waiting[0]
+            if call > done or request_id > self._acknowledged:
+                break
+            waiting.popleft()
+            self._send(*reply)
+        self._is_in_flight = False
+        with self._progress:
+            self.replicated_start = started & NUMBER_MASK
+            self._replicated_mark = started & MARK_MASK
+            self._progress.notify_all()
+        if waiting:
+            self._request()
+        self._runtime.sender.flush()

@@ -1,0 +1,189 @@
+"""Rollback recovery for one actor: checkpoints, pessimistic logging and deterministic replay.
+
+An actor must survive a crash of its worker without losing a call or running one twice. Its methods
+run serially, so its state follows from a checkpoint, the calls after it, and their nondeterministic
+inputs. All three are in its *journal*, a memory-mapped file that outlives the worker.
+
+- Logging. A call is written to the journal before it runs (call_log.py).
+- Determinants. Clock readings and random bytes are logged as the call reads them (determinants.py),
+  and so are the results of put, get, wait and actor calls (interaction_log.py).
+- Commit. A reply leaves only after the journal marks its call as finished. With survives="node" it
+  also waits until another node has the journal that far (output_commit.py), and with `durable`
+  until the journal is on the disk (durability.py).
+- Checkpoints. Replay cannot repeat other interactions, such as the submission of a task, so a
+  checkpoint precedes the reply of any call that has had one. Checkpoints also bound the time of a
+  replay (checkpointer.py). With recovery="state", every reply waits for one and nothing is
+  replayed.
+- Restart. The new incarnation loads the latest checkpoint, replays the finished calls with their
+  determinants and without their output, and then reruns the interrupted call before all others
+  (restore.py).
+- Attempts. A call that runs again gets the values on which its earlier outputs depended, and must
+  repeat those outputs. One that has killed three incarnations fails alone (attempts.py).
+- Call deduplication. Callers resend unanswered calls, which are recognized by their numbers and
+  answered from the recovered replies (reply_log.py). A caller that is itself retried numbers its
+  calls differently, so those carry idempotency keys (idempotency_keys.py, dedup_table.py).
+
+The invariant is that every reply a caller has seen can be reproduced from the journal.
+
+The state consists of the instance's attributes and the global random generators. Class attributes,
+globals and threads are not part of it, and datetime.now(), an unseeded random.Random(), files and
+the network are not recorded. The journal therefore has a checksum of each result. Recovery fails
+with ReplayError if a replayed result differs, if a replay has killed
+three incarnations in a row, if the journal is damaged, or if a call needed a checkpoint and the
+state could not be pickled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from zray import errors
+from zray.journal.journal import RUNNING
+from zray.journal.journal_reader import ABORTED
+from zray.protocol.packing import packb
+from zray.protocol.rows import ActorStart
+from zray.serialization import bindings
+
+from .. import current_task
+from ..actor_call import ActorCall
+from ..execution_context import ExecutionContext
+from ..methods.instance import Instance
+from . import recorded_clocks
+from .components import Components
+from .context_switch import ContextSwitcher
+from .idempotency_keys import KeyGenerator
+from .restore import Construct, Restorer, checkpoint_for_reload
+from .running_cell import BLOCKED
+
+
+class Recovery:
+    """The view of one incarnation's journal that its worker has.
+
+    Args:
+        exits: called when a method exits the actor.
+        switcher: switches between the actors of a shared worker; None in a dedicated worker.
+    """
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        instance: Instance,
+        exits: Callable[..., None],
+        *,
+        switcher: ContextSwitcher | None = None,
+    ) -> None:
+        self._context, self._instance = context, instance
+        self.parts = parts = Components(context, instance, exits, switcher)
+        self.log, self.executor, self.timers = parts.log, parts.executor, parts.timers
+        self.rng_state, self.keys = parts.rng_state, KeyGenerator()
+        """The RNG state and the idempotency keys that a context switch installs."""
+        self.is_restored = False
+        self.read_for_keys: recorded_clocks.ReadDeterminant | None = None
+        """Set in a shard, whose keys record their own values."""
+        if switcher is None:
+            self.install_hooks()
+            running = instance.running
+            recorded_clocks.install(
+                self.read_determinant,
+                lambda: current_task.main is running or self.read_for_keys is not None,
+                self.mark_unreplayable,
+            )
+
+    def restore(self, construct: Construct, start: ActorStart) -> None:
+        """Create the actor's instance, or restore it from the journal."""
+        restorer = Restorer(self._context, self._instance, self.parts, start)
+        with restorer.loading():
+            restorer.run(construct)
+        self.is_restored = True
+        self.timers.start()
+
+    def preserve_failed_journal(self) -> None:
+        """Rename the journal after a failed recovery, so that the node does not delete it."""
+        if self.parts.durability is None:
+            with contextlib.suppress(OSError):
+                os.replace(self.log.journal.path, f"{self.log.journal.path}.failed")
+
+    def abort_calls(self, calls: Sequence[ActorCall]) -> None:
+        """Forget the running calls, which have crashed the actor. No restart reruns them."""
+        journal = self.log.journal
+        journal.append(ABORTED, packb([[call.client, call.number] for call in calls]))
+        process = self._context.runtime.connection.process
+        own = {call.number for call in calls if call.client == process}
+        self.parts.outgoing.abandon(own, self.parts.attempts.count_failure())
+        journal.cells[RUNNING] = 0
+        if self.parts.durability is not None:
+            self.parts.durability.sync()
+
+    def absolve_running_call(self) -> None:
+        """Keep a failed start from counting against the call that an earlier crash interrupted."""
+        self.log.journal.resume()
+        self.log.journal.cells[RUNNING] |= BLOCKED
+
+    def request_checkpoint(self) -> None:
+        """Have a checkpoint follow the running call, if any other call has run since the last."""
+        log, checkpointer = self.log, self.parts.checkpointer
+        if not log.pins.is_replaying and log.completed > checkpointer.policy.last_call:
+            if checkpointer.encode() is None:
+                raise errors.SerializationError(checkpointer.failure)
+            self.mark_unreplayable()
+
+    def end_for_reload(self) -> None:
+        """Checkpoint and end the incarnation, once its interrupted calls have finished."""
+        if not (self.log.interrupted or self._instance.ended) and checkpoint_for_reload(
+            self._instance, self.parts
+        ):
+            self._instance.end()
+
+    def before_exit(self) -> None:
+        """Write a durable actor's last checkpoint, from which changed code can resume."""
+        durability, log, checkpointer = self.parts.durability, self.log, self.parts.checkpointer
+        if durability is not None and self.is_restored:
+            if log.running > checkpointer.policy.last_call or log.completed > log.running:
+                checkpointer.write_optional(may_postpone=False)
+            durability.sync()
+
+    # -- The ActorContext protocol ---------------------------------------------------------------
+
+    def install_hooks(self) -> None:
+        """Direct what this worker's user code does to this actor's journal."""
+        hooks, parts = self._context.runtime.hooks, self.parts
+        self._context.journaled = parts.outgoing
+        version = self._instance.version
+        bindings.activate(None if version is None else version.codec.table)
+        hooks.recorder, hooks.on_unreplayable = parts.recorder, self.mark_unreplayable
+        hooks.before_passing = parts.log.pins.await_replicas if parts.output_commit else None
+
+    def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
+        if self._instance.loop is not None and current_task.is_background():
+            return source()
+        return (self.read_for_keys or self.parts.determinants.read)(name, source)
+
+    def mark_unreplayable(self) -> None:
+        self.log.interactions.mark_unreplayable()
+
+    def set_blocked(self, *, is_blocked: bool) -> None:
+        if is_blocked:
+            self.log.journal.cells[RUNNING] |= BLOCKED
+        else:
+            self.log.journal.cells[RUNNING] &= ~BLOCKED
+            if not self.parts.recorder.is_paused:
+                self.mark_unreplayable()
+
+    def suspend_journal(self) -> None:
+        if self.parts.durability is not None:
+            self.parts.durability.sync()
+        self.log.journal.suspend()
+
+    def resume_journal(self) -> None:
+        self.log.journal.resume()
+        self.log.interactions.reset()  # The counters include the interactions of other actors.
+        if self.parts.durability is not None:
+            self.parts.durability.activate()
+
+    def close(self) -> None:
+        self.suspend_journal()
+        if self.parts.durability is not None:
+            self.parts.durability.unlock()

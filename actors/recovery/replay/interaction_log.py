@@ -1,0 +1,256 @@
+"""Journals a call's put(), get(), wait() and actor calls, so that no checkpoint has to follow it.
+
+A replay does not repeat them. It returns what they returned before:
+
+    put     the id of the object, which is alive if the actor still refers to it
+    get     the outcome of each object, or a mark if it is in the store and pinned there
+    wait    the positions of the ready references
+    observe the members that a group or topic has chosen for a call
+    call    the id of the result. An unanswered call to a journaled actor is sent again, with its
+            old idempotency key (sent_calls.py).
+    timer   its id and its due time (timer_table.py)
+
+Results are looked up by a key and not by their order, because code that runs once per process, such
+as the filling of a cache, may interact in a replay and not in the original run. An interaction
+without a record is executed. One that raises is not journaled, and forces a checkpoint.
+
+An interrupted call that has already called a journaled actor runs again with the values that it got
+the first time, so that it repeats the same calls with the same arguments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Sequence
+from typing import Any
+
+from zray.journal import journal_reader
+from zray.journal.journal_reader import JournaledCall
+from zray.protocol import outcome
+from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import in_form_of_0_2, name_of
+from zray.protocol.packing import packb
+from zray.refs import ObjectRef, restore
+from zray.session.reference_counter import Key
+from zray.session.routes import ActorRoute
+
+from ...execution_context import ExecutionContext
+from ..object_archive import Ref
+from ..outgoing_calls import OutgoingCalls
+from ..timer_table import TIMER_KEY, TimerTable
+from .call_log import CallLog
+from .determinants import DeterminantLog
+
+_GET, _WAIT = "get", "wait"
+_IN_STORE = outcome.REMOTE_OUTCOME
+
+
+class InteractionLog:
+    """The Recorder (zray/client/hooks.py) of one actor.
+
+    Args:
+        is_actor_thread: returns whether the caller is the thread that runs the actor's calls.
+        after_wait: undoes what a wait may have done to the RNG state in a shared worker.
+    """
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        log: CallLog,
+        determinants: DeterminantLog,
+        outgoing: OutgoingCalls,
+        timers: TimerTable,
+        *,
+        is_actor_thread: Callable[[], bool],
+        after_wait: Callable[[], None],
+    ) -> None:
+        self._runtime, self._values = context.runtime, context.values
+        self._log, self._pins, self._tracker = log, log.pins, log.interactions
+        self._determinants, self._outgoing, self._archive = determinants, outgoing, log.archive
+        self._is_actor_thread, self._after_wait = is_actor_thread, after_wait
+        self._timers = timers
+        self.is_paused = False
+        """Nothing is journaled, for example while an interaction is in progress."""
+        self.answered: set[ObjectId] = set()
+        """During a replay: the outgoing calls that must not be sent again."""
+        self._earlier: defaultdict[str, deque[Any]] = defaultdict(deque)
+        self._outcomes: dict[ObjectId, bytes] = {}
+        """The results of the running call's interactions in an earlier incarnation."""
+        self._earlier_ids: dict[Key, ObjectId] = {}
+        """The ids that its outgoing calls had then."""
+
+    def load(self, call: JournaledCall | None) -> None:
+        """Serve the next call from an earlier attempt of it."""
+        is_recorded = self._log.is_replayed and not self._pins.is_replaying
+        self._determinants.load(call.values if call else (), record=is_recorded)
+        self._earlier.clear()
+        self._outcomes = {}
+        if not self._pins.is_replaying:
+            self._earlier_ids = {}
+        for key, result in call.interactions if call else ():
+            if key == _GET:
+                self._outcomes.update(result)
+            else:
+                self._earlier[key].append(result)
+
+    def pin_earlier(self, call: JournaledCall) -> None:
+        """Pin the objects that an earlier attempt has read."""
+        self._pins.pin_arguments(call.arguments)
+        for key, result in call.interactions:
+            if key == _GET:
+                self._pins.pin(each for each, stored in result.items() if stored == _IN_STORE)
+
+    # -- The Recorder protocol -------------------------------------------------------------------
+
+    def is_recording(self) -> bool:
+        return self._log.is_replayed and self.is_in_call()
+
+    def is_in_call(self) -> bool:
+        is_running = self._pins.is_replaying or self._log.running > self._log.completed
+        return is_running and not self.is_paused and self._is_actor_thread()
+
+    def before_output(self) -> None:
+        if self._log.running > self._log.completed and self._is_actor_thread():
+            self._outgoing.attempts.before_output()
+
+    def hold_call(self) -> None:
+        self.before_output()
+
+    def track(self, ref: Ref) -> None:
+        if not self._is_actor_thread():
+            return
+        if self._archive.nested is not None:
+            self._archive.nested.append(ref)
+        elif self._pins.is_replaying or self._log.running > self._log.completed:
+            self._pins.created.append(weakref.ref(ref))
+            self._tracker.baseline += self._log.is_replayed
+
+    def put(self, site: str, store: Callable[[], Ref]) -> Ref:
+        key = f"put in {site}"
+        if self._pins.is_replaying and self._earlier[key]:
+            return restore(self._earlier[key].popleft())
+        ref: Ref = self._inside(store)
+        self._pins.created.append(weakref.ref(ref))
+        self._record(key, ref.id)
+        return ref
+
+    def get(self, refs: Sequence[Ref], read: Callable[[], list[Any]], *, writable: bool) -> Any:
+        return self._inside(lambda: self._get(refs, read, writable=writable))
+
+    def _get(self, refs: Sequence[Ref], read: Callable[[], list[Any]], *, writable: bool) -> Any:
+        earlier = [*map(self._earlier_outcome, refs)] if self._outcomes else [None]
+        outcomes: dict[ObjectId, bytes] = {}
+        if None in earlier:
+            values, results = read(), self._runtime.results
+            stored = [ref for ref in refs if results[ref.key][0] not in outcome.VALUES]
+            self._pins.share(stored)
+            outcomes = {ref.id: results[ref.key] for ref in refs}
+            outcomes.update((ref.id, _IN_STORE) for ref in stored)
+            self._pins.pin(ref.id for ref in stored)
+        else:
+            values = []
+            for ref, (object_id, result) in zip(refs, filter(None, earlier), strict=True):
+                values.append(self._values.fetch(object_id, result, writable))
+                if result == _IN_STORE and object_id != ref.id and not self._pins.is_replaying:
+                    self._tracker.mark_unreplayable()  # The reference names another object now.
+                outcomes[ref.id] = result
+        self._record(_GET, outcomes)
+        self._after_wait()
+        return values
+
+    def _earlier_outcome(self, ref: Ref) -> tuple[ObjectId, bytes] | None:
+        for object_id in (ref.id, self._earlier_ids.get(ref.key, b"")):
+            if object_id in self._outcomes:
+                return object_id, self._outcomes[object_id]
+        return None
+
+    def wait(self, refs: list[Ref], split: Callable[[], tuple[list[Ref], list[Ref]]]) -> Any:
+        if self._earlier[_WAIT]:
+            positions = self._earlier[_WAIT].popleft()
+        else:
+            ready = set(map(id, self._inside(split)[0]))
+            positions = [position for position, ref in enumerate(refs) if id(ref) in ready]
+        self._record(_WAIT, positions)
+        self._after_wait()
+        chosen = set(positions)
+        others = [ref for position, ref in enumerate(refs) if position not in chosen]
+        return [refs[position] for position in positions], others
+
+    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+        attempts = self._outgoing.attempts
+        if not self._log.is_replayed:
+            return attempts.read(key, read)
+        if self._earlier[key]:
+            result = self._earlier[key].popleft()
+            attempts.read(key, lambda: result)
+        else:
+            result = attempts.read(key, lambda: self._inside(read))
+        self._record(key, result)
+        self._after_wait()
+        return result
+
+    def call(self, route: ActorRoute, method: str | bytes, submit: Callable[[], int]) -> Ref:
+        if self._outgoing.is_from_0_2:
+            method, _leading = in_form_of_0_2(method)
+        key = f"call of {name_of(method)}"
+        earlier_id = self._earlier[key].popleft() if self._earlier[key] else None
+        if not self._pins.is_replaying or earlier_id is None:
+            number = self._inside(submit)
+        elif route.is_journaled and earlier_id not in self.answered:
+            number = self._inside(lambda: self._outgoing.resubmit(earlier_id, submit))
+        else:
+            if route.is_journaled:
+                self._outgoing.skip(submit)
+            return restore(earlier_id)
+        ref: Ref = ObjectRef(self._runtime, number)
+        if earlier_id is not None:
+            self._earlier_ids[number] = earlier_id
+        self._pins.created.append(weakref.ref(ref))
+        self._record(key, ref.id)
+        return ref
+
+    def is_in_actor(self) -> bool:
+        return self._timers.is_in_actor()
+
+    def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Ref:
+        ref: Ref
+        if not self.is_recording():
+            ref, _result = self._timers.add(payload, delay_s, period_s)
+            return ref
+        is_repeated = self._pins.is_replaying and self._earlier[TIMER_KEY]
+        earlier = self._earlier[TIMER_KEY].popleft() if is_repeated else None
+        ref, result = self._inside(lambda: self._timers.add(payload, delay_s, period_s, earlier))
+        self._pins.created.append(weakref.ref(ref))
+        self._record(TIMER_KEY, result)
+        return ref
+
+    # -- Helpers ---------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def paused(self) -> Generator[None]:
+        self.is_paused = self._determinants.is_paused = True
+        try:
+            yield
+        finally:
+            self.is_paused = self._determinants.is_paused = False
+
+    def _inside(self, interact: Callable[[], Any]) -> Any:
+        self.is_paused = self._determinants.is_paused = True  # Inlines paused().
+        self._tracker.suspend()
+        try:
+            return interact()
+        except BaseException:
+            self._tracker.mark_unreplayable()
+            raise
+        finally:
+            self._tracker.resume()
+            self.is_paused = self._determinants.is_paused = False
+
+    def _record(self, key: str, result: Any) -> None:
+        if not self._pins.is_replaying:
+            log = self._log
+            data = packb((log.running, key, result))
+            log.nbytes += len(data)
+            log.journal.append(journal_reader.INTERACTION, data)

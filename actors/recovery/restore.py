@@ -1,0 +1,367 @@
+"""Creates a journaled actor, or brings it back from its journal.
+
+The journal's origin decides what happens:
+
+- None: the actor is new, and __init__ runs.
+- This actor: it *restarts*. The cluster still has its objects, and its callers send their calls
+  again. It runs the class that the journal names, which an upgrade may have changed.
+- Another actor of the same name: it *resumes*, perhaps years later. Its objects come from the
+  journal, and it takes the class that its new creator has passed.
+
+code_selection.py decides whether the stored code must run first.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import chain
+from typing import Any
+
+from zray import errors
+from zray.client.actor_client import STREAMING
+from zray.journal.journal import CREATED, DONE, DamagedJournalError
+from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
+from zray.protocol.arguments import copied_inputs
+from zray.protocol.ids import ObjectId, number_of, owner_of
+from zray.protocol.packing import packb
+from zray.protocol.rows import ActorStart
+from zray.protocol.specs import REPLAY
+from zray.serialization import bindings, earlier_run, sources, stored_code
+from zray.serialization.exception_fields import one_line
+from zray.serialization.module_sources import imported
+
+from ..actor_call import ActorCall
+from ..execution_context import ExecutionContext
+from ..methods.batches import BATCHED, members_of
+from ..methods.code_changes import Reload
+from ..methods.instance import Instance
+from ..methods.versions import ClassVersion
+from ..telemetry import log_prefix
+from . import rng_state
+from .checkpointer import REPLAY_S_MAX
+from .code_selection import CodeSelection, load_requested
+from .components import Components
+from .pending_refs import Row, calls_without_arguments, outlives_run
+from .replay.call_log import InterruptedCall
+from .replay.hook_runner import HookRunner
+from .replay.replayer import Replayer
+
+Construct = Callable[[type, bytes], Any]
+"""Takes a class and packed arguments, and returns a new instance."""
+
+
+def checkpoint_for_reload(instance: Instance, parts: Components) -> bool:
+    """Save the state for the next code. If that fails, cancel the reload and return False."""
+    log, checkpointer = parts.log, parts.checkpointer
+    if checkpointer.write_optional(may_postpone=False):
+        return True
+    instance.code_changes.next = None
+    print(
+        f"{instance.description} goes on with the stored code of its logged calls, because"
+        f" {checkpointer.failure}. For new code, remove that attribute with a call (such as"
+        " __ray_call__), and start the actor again",
+        file=sys.stderr,
+    )
+    log.interactions.reset()
+    return False
+
+
+class Restorer:
+    """Brings one incarnation to the state in which it takes calls."""
+
+    def __init__(
+        self, context: ExecutionContext, instance: Instance, parts: Components, start: ActorStart
+    ) -> None:
+        self._context, self._instance, self._parts, self._start = context, instance, parts, start
+        self._log = parts.log
+        try:
+            self._contents = JournalContents(parts.log.journal.records())
+        except DamagedJournalError as error:
+            if parts.durability is not None:
+                raise parts.durability.damage_error(str(error)) from None
+            raise self._error(f"can't be recovered: {error}", str(error)) from None
+        self._replayer = Replayer(self._error, self._contents, parts)
+        self._hook = HookRunner(context.runtime.call_timers, instance, parts)
+        parts.checkpointer.fencing.load(self._contents)
+
+    def loading(self) -> AbstractContextManager[None]:
+        """Return the context in which the values of this journal are unpickled."""
+        origin, instance = self._contents.origin, self._instance
+        is_revived = bool(instance.details.get("is_revived"))
+        is_earlier = origin is not None and origin.actor != instance.actor
+        return earlier_run.loading(is_earlier=is_earlier, has_new_job=not is_revived)
+
+    def _error(self, text: str, reason: str) -> errors.ReplayError:
+        text = f"{self._instance.description} {text}"
+        return errors.ReplayError(text, actor_id=self._instance.actor.hex(), reason=reason)
+
+    def run(self, construct: Construct) -> None:
+        contents, instance, log = self._contents, self._instance, self._log
+        origin = contents.origin
+        stored_code.provide(contents.code)
+        for name, class_id in origin.main_classes.items() if origin else ():
+            bindings.legacy_names[class_id] = name
+        self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
+        is_resumed = origin is not None and origin.actor != instance.actor
+        has_new_class = is_resumed and not instance.details.get("is_revived")
+        if origin is None or (has_new_class and contents.checkpoint is None):
+            self._create(construct)
+        else:
+            if reason := contents.unrecoverable_reason:
+                raise self._error(f"can't be recovered: {reason}", reason)
+            self._parts.outgoing.is_from_0_2 = bool(origin.fingerprints)
+            with self._blaming_stored_code():
+                self._bring_back(construct)
+            self._parts.outgoing.is_from_0_2 = False
+        if self._parts.checkpointer.failure and not log.is_replayed:
+            raise errors.SerializationError(self._parts.checkpointer.failure)
+        self._parts.determinants.load(record=log.is_replayed)
+        log.journal.cells[DONE] = log.completed
+
+    # -- A new actor -----------------------------------------------------------------------------
+
+    def _create(self, construct: Construct) -> None:
+        instance, parts, start = self._instance, self._parts, self._start
+        instance.adopt(version := load_requested(self._context, start.class_id), None)
+        imported.add_packages_of(version.cls)
+        seed = int.from_bytes(os.urandom(8), "big") >> 1 | 1
+        rng_state.seed_rngs(seed)
+        rng = rng_state.dump_rng_state() if rng_state.TORCH_RNG_MODULE in sys.modules else b""
+        origin = version.origin(parts.deduplicator.identity, instance.actor)
+        creation = (seed, start.class_id, start.arguments, rng, origin)
+        self._log.journal.cells[CREATED] = 0
+        self._log.journal.append(CREATION, packb(creation))
+        self._log.archive.write_code()
+        self._log.interactions.reset()
+        parts.determinants.load(record=True)
+        instance.value = construct(version.cls, start.arguments)
+        self._log.journal.cells[CREATED] = 1
+        self._finish_creation()
+
+    def _finish_creation(self) -> None:
+        checkpointer, log = self._parts.checkpointer, self._log
+        has_started = self._hook.run()
+        log.archive.write_code()
+        if self._parts.durability is not None:
+            if checkpointer.encode() is None:
+                raise errors.SerializationError(checkpointer.failure)
+            checkpointer.write()
+        elif log.interactions.has_interacted():
+            checkpointer.write()
+        elif has_started or not log.is_replayed:
+            checkpointer.write_optional(may_postpone=False)
+        else:
+            checkpointer.write_if_small()
+
+    # -- An actor with a past --------------------------------------------------------------------
+
+    @contextmanager
+    def _blaming_stored_code(self) -> Generator[None]:
+        """Name the way forward if the stored code fails, because no edit can repair that code."""
+        instance, durability = self._instance, self._parts.durability
+        try:
+            yield
+        except (errors.ReplayError, errors.DurabilityError, errors.RuntimeEnvSetupError):
+            raise
+        except Exception as error:
+            is_stored = instance.code_changes.current.stage == REPLAY
+            if not is_stored or durability is None or instance.is_crash(error):
+                raise
+            reason = f"the stored code, which must replay its calls, raised {one_line(error)}"
+            advice = f"Remove the cause, or {durability.salvage_advice(last_checkpoint=True)}"
+            raise self._error(f"can't be recovered: {reason}. {advice}", reason) from error
+
+    def _bring_back(self, construct: Construct) -> None:
+        contents, instance, checkpointer = self._contents, self._instance, self._parts.checkpointer
+        selection = CodeSelection(self._context, instance, contents, self._replayer, self._error)
+        if selection.is_resumed:
+            for digest, data in contents.code.items():  # This cluster may never have seen them.
+                self._context.runtime.functions.put(digest, data)
+        version, changes = selection.select(self._start), instance.code_changes
+        imported.add_packages_of(version.cls)
+        imported.store()
+        self._replayer.count_crash(instance)
+        if selection.is_changed:
+            self._parts.attempts.earlier.forget_refused()
+        if selection.is_resumed:
+            is_saved = self._resume(version, construct)
+        else:
+            with sources.without_fetch() if selection.is_changed else nullcontext():
+                self._restart(version, construct)
+            is_saved = selection.is_changed and checkpointer.write_optional(may_postpone=False)
+        if selection.is_changed and not is_saved:
+            raise errors.SerializationError(checkpointer.failure)
+        if (change := changes.next) is None or self._log.interrupted:
+            return
+        if is_saved or checkpoint_for_reload(instance, self._parts):
+            if version.is_interim and changes.current.stage == REPLAY:
+                self._kill_started_actors()
+            raise Reload(change)
+
+    def _kill_started_actors(self) -> None:
+        """End the durable actors that the old __zray_start__ has resumed with their old classes.
+
+        The new one would find them by their names, and they would keep that code.
+        """
+        runtime, numbers = self._context.runtime, self._instance.start_numbers
+        for route in [*runtime.session.actors.durable.values()]:
+            actor = route.actor
+            if owner_of(actor) == runtime.connection.process and number_of(actor) in numbers:
+                runtime.actors.kill(actor, route.class_name, no_restart=True)
+
+    def _restart(self, version: ClassVersion, construct: Construct) -> None:
+        contents, log = self._contents, self._log
+        log.archive.written.update(contents.objects)
+        # The replica of a journal may have a call whose arguments were still on the lost node.
+        copied = self._copied_arguments() if contents.objects else ()
+        log.pins.recreate({each: contents.objects[each] for each in copied})
+        self._recover(version, construct, is_resumed=False)
+        self._queue_interrupted(self._replayer.running_call(), is_resumed=False)
+        if contents.checkpoint is None and not contents.calls:
+            self._finish_creation_again()
+        elif self._parts.outgoing.calls.has_resubmitted or self._hook.has_changed_state:
+            log.busy_s += REPLAY_S_MAX  # If interrupted calls delay the checkpoint, it stays due.
+            self._parts.checkpointer.write_optional(may_postpone=False)
+
+    def _copied_arguments(self) -> set[ObjectId]:
+        """Return the archived objects with the large arguments of logged and of pending calls."""
+        contents = self._contents
+        rows = [call.row for call in (*contents.calls, *contents.sending_calls())]
+        packed = [row[4] for row in rows if row[3] != BATCHED]
+        pending = (
+            [Row(*each) for each in contents.checkpoint.pending] if contents.checkpoint else []
+        )
+        packed += [row.arguments for row in pending if row.call is not None and row.arguments]
+        return contents.objects.keys() & {each for data in packed for each in copied_inputs(data)}
+
+    def _finish_creation_again(self) -> None:
+        """Checkpoint after __init__, because the first incarnation may have died in it."""
+        checkpointer = self._parts.checkpointer
+        if self._log.interactions.has_interacted() or self._parts.durability is not None:
+            checkpointer.write()
+        else:
+            checkpointer.write_if_small()
+
+    def _resume(self, version: ClassVersion, construct: Construct) -> bool:
+        """Recover the state of an earlier run. Return whether a new checkpoint has it."""
+        contents, instance, parts = self._contents, self._instance, self._parts
+        with sources.without_fetch():
+            instance.adopt(version, None)
+            self._log.pins.recreate(contents.objects)
+            self._recover(version, construct, is_resumed=True)
+        parts.deduplicator.rebind_objects()
+        with self._log.replies.muted():
+            with sources.without_fetch():
+                self._finish_orphans()
+            instance.mailbox.set_admitted({}, ())  # Only idempotency keys outlast an actor's id.
+            return parts.checkpointer.write_optional(may_postpone=False)
+
+    def _recover(self, version: ClassVersion, construct: Construct, *, is_resumed: bool) -> None:
+        """Load the checkpoint, or run __init__ again, and replay the finished calls."""
+        contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
+        instance.adopt(version, None)
+        log.interactions.reset()
+        if contents.checkpoint is None:
+            rng_state.seed_rngs(contents.seed)
+            if contents.rng_state:
+                rng_state.load_rng_state(contents.rng_state)
+            # The previous incarnation may have died in __init__, so new values can follow.
+            parts.determinants.load(contents.values, record=not contents.calls)
+            had_returned = bool(contents.calls or log.journal.cells[CREATED])
+            with (
+                log_prefix.silent() if instance.incarnation else nullcontext(),
+                self._shown_as_replay() if had_returned else nullcontext(),
+            ):
+                instance.value = construct(version.cls, contents.arguments)
+            log.journal.cells[CREATED] = 1
+            self._hook.run()
+        else:
+            self._load_checkpoint(version, is_resumed=is_resumed)
+        # Without replay, the calls after the latest checkpoint are lost.
+        finished = max(log.completed, log.journal.cells[DONE]) if log.is_replayed else log.completed
+        parts.deduplicator.read(contents.dedup_records, finished=finished)
+        tables = parts.deduplicator.table.parents.values()
+        # Later checkpoints must keep the classes of the outcomes, which are not unpickled here.
+        stored_code.used.update(stored_code.named_in(chain(*map(dict.values, tables))))
+        has_calls = bool(self._replayer.finished_calls())
+        with (
+            self._hook.undone(contents.checkpoint, has_calls=has_calls),
+            log_prefix.silent(),
+            self._shown_as_replay(),
+        ):
+            self._replayer.run(self._context, instance)
+        if not is_resumed:
+            log.replies.restore(self._replayer.replies)
+
+    @contextmanager
+    def _shown_as_replay(self) -> Generator[None]:
+        """Make RuntimeContext.is_replaying true in this actor."""
+        self._instance.place.is_replaying = True
+        try:
+            yield
+        finally:
+            self._instance.place.is_replaying = False
+
+    def _load_checkpoint(self, version: ClassVersion, *, is_resumed: bool) -> None:
+        contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
+        checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
+        assert checkpoint is not None
+        log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
+        instance.place.database.restore(checkpoint)
+        instance.mailbox.set_admitted(checkpoint.last_numbers, checkpoint.late)
+        self._replayer.replies += map(tuple, checkpoint.replies)
+        rows = [Row(*each) for each in checkpoint.pending]
+        if is_resumed:
+            finished = contents.answered | contents.objects.keys()
+            for method in calls_without_arguments(rows, finished):
+                text = f"can't call {method}: an argument was to come from a task of the last run"
+                print(f"{instance.description} {text}", file=sys.stderr)
+            rows = [row for row in rows if outlives_run(row) and row.result not in finished]
+            held = list[Any]()
+        else:
+            rows, held = pending.lost(rows, contents.answered)
+            log.replies.expired.update(checkpoint.expired)
+        held += parts.timers.reserve(checkpoint.timers)
+        held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)
+        with parts.replaying(), log_prefix.silent():
+            instance.value = version.decode(contents.state)
+            parts.timers.load(checkpoint.timers)
+            log.pins.retain_created()
+        held.clear()  # The state has its own references now.
+        self._hook.run()
+        rng_state.load_rng_state(contents.rng_state)
+
+    # -- Interrupted calls -----------------------------------------------------------------------
+
+    def _queue_interrupted(self, running: JournaledCall | None, *, is_resumed: bool) -> None:
+        """Queue the uncommitted calls whose partial effects other processes may have seen."""
+        instance, log = self._instance, self._log
+        attempts = self._contents.sending_calls()
+        if running is not None and all(each.identity != running.identity for each in attempts):
+            attempts.append(JournaledCall(running.row))
+        for attempt in attempts:
+            client, number, *rest = attempt.row
+            call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
+            if instance.mailbox.is_new(members_of(call)[0]):
+                log.interrupted.append(InterruptedCall(call, attempt))
+                self._parts.recorder.pin_earlier(attempt)
+        if (hook := getattr(type(instance.value), "_zray_on_recovered", None)) is not None:
+            hook(instance.value, instance, is_resumed=is_resumed)
+
+    def _finish_orphans(self) -> None:
+        """Finish the calls of an earlier run that have already called other journaled actors."""
+        instance, log = self._instance, self._log
+        self._queue_interrupted(None, is_resumed=True)
+        if not log.interrupted:
+            return
+        self._parts.determinants.load(record=log.is_replayed)
+        with self._context.early_ready.answering(instance.actor):
+            while log.interrupted:
+                call = log.interrupted[0].call
+                instance.mailbox.admit(call, is_replayed=True)
+                if call.returns == STREAMING:
+                    self._context.outbound.abandon_stream(call.client, call.number)
+                self._parts.executor.run(call, None)

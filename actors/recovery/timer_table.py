@@ -1,0 +1,318 @@
+"""The timers of a journaled actor, which are part of its state.
+
+The table changes only inside the actor's calls, so a checkpoint and a replay restore it. A timer
+that is due does not call its target from the background. It first calls __zray_timer__ on its own
+actor, and that call makes the real one, which takes effect exactly once like any other outgoing
+call. A __zray_timer__ call names the due time that it serves, so a repeat does nothing.
+
+The journal has due times on the wall clock, the only one that outlasts a reboot. A timer that came
+due while its actor was down fires once, at the restart.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Container, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from zray import errors
+from zray.client.call_timers import Timer
+from zray.journal.journal_reader import Checkpoint, JournaledCall
+from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import name_of
+from zray.refs import restore
+from zray.serialization.instance_state import StateCodec
+from zray.session.routes import ActorRoute, from_timer
+from zray.supervision import watch_route
+
+from ..execution_context import ExecutionContext
+from ..methods.instance import Instance
+from .object_archive import Ref
+
+if TYPE_CHECKING:
+    from zray.actor import ActorMethod
+
+    from .outgoing_calls import OutgoingCalls
+
+    Payload = tuple[ActorMethod, tuple[Any, ...], dict[str, Any], ActorMethod | None]
+    """A weak method, its arguments, and a weak method of the watched actor if there is one."""
+
+_FIRE, _END = "__zray_timer__", "__zray_end_timer__"
+_CLOCK_STEP_S = 0.1
+TIMER_KEY = "timer"
+"""The key of the INTERACTION record of a new timer."""
+
+
+class TimerRecord(NamedTuple):
+    """One timer in a checkpoint."""
+
+    id: ObjectId
+    """The first id of its placeholder. __zray_timer__ calls name this one."""
+    placeholder: ObjectId
+    payload: bytes
+    due: float
+    period_s: float | None
+    result: ObjectId | None
+    """The result of its call, if a timer without a period has sent that."""
+
+
+def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> list[TimerRecord]:
+    """Return the timers after a checkpoint's later calls, without unpickling anything.
+
+    A periodic timer that has fired in those calls keeps its earlier due time.
+    """
+    timers = [each for each in map(TimerRecord._make, checkpoint.timers) if each.result is None]
+    for call in calls:
+        if (method := name_of(call.method)) in (_FIRE, _END) and not call.is_cancelled:
+            timers = [
+                each
+                for each in timers
+                if each.id not in call.arguments or (each.period_s and method == _FIRE)
+            ]
+        for key, result in call.interactions:
+            if key == TIMER_KEY:
+                timer_id, due, *added = result
+                period_s = added[0] if added else None  # Release 0.2 has logged no period.
+                timers.append(TimerRecord(timer_id, b"", b"", due, period_s, None))
+    return timers
+
+
+class _JournaledTimer(Timer):
+    __slots__ = ("due", "id", "inputs", "key", "next_due", "payload", "request", "table", "watched")
+
+    def __init__(self, table: TimerTable, period_s: float | None, due: float) -> None:
+        super().__init__(table.own_route(), "", period_s)
+        self.table, self.due = table, due
+        self.next_due = due
+        """The due time for which this incarnation has scheduled its next tick."""
+        self.id, self.payload, self.inputs = b"", b"", list[Ref]()
+        self.watched: tuple[ActorRoute, bytes | None] | None = None
+        self.key: bytes | None = None
+        """The packed key that it calls, if release 0.2 has set it in a shard."""
+        self.request = 0
+        """The number of its last __zray_timer__ call; -1 while that waits to be sent."""
+
+    def set_payload(self, payload: Payload) -> None:
+        method, args, _kwargs, watched = payload
+        encoded = self.table.codec.dumps(payload)
+        self.payload, self.inputs = b"".join(encoded.parts), [*encoded.refs]
+        self.route, self.method_name = method._route, method._name
+        self.watched = None if watched is None else (watched._route, watched._key)
+        if method._name == "call" and args and isinstance(args[0], bytes):
+            self.key = args[0]
+
+    def fire(self) -> None:
+        self.table.request_call(self)
+
+    def on_ending(self, error: bytes) -> bool:
+        return self.table.request_end(self, error)
+
+
+class TimerTable:
+    """The timers of one incarnation. `is_in_call` returns whether the journal covers the caller."""
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        instance: Instance,
+        outgoing: OutgoingCalls,
+        is_in_call: Callable[[], bool],
+    ) -> None:
+        self._context, self._runtime, self._instance = context, context.runtime, instance
+        self._outgoing, self._is_in_call = outgoing, is_in_call
+        self._timers: dict[ObjectId, _JournaledTimer] = {}
+        self._is_started = False
+        self._clock_offset = 0.0
+
+    @property
+    def codec(self) -> StateCodec:
+        assert self._instance.version is not None
+        return self._instance.version.codec
+
+    def owns(self, timer: Timer) -> bool:
+        return isinstance(timer, _JournaledTimer) and timer.table is self
+
+    def own_route(self) -> ActorRoute:
+        place = self._instance.place
+        return self._runtime.actors.route_to(
+            place.actor_id, -1, is_journaled=True, durable=place.durable, is_current=True
+        )
+
+    # -- Inside the actor's calls ----------------------------------------------------------------
+
+    def is_in_actor(self) -> bool:
+        """Return whether the journal covers the calling code, unlike that of __zray_start__."""
+        return self._outgoing.has_keys and self._is_in_call()
+
+    def add(
+        self, payload: Payload, delay_s: float, period_s: float | None, earlier: Any = None
+    ) -> tuple[Ref, Any]:
+        """Add a timer. Return its placeholder, and the `earlier` with which a replay repeats it."""
+        timer_id, due, *_period = earlier or (b"", time.time() + delay_s)
+        timer = _JournaledTimer(self, period_s, due)
+        timer.set_payload(payload)
+        ref = self._register(timer, timer_id, timer_id)
+        if self._is_started:
+            self._schedule(timer)
+        return ref, (timer.id, due, period_s)
+
+    def _register(
+        self, timer: _JournaledTimer, timer_id: ObjectId, old_placeholder: ObjectId
+    ) -> Ref:
+        runtime = self._runtime
+        ref = runtime.call_timers.add(timer)
+        timer.id, timer.owner = timer_id or ref.id, self._instance.place
+        self._timers[timer.id] = timer
+        if old_placeholder:
+            with runtime.lock:
+                runtime.session.references.recreated[old_placeholder] = timer.number
+                runtime.session.references.share(timer.number)
+                # An earlier incarnation may have reported the error already.
+                runtime.session.references.unhandled_errors.passed_on(timer.number)
+            self._outgoing.calls.has_resubmitted = True  # A checkpoint must record the new id.
+        return ref
+
+    def fire(self, timer_id: ObjectId, due: float, next_due: float, *ends: Any) -> None:
+        """Make a timer's call. This is __zray_timer__; `ends` has the ActorEnd of a watch."""
+        timer = self._timers.get(timer_id)
+        if timer is None or timer.result is not None or timer.due != due:
+            return
+        method, args, kwargs, _watched = self.codec.loads(timer.payload)
+        try:
+            with from_timer():
+                result = method._call_now((*ends, *args), kwargs)
+        except errors.PendingCallsLimitError:
+            self._runtime.hooks.on_unreplayable()
+            self._runtime.call_timers.retry_soon(timer)
+            return
+        timer.due = next_due
+        self._runtime.call_timers.on_sent(timer, result)
+        if timer.period_s is None:
+            timer.inputs = []
+            self._prune()
+
+    def end(self, timer_id: ObjectId, error: bytes) -> None:
+        """Remove a timer. This is __zray_end_timer__."""
+        timer = self._timers.get(timer_id)
+        if timer is not None and timer.result is None:
+            del self._timers[timer_id]
+            self._runtime.call_timers.finish(timer, error)
+
+    def end_for_key(self, key: bytes, held: Container[object]) -> None:
+        """End the timers of release 0.2 that call a key, or whose numbers its state holds.
+
+        That release kept the timers of all keys here, and did not record which key had set one.
+        """
+        timers, own = self._runtime.call_timers, self._instance.place.identity
+        for timer in [*self._timers.values()]:
+            if timer.number in held or (timer.key == key and timer.route.identity == own):
+                self.end(timer.id, timers.cancelled_outcome(timer))
+                timers.cancel(timer)  # A call in flight would create the key again.
+
+    def _prune(self, *, always: bool = False) -> None:
+        """Forget the timers whose calls have returned."""
+        pending = self._runtime.session.timers
+        if always or len(self._timers) > 2 * len(pending):
+            self._timers = {
+                key: each
+                for key, each in self._timers.items()
+                if each.result is None or each.number in pending
+            }
+
+    # -- From the background ---------------------------------------------------------------------
+
+    def request_call(self, timer: _JournaledTimer) -> None:
+        if timer.request >= 0 and timer.request not in self._runtime.session.actors.by_number:
+            timer.request = -1
+            self._context.call_soon(partial(self._send_fire, timer))
+
+    def _send_fire(self, timer: _JournaledTimer) -> None:
+        due = timer.next_due
+        if due != timer.due:
+            # A call from before a restart has served this tick, or a full mailbox has refused the
+            # previous one. The journal decides when the next tick is due.
+            timer.request = 0
+            self._schedule(timer)
+            return
+        if timer.period_s is not None:
+            timer.next_due = time.time() + min(timer.due_at - time.monotonic(), timer.period_s)
+        ends = () if timer.trigger is None else (timer.trigger,)
+        timer.request = self._send(_FIRE, timer.id, due, timer.next_due, *ends)
+
+    def request_end(self, timer: _JournaledTimer, error: bytes) -> bool:
+        """Remove a timer and return True, or have a call of the actor remove it later."""
+        if self.is_in_actor():
+            self._timers.pop(timer.id, None)
+            return True
+        self._context.call_soon(partial(self._send, _END, timer.id, error))
+        return False
+
+    def _send(self, name: str, *args: Any) -> int:
+        """Call this actor. Between its calls, taking a number does not force a checkpoint."""
+        if self._instance.ended:
+            return 0
+        runtime, route = self._runtime, self.own_route()
+        limit, route.pending_calls_max = route.pending_calls_max, -1
+        try:
+            with from_timer():
+                number = runtime.actors.call(route, name, 1, args, {}, 0, None)
+        finally:
+            route.pending_calls_max = limit
+        runtime.garbage.append(number)
+        runtime.sender.flush()
+        return number
+
+    # -- Checkpoints -----------------------------------------------------------------------------
+
+    def records(self) -> tuple[list[TimerRecord], list[Ref]]:
+        """Return the timers for a checkpoint, and the objects that they need."""
+        if not self._timers:
+            return [], []
+        self._prune(always=True)
+        records, refs = list[TimerRecord](), list[Ref]()
+        for each in self._timers.values():
+            result = None if each.result is None else each.result.id
+            payload = b"" if result else each.payload
+            records.append(
+                TimerRecord(each.id, each.ref.id, payload, each.due, each.period_s, result)
+            )
+            refs += each.inputs if each.result is None else (each.result,)
+        return records, refs
+
+    def reserve(self, rows: Iterable[Any]) -> list[Ref]:
+        """Create the placeholders of a checkpoint's timers, before anything is unpickled."""
+        return [
+            self._register(
+                _JournaledTimer(self, each.period_s, each.due), each.id, each.placeholder
+            )
+            for each in map(TimerRecord._make, rows)
+        ]
+
+    def load(self, rows: Iterable[Any]) -> None:
+        """Complete the reserved timers. Pickling a payload again gives it the current ids."""
+        for each in map(TimerRecord._make, rows):
+            if each.result is None:
+                self._timers[each.id].set_payload(self.codec.loads(each.payload))
+            else:
+                self._runtime.call_timers.on_sent(self._timers[each.id], restore(each.result))
+
+    def start(self) -> None:
+        """Schedule the timers, once the actor has been created or restored."""
+        self._is_started = True
+        # Another thread fires an overdue timer as soon as it is scheduled.
+        for timer in sorted(self._timers.values(), key=lambda each: each.due):
+            if timer.result is None:
+                self._schedule(timer)
+
+    def _schedule(self, timer: _JournaledTimer) -> None:
+        timers, timer.next_due = self._runtime.call_timers, timer.due
+        if timer.watched is not None:
+            timers.schedule_on(timer, watch_route(self._runtime, *timer.watched))
+        else:
+            # The difference of two readings jitters, which would reorder timers with close times.
+            wall_time = time.time()  # First, so that a pause here makes no timer early.
+            offset = time.monotonic() - wall_time
+            if abs(offset - self._clock_offset) > _CLOCK_STEP_S:
+                self._clock_offset = offset
+            timers.schedule(timer, timer.due + self._clock_offset)

@@ -1,0 +1,17 @@
+"""A node's part in the journals of actors: replication, the catalog, revival and deletion.
+
+zray/journal/ has the formats of the files, and actors/recovery/ writes them.
+
+Files (P = pure state machine, S = does I/O):
+    journal_replication.py  S  replicates the journals of actors to a second node
+    journal_copies.py       P  restores the second copy of a journal, and reports missing copies
+    journal_gc.py           S  deletes the journals of dead actors
+    revival.py              S  revives named detached actors that no live node knows any more
+    revival_policy.py       P  decides which copy of a journal is usable, and which is obsolete
+    revival_texts.py        P  explains why an actor with a journal is not running
+    in_sync_sets.py         P  holds replies back until the catalog lists the copies that have them
+    journal_catalog.py      S  the records of those actors, in the GCS or on a standalone node
+    journal_claims.py       S  starts a new actor on the journal of an earlier one
+    journaled_names.py      S  creations, lookups and deletions of names that have a journal
+    disk_jobs.py            S  runs syncs and repairs outside the event loop
+"""

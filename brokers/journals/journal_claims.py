@@ -1,0 +1,161 @@
+"""Starts a new actor on the journal of an earlier one, or on a new journal, under the same name.
+
+A claim has these steps, and gives the name up again if one fails:
+
+1. Register the name. The GCS frees a name only after its last holder has certainly stopped, so this
+   is the fence against two live copies.
+2. On a node of the in-sync set, repair the journal and link it to the new actor's id.
+3. Replace the catalog record, unless it has changed since it was read. This is the commit point.
+4. Create the actor. The journal keeps its old name until the catalog shows that as obsolete.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from zray import errors
+from zray.journal.durable_directory import salvage_advice
+from zray.journal.journal import DamagedFileError
+from zray.journal.journal_store import JournalStore
+from zray.protocol import peer_messages
+from zray.protocol.ids import ActorId, NodeId
+from zray.protocol.journal_records import JournalRecord, Manifest
+from zray.protocol.runtime_env import code_ids
+from zray.protocol.specs import ActorSpec
+
+from .disk_jobs import DiskJobs
+from .journal_catalog import Snapshot
+from .revival_policy import may_lack_journal
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+    from ..node import Node
+
+_MISSING = "the file is missing"
+
+
+class Claim(Struct, frozen=True):
+    """A request to make an actor the holder of a name's journal."""
+
+    seen: Snapshot
+    """The catalog entry that the claim replaces."""
+    record: JournalRecord
+    """The new entry."""
+    source: NodeId
+    """The node with the journal of record.previous, or b"" if the journal is new."""
+
+
+class JournalClaims:
+    """The claims of one node, and its part in the claims of other nodes."""
+
+    def __init__(self, node: Node, store: JournalStore) -> None:
+        self._node, self._store = node, store
+        self.repairs = DiskJobs(node.loop)
+        self.busy: set[bytes] = set()
+        """The keys with a claim in progress on this node."""
+
+    def join(self, cluster: Cluster) -> None:
+        cluster.members.on_request(peer_messages.LinkJournal, self._on_link_request)
+
+    async def claim(self, claim: Claim) -> JournalRecord | None:
+        """Run steps 1 to 3. Return the new record, or None if another actor was faster."""
+        node, record = self._node, claim.record
+        self.busy.add(record.key)
+        try:
+            spec = (record.actor, record.class_id, record.job["job"], record.details)
+            is_free = await node.shared_tables.register_actor(*spec)
+            return await self._take_journal(claim) if is_free else None
+        finally:
+            self.busy.discard(record.key)
+
+    async def _take_journal(self, claim: Claim) -> JournalRecord | None:
+        record, previous, problem = claim.record, claim.seen.record, ""
+        if claim.source:
+            problem = await self.link(claim.source, Manifest(claim.seen.catalog_id, record))
+        if problem == _MISSING and previous and may_lack_journal(previous):
+            details: ActorSpec = {**record.details, "has_journal": False}
+            problem, record = "", record._replace(details=details, holders=())
+        elif problem == _MISSING:
+            problem = (
+                f"{_MISSING} ({record.previous.hex()}.journal on node {claim.source.hex()}). Put it"
+                " back, or give the state up with `zray-node delete-state`"
+            )
+        if problem := problem or self.save_code(record):
+            self._give_up(record.actor)
+            text = f"the journal of {record.label} cannot be used: {problem}"
+            raise errors.DurabilityError(text, reason=problem)
+        try:
+            if await self._node.revival.catalog.swap(record.key, claim.seen, record):
+                return record
+        except errors.ZrayError as error:
+            self._give_up(record.actor, may_be_committed=isinstance(error, errors.GcsError))
+            raise
+        self._give_up(record.actor)
+        return None
+
+    def _give_up(self, actor: ActorId, *, may_be_committed: bool = False) -> None:
+        self._node.local_tables.actor_died(actor)
+        self._node.shared_tables.actor_died(actor, keeps_name=False)
+        if not may_be_committed:
+            with contextlib.suppress(OSError):
+                self._store.remove(actor)
+
+    async def link(self, source: NodeId, manifest: Manifest) -> str:
+        """Have a node do step 2. Return the text of an error, or ""."""
+        cluster, record = self._node.cluster, manifest.record
+        if cluster is None or source == self._node.node_id:
+            return await self._link_locally(manifest)
+        request = peer_messages.LinkJournal(
+            actor=record.actor, catalog=manifest.catalog_id, record=record.pack()
+        )
+        try:
+            reply = await cluster.members.request(source, request, peer_messages.JournalLinked)
+        except errors.ClusterError:
+            return f"node {source.hex()} is unreachable"
+        return reply.error
+
+    async def _link_locally(self, manifest: Manifest) -> str:
+        store, record = self._store, manifest.record
+        try:
+            await self.repairs.run(
+                partial(store.repair, record.previous, is_durable=record.is_durable)
+            )
+            store.link(manifest)
+        except FileNotFoundError:
+            return _MISSING
+        except DamagedFileError as error:
+            advice = salvage_advice(store.directory, is_on_node=True)
+            return f"{error} ({store.holder.location}). To go on, {advice}"
+        except Exception as error:  # No content of a journal may end the node.
+            return str(error) or repr(error)
+        return ""
+
+    async def _on_link_request(
+        self, _peer: NodeId, message: peer_messages.LinkJournal
+    ) -> peer_messages.JournalLinked:
+        """Do step 2 for another node."""
+        try:
+            record = JournalRecord.unpack(message.record)._replace(actor=message.actor)
+        except (ValueError, TypeError) as error:
+            raise errors.RemoteProtocolError(f"LINK_JOURNAL with a bad record: {error}") from None
+        problem = await self._link_locally(Manifest(message.catalog, record))
+        return peer_messages.JournalLinked(error=problem)
+
+    def save_code(self, record: JournalRecord) -> str:
+        """Store a durable actor's code where no GCS does. Return the error's text, or ""."""
+        if self._node.cluster is not None or not record.is_durable:
+            return ""
+        code_of = self._node.local_tables.code_of
+        try:
+            code = self._store.read_code(record.actor)
+            for code_id in (record.class_id, *code_ids(record.details["env"], code_of)):
+                if (blob := code_of(code_id)) is not None:
+                    code[code_id] = blob
+            self._store.write_code(record.actor, code)
+        except (OSError, errors.GcsError) as error:
+            return str(error)
+        return ""

@@ -1,0 +1,524 @@
+"""Replicates the journal of each actor with survives="node" to a second node.
+
+The worker reports that a journal has grown, and holds its replies back until the replica has caught
+up (output commit). The replica is on the actor's owner node, or on that node's successor if the
+actor runs on its owner node. Replication also starts at the owner node's request
+(journal_copies.py), and starts over whenever the replica's node changes.
+
+One part of a journal is in flight at a time, and whatever is appended meanwhile goes with the next
+part. A part that the receiver cannot write to disk is sent again. The parts of a shard include its
+key database (zray/journal/journal_copy.py).
+
+The replica of a durable journal is synced before it is acknowledged. The owner node also delays an
+acknowledgement until the journal catalog lists the nodes that have the part
+(brokers/journals/in_sync_sets.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from zray.host.fsync import sync_directory
+from zray.journal.durable_journal import mark_synced, stage_durable_part, sync_replica
+from zray.journal.journal import (
+    DURABLE_MAGICS,
+    DamagedFileError,
+    DamagedJournalError,
+    is_partial,
+    journal_path,
+    read_journal,
+)
+from zray.journal.journal_copy import CopyCursor
+from zray.journal.journal_files import (
+    JournalPart,
+    drop_partial,
+    install,
+    read_progress,
+    sync_database,
+    write_part,
+)
+from zray.journal.journal_reader import PINNED_OBJECTS
+from zray.net.peer_router import Payload
+from zray.protocol import knobs, messages, peer_messages
+from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
+from zray.protocol.packing import unpackb
+
+from ..actor_manager.manager import Actor, Start
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
+
+_PART_BYTES = knobs.waits(1 << 20, tiny=4096)
+"""The size of one part of a journal on its way to another node. The next part takes the rest."""
+_BURST_PARTS = knobs.tunes(4, tiny=1)
+"""A transfer lets the event loop run after this many parts."""
+_BURST_PAUSE_S = 0.002
+_NOT_PLACED_HERE = "that node does not know that the actor runs here"
+_SYNC_FAILED = "syncing the copy has failed"
+_JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
+
+
+class _Transfer(Struct):
+    """A journal on its way to the node where its actor restarts."""
+
+    node: NodeId
+    parts: Iterator[JournalPart]
+    delayed: tuple[int, ProcessId | None] | None = None
+    """The incarnation and the worker of the Start command that waits for the last part."""
+
+
+class _Replica(Struct):
+    cursor: CopyCursor
+    worker: ProcessId = b""
+    """The worker that waits for acknowledgements, or b"" if none has sent JOURNALED."""
+    node: NodeId = b""
+    """The node that has the replica. If it changes, replication starts again from the beginning."""
+    is_dirty: bool = True
+    in_flight: JournalPart | None = None
+    is_complete: bool = False
+    """The node has acknowledged a complete replica, which covers every released reply."""
+    progress: tuple[int, int] = (0, 0)
+    """(done, begun): the number of finished calls in the replica, and the call that is running."""
+    request: int = 0
+    """All objects that the worker has named up to this request are on two nodes."""
+    error: str = ""
+    """The reason why the replica node lacks the last part."""
+
+
+class JournalReplication:
+    """Both sides of journal replication on one node."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._node, self._members = cluster, cluster.node, cluster.members
+        self._node_id, self._directory = cluster.node.node_id, cluster.node.journal_directory
+        self._replicas: dict[ActorId, _Replica] = {}
+        self._transfers: dict[ActorId, _Transfer] = {}
+        self._sync_directory = partial(sync_directory, self._directory)
+        self._unacknowledged: dict[ActorId, tuple[NodeId, JournalPart]] = {}
+        """The received parts whose acknowledgement waits for the disk or the catalog."""
+        self._unwritten: dict[ActorId, tuple[int, str]] = {}
+        """The actors that are to restart here but whose journal could not be written: the bytes
+        that it needs, and the error."""
+        cluster.members.on(peer_messages.ReplicateJournal, self.on_replicate_journal)
+        cluster.members.on(peer_messages.JournalPart, self.on_part)
+        cluster.members.on(peer_messages.JournalPartAck, self.on_ack)
+        cluster.members.on(peer_messages.JournalRefused, self.on_refused)
+        cluster.members.on(peer_messages.JournalRestore, self.on_transferred_part)
+        cluster.members.on(peer_messages.JournalRestored, self.on_journal_restored)
+        cluster.members.on(peer_messages.JournalDelete, self.on_journal_delete)
+
+    # -- on the executing node -------------------------------------------------------------------
+
+    def request(self, actor: ActorId, source: NodeId) -> None:
+        """Have the node with the primary copy of a journal replicate it."""
+        if source == self._node_id:
+            self.start(actor)
+        else:
+            self._members.send(source, peer_messages.ReplicateJournal(actor))
+
+    def on_replicate_journal(self, _peer: NodeId, message: peer_messages.ReplicateJournal) -> None:
+        self.start(message.actor)
+
+    def start(self, actor: ActorId) -> None:
+        """Keep a replica of a journal, although no reply waits for it."""
+        if actor not in self._replicas and not is_partial(journal_path(self._directory, actor)):
+            self._replicas[actor] = replica = _Replica(self._new_cursor(actor))
+            self._send_next_part(actor, replica)
+
+    def _new_cursor(self, actor: ActorId) -> CopyCursor:
+        return CopyCursor(journal_path(self._directory, actor), _PART_BYTES)
+
+    def stop(self, actor: ActorId) -> None:
+        """Stop replicating a journal whose primary copy is no longer on this node."""
+        self._replicas.pop(actor, None)
+
+    def replica_nodes(self) -> dict[ActorId, NodeId | None]:
+        """Map each journal to the node with a complete replica: b"" if no node has one, and None if
+        the journal needs none."""
+        nodes = {}
+        for actor, replica in self._replicas.items():
+            node = self._replica_node(actor)
+            is_current = replica.is_complete and node == replica.node
+            nodes[actor] = node if is_current or node is None else b""
+        return nodes
+
+    def on_journaled(self, worker: ProcessId, actor: ActorId) -> None:
+        """Handle JOURNALED: replicate the new part of a journal."""
+        if (replica := self._replicas.get(actor)) is None:
+            replica = self._replicas[actor] = _Replica(self._new_cursor(actor))
+        replica.worker, replica.is_dirty = worker, True
+        self._send_next_part(actor, replica)
+
+    def _replica_node(self, actor: ActorId) -> NodeId | None:
+        owner_node = self._cluster.successors.owner_node_of(actor)
+        return (
+            self._cluster.actor_failover.successor_of(actor)
+            if owner_node == self._node_id
+            else owner_node or b""
+        )
+
+    def _send_next_part(self, actor: ActorId, replica: _Replica) -> None:
+        replica_node = self._replica_node(actor)
+        if replica_node is not None and replica_node != replica.node:
+            replica.node = replica_node
+            replica.cursor.rewind()
+            replica.in_flight, replica.is_dirty, replica.is_complete = None, True, False
+        if replica.in_flight or not replica.is_dirty or replica_node == b"":
+            return
+        path = journal_path(self._directory, actor)
+        try:
+            if replica_node is None:
+                replica.is_dirty = False
+                self._commit(actor, replica, [self._node_id], *read_progress(path))
+                self._cluster.actor_failover.on_journal_replicated(
+                    actor, self._node_id
+                )  # The actor needs no second copy.
+                return
+            part = replica.cursor.read()
+        except FileNotFoundError:
+            del self._replicas[actor]  # The actor has ended.
+            return
+        except DamagedFileError as error:
+            replica.error = str(error)  # The replica keeps its last commit, and tick() retries.
+            return
+        # If the node is unreachable, tick() retries.
+        if self._send(replica_node, peer_messages.JournalPart, actor, part):
+            # The journal may have grown while a commit has waited for its pages.
+            replica.in_flight, replica.is_dirty = part, not part.page or bool(part.change)
+
+    def _commit(
+        self, actor: ActorId, replica: _Replica, nodes: list[NodeId], done: int, begun: int
+    ) -> None:
+        """Release the replies that these nodes have, once the catalog lists no other node."""
+
+        def release() -> None:
+            if self._replicas.get(actor) is replica and (done or begun or nodes == [self._node_id]):
+                self._release_replies(actor, replica, done, begun)
+
+        self._node.revival.when_recorded(actor, nodes, release)
+
+    def _release_replies(self, actor: ActorId, replica: _Replica, done: int, begun: int) -> None:
+        replica.progress = done, begun
+        if replica.worker:
+            self._node.sender.notify(
+                replica.worker, messages.JournalAck(actor, done, begun, replica.request)
+            )
+
+    def objects_replicated(self, actor: ActorId, request: int) -> None:
+        """Release the replies that waited for the objects of this request to be replicated."""
+        replica = self._replicas.get(actor)
+        if replica is not None:
+            replica.request = max(replica.request, request)
+            self._release_replies(actor, replica, *replica.progress)
+
+    def tick(self) -> None:
+        """Retry stalled replication. Called a few times a second, and when the successor
+        changes."""
+        for actor, replica in list(self._replicas.items()):
+            self._send_next_part(actor, replica)
+        for actor, (nbytes, reason) in list(self._unwritten.items()):
+            if not is_partial(journal_path(self._directory, actor)):
+                del self._unwritten[actor]  # The journal is complete, or the actor has ended.
+            elif shutil.disk_usage(self._directory).free > nbytes:
+                self._refuse(self._cluster.successors.owner_node_of(actor), actor, reason)
+
+    def why_held(self, worker: ProcessId) -> str:
+        """Return why the replies of a worker's actors are held back, or "" if they are not."""
+        for replica in self._replicas.values():
+            if replica.worker == worker and (replica.is_dirty or replica.in_flight):
+                replica_name = f"node {replica.node.hex()}" if replica.node else "another node"
+                why = f", which can't write it: {replica.error}" if replica.error else ""
+                return f"its replies wait until {replica_name} has a copy of its journal{why}"
+        return ""
+
+    def _send(
+        self, node: NodeId, kind: type[peer_messages.JournalData], actor: ActorId, part: JournalPart
+    ) -> bool:
+        if not part.page:
+            knobs.reached("_PART_BYTES")
+        place = (part.file, part.is_first, part.begin)
+        message = kind(actor, *place, part.done, part.started, int(part.change), part.numbers)
+        return self._members.send(node, message, (part.data, part.page))
+
+    def on_ack(self, replica_node: NodeId, ack: peer_messages.JournalPartAck) -> None:
+        """Handle JOURNAL_PART_ACK: release the replies that the replica covers, and send the next
+        part."""
+        actor = ack.actor
+        replica = self._replicas.get(actor)
+        if replica is None or replica.node != replica_node:
+            return
+        part = replica.in_flight
+        if part is None or ack != _ack_of(actor, part):
+            return  # Replication has started over since that part.
+        replica.cursor.advance(part)
+        replica.in_flight, replica.error = None, ""
+        if part.page and not replica.is_complete:
+            replica.is_complete = True
+            self._cluster.actor_failover.on_journal_replicated(actor, self._node_id)
+            if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
+                with contextlib.suppress(OSError, DamagedJournalError):
+                    self._node.objects.replication.replicate(self.objects_of(actor))
+        if part.page:
+            self._commit(actor, replica, [self._node_id, replica_node], ack.done, ack.started)
+        self._send_next_part(actor, replica)
+
+    def on_refused(self, peer: NodeId, message: peer_messages.JournalRefused) -> None:
+        """Handle JOURNAL_REFUSED.
+
+        tick() resends a refused part of a replica. A journal for a restart is resent here, at once.
+        """
+        actor, reason = message.actor, message.reason
+        replica = self._replicas.get(actor)
+        if replica is not None and replica.node == peer:
+            replica.in_flight, replica.is_dirty, replica.error = None, True, reason
+            if reason.startswith(_SYNC_FAILED):
+                replica.cursor.rewind()  # Any unsynced part may be lost.
+            is_from_owner = (
+                reason == _NOT_PLACED_HERE and peer == self._cluster.successors.owner_node_of(actor)
+            )
+            if is_from_owner and self._node.sender.process_of(replica.worker) is None:
+                self.stop(actor)  # The actor has moved, or else its owner node will ask again.
+        elif self._node.actor_manager.journal_node_of(actor) == peer:
+            self.transfer(actor, peer)
+
+    def _refuse(self, node: NodeId | None, actor: ActorId, reason: str) -> None:
+        if node:
+            self._members.send(node, peer_messages.JournalRefused(actor, reason))
+
+    def node_joined(self, replica_node: NodeId) -> None:
+        """Restart replication to a node that has reconnected, because a part may have been lost."""
+        for actor, (source, _part) in list(self._unacknowledged.items()):
+            if source == replica_node:
+                del self._unacknowledged[actor]
+        for actor, replica in list(self._replicas.items()):
+            if replica.node == replica_node:
+                replica.in_flight, replica.is_dirty, replica.is_complete = None, True, False
+                replica.cursor.rewind()
+                self._send_next_part(actor, replica)
+
+    def stored(self) -> list[ActorId]:
+        """Return the actors that have a journal, or a partial copy of one, on this node."""
+        try:
+            names = os.listdir(self._directory)
+        except OSError as error:
+            if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOENT):
+                raise
+            return []  # The node is out of descriptors for now, or its directory was removed.
+        matches = filter(None, map(_JOURNAL_NAME.fullmatch, names))
+        return sorted({bytes.fromhex(match[1]) for match in matches})
+
+    def on_journal_delete(self, _peer: NodeId, message: peer_messages.JournalDelete) -> None:
+        self.on_actor_died(message.actor)
+        self._node.restart_pins.remote_actor_ended(message.actor)
+
+    def on_actor_died(self, actor: ActorId) -> None:
+        """Delete the journal of a dead actor."""
+        self._replicas.pop(actor, None)
+        self._unacknowledged.pop(actor, None)
+        self._node.revival.remove_journal(actor)
+
+    # -- on the owner node or its successor ------------------------------------------------------
+
+    def objects_of(self, actor: ActorId) -> list[ObjectId]:
+        """Return the objects that the local journal of an actor refers to. A restart needs them."""
+        path = journal_path(self._directory, actor)
+        if not os.path.exists(path):
+            return []
+        named = [unpackb(data) for _kind, data in read_journal(path, kind=PINNED_OBJECTS)]
+        return list(dict.fromkeys(object_id for each in named for object_id in each))
+
+    def on_part(
+        self, executing_node: NodeId, message: peer_messages.JournalPart, *payloads: Payload
+    ) -> None:
+        """Handle JOURNAL_PART: append to the replica and acknowledge."""
+        actor, part = message.actor, _part_of(message, *payloads)
+        if not self._is_source(executing_node, actor):
+            # Either the actor has restarted on another node and this part is stale, or this node
+            # does not know of a failover of its owner node yet.
+            self._refuse(executing_node, actor, _NOT_PLACED_HERE)
+            return
+        path = journal_path(self._directory, actor)
+        self._unacknowledged[actor] = executing_node, part
+        if part.page.startswith(DURABLE_MAGICS):
+            self._node.loop.spawn(self._sync(actor, part))
+            return
+        try:
+            write_part(path, part)
+        except OSError as error:  # The file's length is unchanged, so the part can be resent.
+            del self._unacknowledged[actor]
+            self._refuse(executing_node, actor, str(error))
+            return
+        self._on_stored(actor, part)
+
+    def _is_source(self, node: NodeId, actor: ActorId) -> bool:
+        return node in (
+            self._node.actor_manager.journal_node_of(actor),
+            self._cluster.successors.owner_node_of(actor),
+        )
+
+    def _source_of(self, actor: ActorId, part: JournalPart) -> NodeId:
+        """Return the node that waits for a part's acknowledgement, or b"" if none does any more."""
+        source, latest = self._unacknowledged.get(actor, (b"", None))
+        if latest is not part:
+            return b""
+        if not self._is_source(source, actor):
+            del self._unacknowledged[actor]
+            self._refuse(source, actor, _NOT_PLACED_HERE)
+            return b""
+        return source
+
+    async def _sync(self, actor: ActorId, part: JournalPart) -> None:
+        """Write, sync and acknowledge a commit. A new replica first replaces the old one."""
+        path, disk = journal_path(self._directory, actor), self._node.replica_syncs
+        failure = f"{_SYNC_FAILED}: "
+        try:
+            if part.change:
+                await disk.run(partial(sync_database, path, part, self._sync_directory))
+                if not self._source_of(actor, part):
+                    return
+            try:
+                staged = stage_durable_part(path, part)
+            except OSError:
+                failure = ""  # The earlier parts are intact, so this one can be resent.
+                raise
+            await disk.run(partial(sync_replica, staged))
+            if not self._source_of(actor, part):
+                return
+            mark_synced(staged, part.end)
+            if staged != path:
+                install(path, staged, part, self._sync_directory)
+                await disk.run(self._sync_directory)
+        except OSError as error:
+            if source := self._source_of(actor, part):
+                del self._unacknowledged[actor]
+                self._refuse(source, actor, f"{failure}{error}")
+            return
+        if self._source_of(actor, part):
+            self._on_stored(actor, part)
+
+    def _on_stored(self, actor: ActorId, part: JournalPart) -> None:
+        def acknowledge() -> None:
+            if self._source_of(actor, part):
+                del self._unacknowledged[actor]
+                self._members.send(source, _ack_of(actor, part))
+
+        source, _part = self._unacknowledged[actor]
+        if part.page:
+            self._cluster.actor_failover.on_journal_replicated(actor, source)
+            self._node.revival.when_recorded(actor, [source, self._node_id], acknowledge)
+        else:
+            acknowledge()
+
+    def is_available(self, node: NodeId) -> bool:
+        """Return whether an actor can restart on this node: it is reachable and not draining."""
+        return node == self._node_id or (
+            node in self._members and node not in self._cluster.draining.others
+        )
+
+    def transfer(self, actor: ActorId, executing_node: NodeId) -> None:
+        """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
+
+        If there is no replica, no reply of an earlier incarnation was released, so the actor starts
+        fresh. The caller checks that (Actor.has_journal).
+        """
+        path, previous = journal_path(self._directory, actor), self._transfers.pop(actor, None)
+        self._unacknowledged.pop(actor, None)
+        if executing_node == self._node_id:
+            drop_partial(path)  # The node that was to complete the copy is dead.
+        elif os.path.exists(path):
+            transfer = _Transfer(executing_node, iter(self._new_cursor(actor)))
+            if previous is not None and previous.node == executing_node:
+                transfer.delayed = previous.delayed
+            self._transfers[actor] = transfer
+            self._node.loop.spawn(self._run_transfer(actor, transfer))
+
+    def delays_start(self, actor: Actor) -> bool:
+        """Return whether a transfer is in progress. It repeats the Start command at its end."""
+        transfer = self._transfers.get(actor.actor)
+        if transfer is not None:
+            transfer.delayed = actor.incarnation, actor.worker
+        return transfer is not None
+
+    async def _run_transfer(self, actor_id: ActorId, transfer: _Transfer) -> None:
+        manager = self._node.actor_manager
+        try:
+            for count, part in enumerate(transfer.parts, 1):
+                self._send(transfer.node, peer_messages.JournalRestore, actor_id, part)
+                is_paused = count % _BURST_PARTS == 0 and not part.page
+                while is_paused:
+                    await self._node.loop.sleep(_BURST_PAUSE_S)
+                    member = self._members.get(transfer.node)
+                    is_current = self._transfers.get(actor_id) is transfer
+                    if member is None or not is_current or actor_id not in manager.actors:
+                        return
+                    is_paused = self._members.is_congested(member.link)
+        except (OSError, DamagedFileError) as error:
+            reason = f"its journal can't be sent to another node: {error}"
+            manager.kill(actor_id, reason, no_restart=True, lost=True)
+        else:
+            actor = manager.actors.get(actor_id)
+            if actor is not None and transfer.delayed == (actor.incarnation, actor.worker):
+                manager.commands.append(Start(actor_id))
+        finally:
+            if self._transfers.get(actor_id) is transfer:
+                del self._transfers[actor_id]
+
+    def on_transferred_part(
+        self, owner_node: NodeId, message: peer_messages.JournalRestore, *payloads: Payload
+    ) -> None:
+        """Handle JOURNAL_RESTORE: store a part of the journal of an actor that is to restart
+        here."""
+        actor, part = message.actor, _part_of(message, *payloads)
+        if part.is_first:
+            self._unwritten.pop(actor, None)
+            self._unacknowledged.pop(actor, None)
+            self.stop(actor)  # The progress of an earlier incarnation no longer applies.
+        elif actor in self._unwritten:
+            return  # An earlier part is missing.
+        try:
+            _restore_part(journal_path(self._directory, actor), part)
+        except OSError as error:
+            self._unwritten[actor] = part.end, str(error)
+        else:
+            if part.page:
+                self._members.send(owner_node, peer_messages.JournalRestored(actor))
+
+    def on_journal_restored(self, peer: NodeId, message: peer_messages.JournalRestored) -> None:
+        self._node.actor_manager.journal_transferred(peer, message.actor)
+
+
+def _part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:
+    place = (message.file, message.is_first, message.start)
+    content = (bytes(data), bytes(page), message.done, message.started)
+    fields = (*place, *content, message.change, message.numbers)
+    return JournalPart(*fields)
+
+
+def _ack_of(actor: ActorId, part: JournalPart) -> peer_messages.JournalPartAck:
+    return peer_messages.JournalPartAck(actor, part.file, part.end, part.done, part.started)
+
+
+def _restore_part(path: str, part: JournalPart) -> None:
+    """Write a part of a journal for a restart. The worker syncs the journal when it opens it."""
+    sync = partial(sync_directory, os.path.dirname(path))
+    if not part.page.startswith(DURABLE_MAGICS):
+        write_part(path, part)
+        if part.numbers:  # One sync of a whole database would block the event loop for too long.
+            sync_database(path, part, sync)
+        return
+    sync_database(path, part, sync)
+    staged = stage_durable_part(path, part)
+    if os.path.exists(path):
+        sync_replica(staged)  # The catalog may count on the copy that this one replaces.
+    mark_synced(staged, part.end)
+    install(path, staged, part, sync)

@@ -1,0 +1,96 @@
+"""Tests idempotency keys: encoding, parent task ids, sequence numbers and expiry."""
+
+from __future__ import annotations
+
+import pytest
+
+from zray.actors.recovery.idempotency_keys import (
+    IdempotencyKey,
+    KeyGenerator,
+    parent_id_of,
+    split_key,
+    with_key,
+)
+from zray.protocol.method_names import name_of
+from zray.protocol.packing import packb
+
+TASK, OTHER_TASK = b"t" * 16, b"u" * 16
+LOG, QUEUE = b"l" * 16, b"q" * 16
+
+
+def call(marks: KeyGenerator, maker: bytes, actor: bytes = LOG) -> IdempotencyKey:
+    marks.begin(maker)
+    return marks.next(actor)
+
+
+def nobody_waits(_number: int) -> bool:
+    return False
+
+
+@pytest.mark.parametrize("method", ["add", "add@io", packb(("add", "io", {"name": "x"}))])
+def test_a_method_name_round_trips_with_and_without_a_key(method: str | bytes) -> None:
+    mark = IdempotencyKey(TASK, 3, [OTHER_TASK])
+    assert split_key(with_key(method, mark)) == (method, mark)
+    assert split_key(method) == (method, None)
+    assert name_of(method) == name_of(with_key(method, mark)) == "add"
+
+
+def test_a_repeated_call_has_the_same_parent_id_regardless_of_its_caller() -> None:
+    mark = IdempotencyKey(TASK, 3, [])
+    known = parent_id_of(LOG, b"w" * 8, 17, mark)
+    assert known == parent_id_of(LOG, b"v" * 8, 4, mark)
+    assert known != parent_id_of(QUEUE, b"w" * 8, 17, mark)
+    assert known != parent_id_of(LOG, b"w" * 8, 17, IdempotencyKey(TASK, 4, []))
+    assert parent_id_of(LOG, b"w" * 8, 17, None) == b"w" * 8 + (17).to_bytes(8, "big")
+
+
+def test_sequence_numbers_are_counted_per_parent_task_and_actor() -> None:
+    marks = KeyGenerator()
+    made = [(TASK, LOG), (TASK, LOG), (TASK, QUEUE), (TASK, LOG), (OTHER_TASK, LOG)]
+    assert [call(marks, *each).position for each in made] == [1, 2, 1, 3, 1]
+
+
+def test_a_rejected_call_does_not_consume_its_sequence_number() -> None:
+    marks = KeyGenerator()
+    call(marks, TASK, LOG)
+    marks.roll_back(LOG, call(marks, TASK, LOG))
+    assert call(marks, TASK, LOG).position == 2
+
+
+def test_the_next_call_notifies_the_actor_of_finished_parent_tasks() -> None:
+    marks = KeyGenerator()
+    call(marks, TASK, LOG)
+    assert call(marks, OTHER_TASK, LOG).finished == []  # The first task's result may be unsent.
+    marks.settle(nobody_waits)
+    refused = call(marks, OTHER_TASK, LOG)
+    assert refused.finished == [TASK]
+    marks.roll_back(LOG, refused)
+    assert call(marks, OTHER_TASK, LOG).finished == [TASK]
+    assert call(marks, OTHER_TASK, LOG).finished == []
+
+
+def test_a_parent_task_with_a_pending_call_is_not_finished() -> None:
+    marks = KeyGenerator()
+    call(marks, TASK, LOG)
+    marks.record_number(LOG, 5)
+    marks.end()
+    marks.settle(lambda number: number == 5)
+    assert marks.take_finished() == {}
+    assert marks.has_unreported
+    marks.settle(nobody_waits)
+    assert marks.take_finished() == {LOG: [TASK]}
+    assert not marks.has_unreported
+
+
+def test_a_task_retried_in_the_same_worker_produces_the_same_keys() -> None:
+    """Its result was lost, so the task no longer counts as finished."""
+    marks = KeyGenerator()
+    first, again = object(), object()
+    marks.begin(TASK, first)
+    assert [marks.next(LOG).position for _ in range(2)] == [1, 2]
+    marks.begin(TASK, again)
+    assert marks.next(LOG) == IdempotencyKey(TASK, 1, [])
+    marks.end()
+    marks.settle(nobody_waits)
+    marks.begin(TASK, first)
+    assert marks.next(LOG) == IdempotencyKey(TASK, 1, [])

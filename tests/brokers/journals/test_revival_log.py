@@ -1,0 +1,15 @@
+"""Tests that the warnings about revivals are logged once, in bounded memory."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from zray.brokers.journals.revival import Revival
+
+
+@pytest.mark.reaches("brokers.journals.revival._LOGGED_MAX", 1)
+def test_a_forgotten_warning_is_logged_again(caplog):
+    revival = SimpleNamespace(_logged=set())
+    for line in "aabca":
+        Revival._log_once(revival, line)
+    assert caplog.messages == [*"abca"]

@@ -1,0 +1,8 @@
+"""Readers for what earlier releases have stored. Nothing writes these formats any more.
+
+moved_modules.py      the current names of the modules that stored pickles refer to
+legacy_pickles.py     the functions that only such pickles call
+legacy_arguments.py   the argument formats of release 0.1
+legacy_checkpoint.py  the states in the journals of release 0.1
+fingerprint.py        the hashes of code in the journals of release 0.2
+"""

@@ -1,0 +1,452 @@
+"""The journal of a recoverable actor: an append-only, memory-mapped write-ahead log.
+
+An actor with recovery="replay" or "state" must restart in the state that its callers last saw. Its
+worker therefore logs calls and checkpoints to a file in the node's directory before their replies
+leave. journal_reader.py defines the records, and actors/recovery/ writes and replays them. The file
+is deleted when the actor ends.
+
+Durability. A record is written through a shared mapping, so it survives a kill of the worker as
+soon as append() returns, usually without a system call. To survive the loss of its node, a
+journal is replicated. To survive a reboot, it is synced (durable_journal.py). Disk space is
+reserved before it is mapped, so a full disk raises OSError instead of SIGBUS.
+
+Format. The first page is an array of 8-byte cells. Each is updated by one atomic store, so a kill
+never tears it.
+
+    0       The magic number, written last when the file is created.
+    1, 2    The offsets of the first live record and of the end of the last record.
+    3-7     The writer's progress: RUNNING, DONE, SENT, FATAL and FATAL_COUNT.
+    8       A random file id.
+    16      CREATED, a hint that journals of release 0.3 and earlier lack.
+    64-127  A ring of the checksums of the latest outcomes.
+
+Records follow, each with a 12-byte header: the length's low 32 bits, the kind (1 byte), the
+length's high 24 bits, and the CRC-32 of the data, seeded with the kind. The end cell advances only
+after a record is complete, so a reader never sees a partial record. A wrong checksum therefore
+means corruption, and raises DamagedJournalError.
+
+Log compaction. After a checkpoint, start_at() moves the start cell to it. Once the dead prefix
+exceeds 16 MiB, the live records are copied to a new file, which atomically replaces the old one. If
+the disk is full, the old file stays and the next checkpoint tries again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import mmap
+import os
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+
+from zray.errors import ZrayError
+from zray.host.syscalls import copy_file_range
+from zray.protocol import knobs
+from zray.protocol.ids import ActorId
+
+_MAGIC = b"zrjrnl\x00\x01"
+DURABLE_MAGIC = b"zrjrnl\x00\x03"
+"""The last byte is the format version."""
+DURABLE_MAGICS = (b"zrjrnl\x00\x02", DURABLE_MAGIC)
+"""The durable formats that this release reads."""
+DATABASE_SUFFIX = ".keys"
+"""A shard of KeyedActors has such a file beside its journal."""
+PAGE_BYTES = mmap.PAGESIZE
+MANIFEST_SUFFIX = ".manifest"
+"""A journal with such a file beside it outlives its node (zray/journal/journal_store.py)."""
+_HEADER = struct.Struct("<IBxxxI")
+_HEADER_BYTES, _pack_header, _crc32 = _HEADER.size, _HEADER.pack_into, zlib.crc32
+_STEP_BYTES = knobs.tunes(1 << 20, tiny=64 << 10)
+"""The amount of disk space that is reserved and mapped at a time."""
+_LARGE_BYTES = 1 << 20
+"""A reader gets a view of a record of this size or more, because a copy would dominate its time."""
+_FIRST_STEP_BYTES = 4 * PAGE_BYTES
+"""A new journal reserves less, because thousands of actors may share a worker."""
+_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+_COMPACT_BYTES = knobs.tunes(16 << 20, tiny=16 << 10)
+"""The size of the dead prefix above which the journal is compacted."""
+Record = tuple[int, bytes | memoryview]
+"""(kind, data)."""
+START, END, FILE_ID = 1, 2, 8
+"""The cells with the start offset, the end offset and the file id."""
+RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
+"""The cells that belong to the writer: the running call, the last finished call, the last call
+whose reply has been sent, and the call whose replay last killed the actor, with how often it did.
+With recovery="state", FATAL has the id of the running call (actors/recovery/attempts.py).
+"""
+CREATED = 16
+"""The cell that is 1 once __init__ has returned. It matters only before the first checkpoint."""
+DIGESTS = 64
+DIGESTS_MAX = knobs.tunes(64)
+"""The first cell and the size of the ring of outcome checksums that are in no record yet. Both are
+part of the stored format. A record has at most so many calls, so the ring never overflows."""
+
+
+class DamagedFileError(ZrayError):
+    """A file with an actor's state is missing, shortened, stale or altered."""
+
+
+class DamagedJournalError(DamagedFileError):
+    """The journal is corrupt, so no record from this point on can be trusted."""
+
+
+def journal_path(directory: str, actor: ActorId) -> str:
+    """Return the path of an actor's journal in a node's directory."""
+    return os.path.join(directory, f"{actor.hex()}.journal")
+
+
+def remove_journal(directory: str, actor: ActorId) -> None:
+    """Delete the journal of an actor that has ended, with its temporary files."""
+    path = journal_path(directory, actor)
+    keys = (path + DATABASE_SUFFIX, f"{path}{DATABASE_SUFFIX}.new", staged_database_path(path))
+    for each in (*keys, path, _compacted_path(path), partial_path(path)):
+        with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
+            os.unlink(each)
+
+
+def _compacted_path(path: str) -> str:
+    return f"{path}.new"
+
+
+def partial_path(path: str) -> str:
+    """Return the path at which a new replica is received (journal_files.py)."""
+    return f"{path}.copy"
+
+
+def staged_database_path(path: str) -> str:
+    """Return the path at which the key database of a new replica is received."""
+    return partial_path(path + DATABASE_SUFFIX)
+
+
+def is_partial(path: str) -> bool:
+    """Return whether a new replica of the journal is being received and is incomplete."""
+    return os.path.exists(partial_path(path))
+
+
+def journal_exists(path: str) -> bool:
+    """Return whether a journal exists. A file whose creation was interrupted does not count."""
+    try:
+        with open(path, "rb") as file:
+            header = file.read(PAGE_BYTES + 1)
+    except FileNotFoundError:
+        return False
+    return len(header) > PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
+
+
+class Journal:
+    """A journal that is open for writing. Only one worker at a time may have it open.
+
+    Raises:
+        FileNotFoundError: the file does not exist, and ``create`` is false.
+        OSError: the disk is full.
+    """
+
+    magic = _MAGIC
+
+    def __init__(self, path: str, *, create: bool) -> None:
+        self.path = path
+        self.on_full: Callable[[OSError], None] | None = None
+        """Called if the disk is full. The write is retried when the callback returns."""
+        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if create else 0)
+        self._descriptor = os.open(path, flags, 0o600)
+        self._window: mmap.mmap
+        self._previous: tuple[int, memoryview] | None = None
+        """After begin_new_file(): the descriptor and cells of the file that is still the
+        journal."""
+        try:
+            self._initialize(create=create)
+        except BaseException:
+            self.close()
+            raise
+
+    def _initialize(self, *, create: bool) -> None:
+        with contextlib.suppress(OSError):  # Only is_open() needs the lock.
+            fcntl.flock(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        if create:
+            os.posix_fallocate(self._descriptor, 0, PAGE_BYTES)
+            number = int.from_bytes(os.urandom(6), "big") + 1
+            cells = struct.pack("=QQ40xQ", PAGE_BYTES, PAGE_BYTES, number)
+            os.pwrite(self._descriptor, cells, 8 * START)
+            os.pwrite(self._descriptor, self.magic, 0)  # Last, because it makes the file valid.
+        self._open_cells()
+        self._map_window(self.cells[END], 0)
+
+    def _open_cells(self) -> None:
+        page = mmap.mmap(self._descriptor, PAGE_BYTES)
+        if page[: len(_MAGIC)] != self.magic:
+            raise DamagedJournalError(f"{self.path} is not a journal of this release")
+        self.cells = memoryview(page).cast("Q")
+        """The first page. The caller may write the cells that have public names in this module."""
+
+    def _map_window(self, end: int, nbytes: int) -> None:
+        """Map the file from offset ``end`` on, with at least ``nbytes`` of reserved space."""
+        base = end // PAGE_BYTES * PAGE_BYTES
+        step = min(max(_FIRST_STEP_BYTES, base), _STEP_BYTES)
+        capacity = ((end - base + nbytes) // step + 1) * step
+        os.posix_fallocate(self._descriptor, base, capacity)
+        self._window = mmap.mmap(self._descriptor, capacity, offset=base)
+        self._base, self._capacity, self._end = base, capacity, end
+
+    def _reserve(self, end: int, nbytes: int) -> None:
+        while True:
+            try:
+                self._map_window(end, nbytes)
+            except OSError as error:
+                if self.on_full is None or error.errno not in _DISK_FULL:
+                    raise
+                self.on_full(error)
+            else:
+                return
+
+    def append(self, kind: int, data: bytes) -> int:
+        """Append a record and return its offset.
+
+        Raises:
+            OSError: the disk is full. The journal is unchanged.
+        """
+        begin, nbytes = self._end, len(data)
+        at = begin - self._base
+        end = at + _HEADER_BYTES + nbytes
+        if end > self._capacity:
+            self._reserve(begin, _HEADER_BYTES + nbytes)
+            at = begin - self._base
+            end = at + _HEADER_BYTES + nbytes
+        window = self._window
+        _pack_header(window, at, nbytes, kind, _crc32(data, kind))
+        window[at + _HEADER_BYTES : end] = data
+        self._end = self.cells[END] = self._base + end
+        return begin
+
+    def append_parts(self, kind: int, parts: Sequence[bytes | memoryview]) -> int:
+        """Do as append() does, for data in buffers that are too large to concatenate."""
+        begin, nbytes, checksum = self._end, sum(map(len, parts)), kind
+        self._reserve(begin, _HEADER_BYTES + nbytes)
+        for part in parts:
+            checksum = _crc32(part, checksum)
+        at = begin
+        for part in (_header(nbytes, kind, checksum), *parts):
+            # pwrite() takes half as long as writing to newly mapped pages.
+            at = write_at(self._descriptor, part, at)
+        self._end = self.cells[END] = at
+        return begin
+
+    @property
+    def start(self) -> int:
+        """Return the offset of the first live record."""
+        return self.cells[START]
+
+    @property
+    def end(self) -> int:
+        """Return the offset of the next record."""
+        return self._end
+
+    @property
+    def needs_compaction(self) -> bool:
+        """Return whether start_at() with the next record would compact the journal."""
+        return self._end > _COMPACT_BYTES
+
+    def begin_new_file(self, nbytes: int) -> bool:
+        """Write all further records to a new file, which start_at() makes the journal.
+
+        This saves compaction from copying a large checkpoint.
+
+        Args:
+            nbytes: the space to reserve in the new file.
+
+        Returns:
+            False if the disk is full. The journal is then unchanged.
+        """
+        partial = _compacted_path(self.path)
+        try:
+            new = _NewFile(partial, self.magic)
+        except OSError as error:
+            return _abandon_file(error, partial)
+        try:
+            os.posix_fallocate(new._descriptor, PAGE_BYTES, nbytes + _STEP_BYTES)
+        except OSError as error:
+            new.close()
+            return _abandon_file(error, partial)
+        self._previous = self._descriptor, self.cells
+        self._switch_to(new)
+        return True
+
+    def _switch_to(self, new: Journal) -> None:
+        self.cells, self._descriptor, self._window = new.cells, new._descriptor, new._window
+        self._base, self._capacity, self._end = new._base, new._capacity, new._end
+
+    def start_at(self, begin: int) -> None:
+        """Make the record at this offset the first live one, and compact if that is worthwhile."""
+        self.cells[START] = begin
+        if self._previous is not None:
+            (descriptor, cells), self._previous = self._previous, None
+            _copy_cells(cells, self.cells)
+            self._replace_file(_compacted_path(self.path))
+            os.close(descriptor)
+            return
+        if begin <= _COMPACT_BYTES:
+            return
+        partial = _compacted_path(self.path)
+        try:
+            new = _NewFile(partial, self.magic)
+            try:
+                self._copy_to(new, begin)
+            except BaseException:
+                new.close()
+                raise
+        except OSError as error:
+            _abandon_file(error, partial)
+            return  # The file stays long until the next checkpoint tries again.
+        self.close()
+        self._switch_to(new)
+        self._replace_file(partial)
+
+    def _replace_file(self, partial: str) -> None:
+        """Give the open file, which is at `partial`, the journal's name."""
+        os.replace(partial, self.path)
+
+    def _copy_to(self, new: Journal, begin: int) -> None:
+        """Copy the live records into the file that will replace this one."""
+        left, at = self._end - begin, begin
+        os.posix_fallocate(new._descriptor, PAGE_BYTES, left)
+        while at < self._end:
+            target = PAGE_BYTES + at - begin
+            at += copy_file_range(
+                self._descriptor, new._descriptor, self._end - at, read_at=at, write_at=target
+            )
+        _copy_cells(self.cells, new.cells)
+        new.cells[END] = PAGE_BYTES + left
+        new._map_window(new.cells[END], 0)
+
+    def records(self) -> Iterator[Record]:
+        """Yield (kind, data) for each live record.
+
+        Raises:
+            DamagedJournalError: a record is corrupt.
+        """
+        return read_records(self.path, self._descriptor, self.cells[START], self.cells[END])
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):  # The mappings would keep the lock.
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+        os.close(self._descriptor)
+
+    def suspend(self) -> None:
+        """Release the file's descriptors until resume() is called."""
+        if self._descriptor >= 0:
+            self.close()
+            self._descriptor = -1
+            del self.cells, self._window  # Each mapping holds a descriptor too.
+
+    def resume(self) -> None:
+        """Reopen the file if it was suspended.
+
+        Raises:
+            FileNotFoundError: the journal has been deleted in the meantime.
+        """
+        if self._descriptor < 0:
+            self._descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
+            self._initialize(create=False)
+
+
+class _NewFile(Journal):
+    """The file that will replace a journal."""
+
+    def __init__(self, path: str, magic: bytes) -> None:
+        self.magic = magic
+        super().__init__(path, create=True)
+
+
+def _copy_cells(previous: memoryview, new: memoryview) -> None:
+    for cell in (RUNNING, DONE, SENT, FATAL, FATAL_COUNT):
+        new[cell] = previous[cell]
+
+
+def _abandon_file(error: OSError, partial: str) -> bool:
+    """Delete an unfinished file. Return False if the disk was full, and raise otherwise."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(partial)
+    if error.errno not in _DISK_FULL:
+        raise error
+    return False
+
+
+def _header(nbytes: int, kind: int, checksum: int) -> bytes:
+    """Return the header of a record whose length may exceed 32 bits."""
+    header = bytearray(_HEADER.pack(nbytes & 0xFFFFFFFF, kind, checksum))
+    header[5:8] = (nbytes >> 32).to_bytes(3, "little")
+    return bytes(header)
+
+
+def _read_header(header: bytes) -> tuple[int, int, int]:
+    """Return (length, kind, checksum)."""
+    nbytes, kind, checksum = _HEADER.unpack(header.ljust(_HEADER_BYTES))
+    return nbytes | int.from_bytes(header[5:8], "little") << 32, kind, checksum
+
+
+def write_at(descriptor: int, data: bytes | memoryview, at: int) -> int:
+    """Write all of the data at an offset, and return the offset after it."""
+    left = memoryview(data)
+    while left:
+        written = os.pwrite(descriptor, left, at)
+        left, at = left[written:], at + written
+    return at
+
+
+def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[Record]:
+    """Yield (kind, data) for each record of a journal, which its worker may be writing to.
+
+    Args:
+        whole: also yield the dead records that have not been compacted yet.
+        kind: the only kind of record to yield, or 0 for all kinds.
+
+    Raises:
+        FileNotFoundError: the journal does not exist.
+        DamagedJournalError: the file is not a journal, or a record is corrupt.
+    """
+    with open(path, "rb") as file:
+        header = file.read(PAGE_BYTES)
+        if header[: len(_MAGIC)] not in (_MAGIC, *DURABLE_MAGICS):
+            raise DamagedJournalError(f"{path} is not a journal of this release")
+        start, end = struct.unpack_from("=QQ", header, 8 * START)
+        yield from read_records(path, file.fileno(), PAGE_BYTES if whole else start, end, kind=kind)
+
+
+def first_record(path: str, kind: int) -> bytes | memoryview | None:
+    """Return the data of a journal's first live record if it is of this kind."""
+    with open(path, "rb", buffering=0) as file:
+        start, end = struct.unpack("=QQ", os.pread(file.fileno(), 16, 8 * START))
+        _nbytes, first_kind, _checksum = _read_header(os.pread(file.fileno(), _HEADER_BYTES, start))
+        if start == end or first_kind != kind:
+            return None
+        return next(read_records(path, file.fileno(), start, end))[1]
+
+
+def read_records(
+    path: str, descriptor: int, start: int, end: int, *, kind: int = 0
+) -> Iterator[Record]:
+    """Yield (kind, data) for each record between two offsets of an open journal."""
+    base = start // PAGE_BYTES * PAGE_BYTES
+    if start == end:
+        return
+    if not PAGE_BYTES <= start < end <= os.fstat(descriptor).st_size:
+        raise DamagedJournalError(
+            f"{path} is damaged: its header gives the invalid range of bytes {start} to {end}"
+        )
+    # The mapping is removed when its last view is gone.
+    content = mmap.mmap(descriptor, end - base, prot=mmap.PROT_READ, offset=base)
+    view = memoryview(content)
+    at, end = start - base, end - base
+    while at < end:
+        nbytes, record_kind, checksum = _read_header(content[at : at + _HEADER_BYTES])
+        if kind and record_kind != kind and at + _HEADER_BYTES + nbytes <= end:
+            at += _HEADER_BYTES + nbytes
+            continue
+        span = slice(at + _HEADER_BYTES, at + _HEADER_BYTES + nbytes)
+        data = view[span] if nbytes >= _LARGE_BYTES else content[span]
+        # A header of zeros has a valid checksum, but no kind.
+        if not record_kind or len(data) != nbytes or _crc32(data, record_kind) != checksum:
+            raise DamagedJournalError(f"{path} is damaged at byte {base + at}")
+        at += _HEADER_BYTES + nbytes
+        yield record_kind, data

@@ -1,0 +1,361 @@
+"""The record types of a journal, and the parser that yields the last checkpoint and later calls.
+
+Calls are numbered from 1 across all incarnations of the actor. A new incarnation reuses the numbers
+of the calls that its predecessor had not finished, and its records replace theirs. This module
+never unpickles.
+"""
+
+from __future__ import annotations
+
+import copy
+from array import array
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, ClassVar, NamedTuple, cast
+
+from zray.protocol.ids import OBJECT_ID_BYTES, ActorId, ObjectId
+from zray.protocol.packing import packb, unpackb
+
+from .journal import Record
+
+CREATION = 1
+"""[random seed, class id, arguments of __init__, RNG state, Origin]."""
+CALLS = 2
+"""Calls that are about to run: [number of the first, [[client, client's call number, method,
+returns, arguments], ...], checksums of the outcomes of the preceding calls]. A batch is one call
+(actors/methods/batches.py). The row of a call that others have overtaken ends with its `oldest`."""
+VALUE = 3
+"""[call number, a nondeterministic value that the call read, such as the time]. Call 0 is
+__init__."""
+CANCELLED = 4
+"""[call number] of a call that never ran."""
+CHECKPOINT = 5
+"""The byte 1, an 8-byte length, the packed fields of Checkpoint, and the state. The state is out of
+band because msgpack would copy it, and is limited to 4 GiB."""
+UNRECOVERABLE = 6
+"""The reason why later calls cannot be recovered: a required checkpoint could not be pickled."""
+DEDUP_UPDATE = 7
+"""An update of the call deduplication table (actors/recovery/dedup_table.py): [call number, added
+calls by parent task and position, removed ranges as [[parent task, first, end], ...]]."""
+DEDUP_SNAPSHOT = 9
+"""[call number, calls as above]: a snapshot of that table, which replaces all earlier updates."""
+PINNED_OBJECTS = 11
+"""[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
+may restart on another node, which keeps the objects alive until then."""
+INTERACTION = 12
+"""[call number, key, result] of a put, get, wait, outgoing call or new timer
+(actors/recovery/replay/interaction_log.py)."""
+SENDING = 13
+"""[call number, rows]: this call is about to call a journaled actor, so it must finish after a
+crash. With recovery="state", the rows are those of all calls since the checkpoint."""
+ANSWERED = 14
+"""[result ids] of outgoing calls that must not be sent again."""
+CODE = 15
+"""[digest, pickle] of a by-value class or function that other records name, or the source of a
+module (zray/serialization/module_sources.py)."""
+OBJECT = 16
+"""An object's id, followed by its outcome. Only a durable journal has these."""
+ABORTED = 20
+"""[[client, client's call number], ...]: these calls raised an exception that crashed the actor.
+They do not run again unless their callers retry them, even if they have a SENDING record."""
+ATTEMPT = 25
+"""An AttemptRecord (actors/recovery/attempts.py)."""
+FENCING = 40
+"""A row of Fencing (actors/recovery/fencing.py)."""
+
+_PENDING_TASKS_0_1 = 10
+_FORMAT = 2
+"""The first byte of a CHECKPOINT. Formats 0 and 1 have fewer fields, and the small checkpoints of
+release 0.1 are a msgpack list."""
+
+
+class Origin(NamedTuple):
+    """The actor and the code that have written a journal since its checkpoint."""
+
+    identity: bytes
+    """The id of the first actor that wrote the journal. Idempotency keys derive from it."""
+    actor: ActorId
+    class_id: bytes
+    fingerprints: dict[str, bytes]
+    """Release 0.2 has stored these instead of sources (zray/compat/fingerprint.py)."""
+    main_classes: dict[str, str]
+    """Only in release 0.2: cloudpickle's id for each class of the creator's __main__."""
+    sources: dict[str, bytes] = {}  # noqa: RUF012
+    """The digests of the CODE records with the script and the user's modules, by module."""
+    revision: int = 0
+    """The number of upgrades."""
+    is_interim: bool = False
+    """Whether this is an earlier run's code, which the class of the actor's creator replaces."""
+
+
+class DatabaseVersion(NamedTuple):
+    """One generation of a shard's key database (lmdb_pages.py)."""
+
+    generation: int
+    checksum: int
+    rows: int
+
+
+class DatabaseAnchor:
+    """The database version and the counts of keys and timers for a shard's next checkpoint."""
+
+    def __init__(self, version: DatabaseVersion | None = None) -> None:
+        self.version = version
+        self.key_count: int | None = None
+        self.timer_count = 0
+        self.is_verified = False
+        """Whether the file was verified with the journal, which spares its first open that work."""
+
+    def restore(self, checkpoint: Checkpoint) -> None:
+        self.version, self.key_count = checkpoint.database_version, checkpoint.key_count
+        self.timer_count = checkpoint.timer_count
+
+
+class AttemptRecord(NamedTuple):
+    """News about the attempts of one call."""
+
+    call_id: int
+    time: float
+    crashes: int
+    failures: int
+    entries: Any
+    """[sequence, entry] for each value and output since the call's previous record."""
+
+
+class Fencing(NamedTuple):
+    """The fencing token of an incarnation, which is `offset` plus its number from 1."""
+
+    actor: ActorId
+    offset: int
+    token: int
+
+
+class Checkpoint(NamedTuple):
+    """The fields of a CHECKPOINT before its state."""
+
+    completed: int
+    """The number of preceding calls."""
+    last_numbers: dict[bytes, int]
+    replies: list[Any]
+    """The replies that may be unsent."""
+    rng_state: bytes
+    """b"" if it is the same as in the previous checkpoint."""
+    is_final: bool
+    """Whether the last call cannot be replayed."""
+    origin: Any = None
+    """A row of Origin, or None if it is the same as in the previous checkpoint."""
+    pending: Any = ()
+    """The tasks and calls that had no outcome yet (actors/recovery/pending_refs.py)."""
+    timers: Any = ()
+    """The actor's timers (actors/recovery/timer_table.py)."""
+    database: Any = None
+    """A row of DatabaseVersion, if the actor is a shard of KeyedActors."""
+    key_count: int | None = None
+    """The number of a shard's keys, in the database or in the state."""
+    late: Any = ()
+    """[client, numbers] of the finished calls that later ones had overtaken."""
+    attempts: Any = ()
+    """The AttemptRecords of unfinished calls."""
+    transient: Any = None
+    """The attributes that the state lacks, or has with their values from before __zray_start__.
+    None in earlier releases, where that applies to all that the hook sets."""
+    timer_count: int = 0
+    """The number of the timers of a shard's keys."""
+    expired: Any = ()
+    """For each caller, the last call whose reply has expired. Formats 0 and 1 lack it."""
+
+    @property
+    def database_version(self) -> DatabaseVersion | None:
+        return None if self.database is None else DatabaseVersion(*self.database)
+
+    def header(self) -> bytes:
+        """Return the start of the record."""
+        packed: bytes = packb(self)
+        return bytes([_FORMAT]) + len(packed).to_bytes(8, "big") + packed
+
+
+def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
+    if data[0] <= _FORMAT:
+        end = 9 + int.from_bytes(data[1:9], "big")
+        return Checkpoint(*unpackb(data[9:end], strict_map_key=False)), data[end:]
+    *fields, state, is_final = unpackb(data, strict_map_key=False)
+    return Checkpoint(*[*fields, is_final]), state
+
+
+class JournaledCall:
+    """One attempt of a call in the journal."""
+
+    __slots__ = ("digest", "has_sent", "interactions", "is_cancelled", "row", "values")
+
+    def __init__(self, row: list[Any]) -> None:
+        self.row = row
+        """[client, client's call number, method, returns, arguments]."""
+        self.values: list[Any] = []
+        self.interactions: list[tuple[Any, Any]] = []
+        self.digest: int | None = None
+        """The checksum of the outcome, or None if the incarnation ended before it was written."""
+        self.is_cancelled = False
+        self.has_sent = False
+        """Whether the call may have called a journaled actor."""
+
+    @property
+    def identity(self) -> tuple[bytes, int]:
+        """The client and its number for the call, which all attempts share."""
+        client, number, *_rest = self.row
+        return client, number
+
+    @property
+    def method(self) -> str | bytes:
+        _client, _number, method, *_rest = self.row
+        return cast("str | bytes", method)
+
+    @property
+    def arguments(self) -> bytes:
+        return cast("bytes", self.row[4])
+
+
+class JournalContents:
+    """The parsed contents of a journal."""
+
+    def __init__(self, records: Iterable[Record]) -> None:
+        self.origin: Origin | None = None
+        """None in an empty journal, and in one of release 0.1."""
+        self.seed = 0
+        self.class_id = self.arguments = b""
+        """The class and arguments of __init__. Both are empty if the journal starts later."""
+        self.values: list[Any] = []
+        """The nondeterministic values that __init__ read."""
+        self.checkpoint: Checkpoint | None = None
+        self.state: bytes | memoryview = b""
+        self.rng_state = b""
+        self.first = 1
+        """The number of calls[0]."""
+        self.calls: list[JournaledCall] = []
+        """The calls after the checkpoint. The last ones may not have finished, or even started."""
+        self.answered: set[ObjectId] = set()
+        self.unrecoverable_reason = ""
+        self.attempt_records: list[AttemptRecord] = []
+        self._attempts: dict[tuple[bytes, int], JournaledCall] = {}
+        # A checkpoint does not reset the following.
+        self.fencing: Fencing | None = None
+        self.dedup_records: list[tuple[int, Any]] = []
+        self.code: dict[bytes, bytes] = {}
+        self.objects: dict[ObjectId, bytes | memoryview] = {}
+        """The archived objects. Each follows the objects that it refers to."""
+        for kind, data in records:
+            self._add(kind, data)
+
+    @classmethod
+    def split_at_checkpoints(cls, records: Iterable[Record]) -> Iterator[JournalContents]:
+        """Yield the contents between each checkpoint and the next, from the first record on."""
+        contents = cls(())
+        for kind, data in records:
+            if kind == CHECKPOINT:
+                yield copy.copy(contents)
+            contents._add(kind, data)
+        yield contents
+
+    def sending_calls(self) -> list[JournaledCall]:
+        """Return the furthest attempt of each call that others may have seen effects of."""
+        self._keep_attempts(self.calls)
+        return list(self._attempts.values())
+
+    def _keep_attempts(self, calls: Iterable[JournaledCall]) -> None:
+        for call in calls:
+            if call.has_sent:
+                known = self._attempts.setdefault(call.identity, call)
+                if len(call.interactions) > len(known.interactions):
+                    self._attempts[call.identity] = call
+
+    def _add(self, kind: int, data: bytes | memoryview) -> None:
+        if kind == CHECKPOINT:
+            self._read_checkpoint(*unpack_checkpoint(data))
+        elif kind == OBJECT:
+            self.objects[bytes(data[:OBJECT_ID_BYTES])] = data[OBJECT_ID_BYTES:]
+        elif kind in (DEDUP_UPDATE, DEDUP_SNAPSHOT):
+            self.dedup_records.append((kind, unpackb(data, strict_map_key=False)))
+        elif kind not in (PINNED_OBJECTS, _PENDING_TASKS_0_1):
+            self._READERS[kind](self, unpackb(data, strict_map_key=False))
+
+    def _read_creation(self, fields: list[Any]) -> None:
+        self.seed, self.class_id, self.arguments, *added = fields
+        self.values = []
+        if added:
+            self.rng_state, origin = added
+            self.origin = Origin(*origin)
+
+    def _read_checkpoint(self, checkpoint: Checkpoint, state: bytes | memoryview) -> None:
+        self.checkpoint, self.state = checkpoint, state
+        self.rng_state = checkpoint.rng_state or self.rng_state
+        if checkpoint.origin is not None:
+            self.origin = Origin(*checkpoint.origin)
+        self.first = checkpoint.completed + 1
+        self.unrecoverable_reason = ""
+        self.calls, self.answered, self._attempts = [], set(), {}
+        self.attempt_records = [*map(AttemptRecord._make, checkpoint.attempts)]
+
+    def _read_calls(self, fields: list[Any]) -> None:
+        first, rows, packed = fields
+        self._keep_attempts(self.calls[first - self.first :])
+        del self.calls[first - self.first :]
+        digests = array("I", packed)
+        if digests:
+            for call, digest in zip(self.calls[-len(digests) :], digests, strict=True):
+                call.digest = digest
+        self.calls += map(JournaledCall, rows)
+
+    def _read_value(self, fields: list[Any]) -> None:
+        number, value = fields
+        (self.calls[number - self.first].values if number else self.values).append(value)
+
+    def _read_interaction(self, fields: list[Any]) -> None:
+        number, key, result = fields
+        self.calls[number - self.first].interactions.append((key, result))
+
+    def _read_sending(self, fields: list[Any]) -> None:
+        number, rows = fields
+        calls = [*map(JournaledCall, rows)] or [self.calls[number - self.first]]
+        for call in calls:
+            call.has_sent = True
+        if rows:
+            self._keep_attempts(calls)
+
+    def _read_aborted(self, rows: list[list[Any]]) -> None:
+        aborted = {(client, number) for client, number in rows}
+        for call in self.calls:
+            call.has_sent = call.has_sent and call.identity not in aborted
+        for identity in aborted:
+            self._attempts.pop(identity, None)
+
+    def _read_attempt(self, fields: list[Any]) -> None:
+        self.attempt_records.append(AttemptRecord(*fields))
+
+    def _read_answered(self, ids: list[ObjectId]) -> None:
+        self.answered.update(ids)
+
+    def _read_fencing(self, fields: list[Any]) -> None:
+        self.fencing = Fencing(*fields)
+
+    def _read_code(self, fields: list[bytes]) -> None:
+        digest, data = fields
+        self.code[digest] = data
+
+    def _read_cancelled(self, number: int) -> None:
+        self.calls[number - self.first].is_cancelled = True
+
+    def _read_unrecoverable(self, reason: str) -> None:
+        self.unrecoverable_reason = reason
+
+    _READERS: ClassVar[dict[int, Callable[[JournalContents, Any], None]]] = {
+        CREATION: _read_creation,
+        CALLS: _read_calls,
+        VALUE: _read_value,
+        CANCELLED: _read_cancelled,
+        UNRECOVERABLE: _read_unrecoverable,
+        INTERACTION: _read_interaction,
+        SENDING: _read_sending,
+        ANSWERED: _read_answered,
+        FENCING: _read_fencing,
+        CODE: _read_code,
+        ABORTED: _read_aborted,
+        ATTEMPT: _read_attempt,
+    }
