@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
 
-from zray.protocol.method_names import STAMP, group_of, name_of, options_of
+from zray.protocol.method_names import STAMP, MethodField, group_of, name_of, options_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import MethodCall
 
@@ -33,7 +33,7 @@ class ActorCall(Struct, eq=False):
     """The incarnation that the caller addressed, which may not have started here yet."""
     actor: bytes
     number: int
-    method: str | bytes
+    method: MethodField
     returns: int
     arguments: bytes
     oldest: int | None = None

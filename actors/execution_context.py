@@ -19,6 +19,7 @@ from zray.client.core_worker import CoreWorker
 from zray.protocol import knobs, messages
 from zray.protocol.deadlines import local_time, slack_of
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
+from zray.protocol.method_names import MethodField
 from zray.session.routes import ActorRoute
 from zray.store.started_calls import StartedCallsWriter
 
@@ -55,7 +56,7 @@ class Journaled(Protocol):
         """Whether on_idle() may have to record more answers."""
 
     def before_outgoing_call(
-        self, route: ActorRoute, method: str | bytes, arguments: object, /
+        self, route: ActorRoute, method: MethodField, arguments: object, /
     ) -> None:
         """Prepare for a call to another actor, which cannot be undone."""
 

@@ -328,7 +328,11 @@ class ResultBatcher:
     def stalled(self) -> list[bytes]:
         """Return the ids of the generators that wait for their consumers (any thread)."""
         limits = list(self._limits.items())
-        return [object_id(*key) for key, limit in limits if 0 <= self._credit.get(key, -1) <= limit]
+        return [
+            object_id(*stream)
+            for stream, limit in limits
+            if 0 <= self._credit.get(stream, -1) <= limit
+        ]
 
     def is_abandoned(self, client: bytes, number: int) -> bool:
         return self._credit.get((client, number), -1) < 0
@@ -339,10 +343,10 @@ class ResultBatcher:
 
     def consumed(self, client: bytes, number: int, index: int) -> None:
         """Handle CONSUMED: the consumer has reached `index`, or has gone if that is -1."""
-        key = (client, number)
-        if self._credit.get(key, -1) >= 0:  # A dead consumer's last message may arrive late.
-            self._credit[key] = -1 if index < 0 else max(self._credit[key], index)
-            callback = self._credit_callbacks.get(key)
+        stream = (client, number)
+        if self._credit.get(stream, -1) >= 0:  # A dead consumer's last message may arrive late.
+            self._credit[stream] = -1 if index < 0 else max(self._credit[stream], index)
+            callback = self._credit_callbacks.get(stream)
             if callback is not None:
                 callback()
 

@@ -22,7 +22,7 @@ from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
 from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
-from zray.protocol.method_names import client_of, name_of
+from zray.protocol.method_names import MethodField, client_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.purposes import Purpose
 from zray.refs import ObjectRef
@@ -30,7 +30,7 @@ from zray.serialization import arrays, blob
 from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.plain_values import encode_for_gateway
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 
 from .load_failures import missing_module_note
 from .work_queue import TaskRange
@@ -69,7 +69,7 @@ def _args_and_kwargs(call: list[Any], writable: bool) -> tuple[tuple[Any, ...], 
     return tuple(args), kwargs
 
 
-def encode_result(value: Any, method: str | bytes) -> blob.Encoded:
+def encode_result(value: Any, method: MethodField) -> blob.Encoded:
     """Serialize the result of the call with this method field, in a form that its caller reads."""
     if type(method) is bytes and client_of(method) is not None:
         return encode_for_gateway(value)
@@ -89,7 +89,7 @@ class ValueIO:
         """Called before the worker waits for arguments from another node."""
         self.next_calls: Callable[[], Iterable[bytes]] = tuple
         """Returns the arguments of the queued calls that will run next."""
-        self.ahead: dict[bytes, Key] = {}
+        self.ahead: dict[bytes, RefKey] = {}
         """References that were taken ahead of time for those calls."""
         self.work: TaskRange | None = None
         """The running range, in a worker that runs tasks."""
@@ -183,18 +183,18 @@ class ValueIO:
         may_pin = len(nested) <= _PINNED_REFS_MAX and get_ident() == self.pin_thread
         with runtime.lock:
             for stored_id, result in nested.items():
-                key = references.key_of(stored_id)
-                if not references.is_shared(key):
+                ref_key = references.ref_key_of(stored_id)
+                if not references.is_shared(ref_key):
                     continue
                 if result is not None:
-                    references.accept_piggybacked(key, result)
+                    references.accept_piggybacked(ref_key, result)
                 if may_pin and (stored_id in self.pinned or self._was_seen(stored_id)):
                     if stored_id not in self.pinned:
-                        references.add(key)
+                        references.add(ref_key)
                         self.has_new_pins = True
                     self.pinned[stored_id] = True
 
-    def _acquire_missing(self, record: ArgumentRecord) -> list[Key]:
+    def _acquire_missing(self, record: ArgumentRecord) -> list[RefKey]:
         stored, pinned = record.stored(), self.pinned if get_ident() == self.pin_thread else {}
         return [] if stored.keys() <= pinned.keys() else list(self.acquire(stored).values())
 
@@ -210,8 +210,8 @@ class ValueIO:
         if result[0] not in _IN_MEMORY:
             return runtime.objects.value(stored_id, result, writable=writable)
         references = runtime.session.references
-        key = references.key_of(stored_id)
-        known = runtime.results.get(key)
+        ref_key = references.ref_key_of(stored_id)
+        known = runtime.results.get(ref_key)
         if (
             stored_id in self.pinned
             and get_ident() == self.pin_thread
@@ -221,52 +221,54 @@ class ValueIO:
             # Only this thread unpins, so it needs neither a reference nor a lock.
             self.pinned[stored_id] = True
             if part is None:
-                return runtime.objects.value_cached(key, known, writable)
-            return self._read(key, known, writable, part)
+                return runtime.objects.value_cached(ref_key, known, writable)
+            return self._read(ref_key, known, writable, part)
         with runtime.lock:
-            known = runtime.results.get(key) if references.is_shared(key) else None
+            known = runtime.results.get(ref_key) if references.is_shared(ref_key) else None
             if known is not None:
-                references.add(key)
+                references.add(ref_key)
             if stored_id in self.pinned:
                 self.pinned[stored_id] = True
         if self.ahead and (ahead := self.ahead.pop(stored_id, None)) is not None:
             runtime.garbage.append(ahead)
         if known is None:
-            known = self._add_ref(key, stored_id)
+            known = self._add_ref(ref_key, stored_id)
         try:
             if known[0] == outcome.REMOTE:
                 started = time.monotonic()
-                runtime.waiter.locate([key], Purpose.ARGUMENT)
+                runtime.waiter.locate([ref_key], Purpose.ARGUMENT)
                 self.before_fetch()
                 try:
                     self.is_fetching = True
-                    runtime.waiter.await_keys([key], None, Purpose.ARGUMENT)
+                    runtime.waiter.await_keys([ref_key], None, Purpose.ARGUMENT)
                 finally:
                     self.is_fetching = False
-                known = runtime.results[key]
+                known = runtime.results[ref_key]
                 self.waited_s += time.monotonic() - started
             if part is None and known[0] == _STORED and stored_id in self.pinned:
-                return self._read_pinned(stored_id, key, known, writable)
-            return self._read(key, known, writable, part)
+                return self._read_pinned(stored_id, ref_key, known, writable)
+            return self._read(ref_key, known, writable, part)
         finally:
             may_pin = get_ident() == self.pin_thread or self.wake_pin_thread is not None
             if not (may_pin and self._pin(stored_id)):
-                runtime.garbage.append(key)
+                runtime.garbage.append(ref_key)
 
-    def _read_pinned(self, stored_id: bytes, key: Key, known: bytes, writable: bool) -> Any:
+    def _read_pinned(self, stored_id: bytes, ref_key: RefKey, known: bytes, writable: bool) -> Any:
         """Read through the shared cached view, in a thread that has its own reference."""
         objects = self.runtime.objects
         try:
-            return objects.value_cached(key, known, writable)
+            return objects.value_cached(ref_key, known, writable)
         finally:
             if stored_id not in self.pinned:  # Unpinned meanwhile, so the view would leak.
-                objects.cached_views.pop(key, None)
+                objects.cached_views.pop(ref_key, None)
 
-    def _read(self, key: Key, known: bytes, writable: bool, part: StoredValues | None) -> Any:
+    def _read(
+        self, ref_key: RefKey, known: bytes, writable: bool, part: StoredValues | None
+    ) -> Any:
         objects = self.runtime.objects
         if part is not None:
-            return objects.read_part(key, known, part.start, part.nbytes, writable=writable)
-        return objects.value(key, known, writable=writable)
+            return objects.read_part(ref_key, known, part.start, part.nbytes, writable=writable)
+        return objects.value(ref_key, known, writable=writable)
 
     def _pin(self, stored_id: bytes) -> bool:
         """Pin an object if it has been seen before; return whether the pin took the reference."""
@@ -299,12 +301,12 @@ class ValueIO:
                 if was_used and not idle:
                     self.pinned[stored_id] = False
                 else:
-                    key = runtime.session.references.key_of(stored_id)
+                    ref_key = runtime.session.references.ref_key_of(stored_id)
                     del self.pinned[stored_id]
-                    runtime.objects.cached_views.pop(key, None)
-                    runtime.garbage.append(key)
+                    runtime.objects.cached_views.pop(ref_key, None)
+                    runtime.garbage.append(ref_key)
 
-    def _add_ref(self, key: Any, stored_id: bytes) -> bytes:
+    def _add_ref(self, ref_key: Any, stored_id: bytes) -> bytes:
         """Take a reference to another process's object and return its outcome, possibly REMOTE."""
         runtime = self.runtime
         references = runtime.session.references
@@ -320,9 +322,9 @@ class ValueIO:
                 for other, other_location in others:
                     if other_location is not None:
                         references.ref_granted(
-                            references.key_of(other), other_location, for_task=for_task
+                            references.ref_key_of(other), other_location, for_task=for_task
                         )
-                        self.ahead[other] = references.key_of(other)
+                        self.ahead[other] = references.ref_key_of(other)
             if self.work is None:  # Tasks may still move to other nodes; see tasks/prefetch.py.
                 runtime.waiter.locate(list(self.ahead.values()), Purpose.PREFETCH)
         if location is None:
@@ -330,7 +332,7 @@ class ValueIO:
                 f"object {stored_id.hex()} is gone: its owner ended while the call was under way"
             )
         with runtime.lock:
-            return references.ref_granted(key, location, for_task=for_task)
+            return references.ref_granted(ref_key, location, for_task=for_task)
 
     def _upcoming_objects(self, stored_id: bytes) -> list[bytes]:
         """Return the small objects that the next calls take, to request them in the same RPC."""
@@ -346,7 +348,7 @@ class ValueIO:
                 if nbytes > _AHEAD_BYTES_MAX:  # A referenced object cannot be spilled.
                     knobs.reached("_AHEAD_BYTES_MAX")
                     return list(object_ids)
-                if not references.is_shared(references.key_of(other)):
+                if not references.is_shared(references.ref_key_of(other)):
                     object_ids[other] = None
         return list(object_ids)
 
@@ -354,21 +356,21 @@ class ValueIO:
         """Accept the references that a caller has transferred for a call that is about to run."""
         runtime = self.runtime
         with runtime.lock:
-            keys = runtime.session.references.accept_transfer(transferred)
-            for key, (stored_id, _result) in zip(keys, transferred, strict=True):
+            ref_keys = runtime.session.references.accept_transfer(transferred)
+            for ref_key, (stored_id, _result) in zip(ref_keys, transferred, strict=True):
                 if stored_id in self.ahead:
-                    runtime.garbage.append(key)
+                    runtime.garbage.append(ref_key)
                 else:
-                    self.ahead[stored_id] = key
+                    self.ahead[stored_id] = ref_key
 
     def release_ahead(self) -> None:
         """Release the references taken for upcoming calls, which have run or were stolen."""
         for stored_id in list(self.ahead):
-            key = self.ahead.pop(stored_id, None)  # Another thread may have taken it.
-            if key is not None:
-                self.runtime.garbage.append(key)
+            ref_key = self.ahead.pop(stored_id, None)  # Another thread may have taken it.
+            if ref_key is not None:
+                self.runtime.garbage.append(ref_key)
 
-    def acquire(self, object_ids: Iterable[bytes]) -> dict[bytes, Key]:
+    def acquire(self, object_ids: Iterable[bytes]) -> dict[bytes, RefKey]:
         """Take references to all these objects in one RPC, and start fetching the remote ones.
 
         Returns a key for each object that exists, which is a local reference that the caller must
@@ -376,14 +378,14 @@ class ValueIO:
         """
         runtime = self.runtime
         references = runtime.session.references
-        keys: dict[bytes, Key] = {}
+        ref_keys: dict[bytes, RefKey] = {}
         unknown: list[bytes] = []
         with runtime.lock:
             for stored_id in object_ids:
-                key = references.key_of(stored_id)
-                if references.is_shared(key) and key in runtime.results:
-                    references.add(key)
-                    keys[stored_id] = key
+                ref_key = references.ref_key_of(stored_id)
+                if references.is_shared(ref_key) and ref_key in runtime.results:
+                    references.add(ref_key)
+                    ref_keys[stored_id] = ref_key
                 else:
                     unknown.append(stored_id)
         if unknown:
@@ -392,21 +394,21 @@ class ValueIO:
             with runtime.lock:
                 for stored_id, location in replies:
                     if location is not None:
-                        key = references.key_of(stored_id)
-                        references.ref_granted(key, location, for_task=for_task)
-                        keys[stored_id] = key
-        runtime.waiter.locate(list(keys.values()), Purpose.ARGUMENT)
-        return keys
+                        ref_key = references.ref_key_of(stored_id)
+                        references.ref_granted(ref_key, location, for_task=for_task)
+                        ref_keys[stored_id] = ref_key
+        runtime.waiter.locate(list(ref_keys.values()), Purpose.ARGUMENT)
+        return ref_keys
 
     def find_lost(self, object_ids: list[bytes]) -> tuple[BaseException | None, object]:
         """Fetch objects. Return the error if one is lost, and references that keep the others."""
-        runtime, keys = self.runtime, self.acquire(object_ids)
-        refs: list[ObjectRef[Any]] = [ObjectRef(runtime, key) for key in keys.values()]
-        if len(keys) < len(object_ids):
+        runtime, ref_keys = self.runtime, self.acquire(object_ids)
+        refs: list[ObjectRef[Any]] = [ObjectRef(runtime, ref_key) for ref_key in ref_keys.values()]
+        if len(ref_keys) < len(object_ids):
             return errors.ObjectLostError("an argument is gone, because its owner has ended"), refs
-        runtime.waiter.await_keys([*keys.values()], None, Purpose.ARGUMENT)
-        for key in filter(runtime.waiter.has_error, keys.values()):
-            error = runtime.objects.error(key, runtime.results[key])
+        runtime.waiter.await_keys([*ref_keys.values()], None, Purpose.ARGUMENT)
+        for ref_key in filter(runtime.waiter.has_error, ref_keys.values()):
+            error = runtime.objects.error(ref_key, runtime.results[ref_key])
             if isinstance(error, errors.ObjectLostError):
                 return error, refs
         return None, refs
@@ -418,7 +420,7 @@ class ValueIO:
         value: Any,
         client: bytes,
         number: int,
-        method: str | bytes = "",
+        method: MethodField = "",
         *,
         is_recorded: bool = False,
     ) -> bytes:
@@ -471,7 +473,7 @@ class ValueIO:
             self._credit[client, message.function] = message.nbytes
 
     def _take_credit(
-        self, holder: bytes, method: str | bytes, nbytes: int, *, may_read: bool
+        self, holder: bytes, method: MethodField, nbytes: int, *, may_read: bool
     ) -> bool:
         """Spend credit for a result of a method or the running task; False if there is none."""
         runtime, work = self.runtime, self.work

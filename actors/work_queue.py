@@ -50,10 +50,10 @@ class LoadedTaskClass:
         "function_id",
         "group",
         "has_names",
+        "info",
         "measurements_left",
         "name",
         "number",
-        "place",
         "resources",
         "retries",
         "retry_types",
@@ -89,7 +89,7 @@ class LoadedTaskClass:
         self.has_names = spec.has_task_names
         """Each of its tasks has its own name."""
         self.function: Any = None
-        self.place: ExecutionInfo | None = None
+        self.info: ExecutionInfo | None = None
         """The Place of the last task, which the next one can usually reuse."""
 
 

@@ -8,7 +8,7 @@ from tests.outbox import sent
 from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_MAP, TaskBatch, TaskClass
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, ReferenceCounter
+from zray.session.reference_counter import ReferenceCounter, RefKey
 from zray.session.task_submitter import TaskSubmitter
 
 ME, NODE, WORKER = b"a-client", b"the-node", b"worker-1"
@@ -20,7 +20,7 @@ class Client:
 
     def __init__(self) -> None:
         self.outbox = Outbox()
-        self.results: dict[Key, bytes] = {}
+        self.results: dict[RefKey, bytes] = {}
         self.references = ReferenceCounter(ME, NODE, self.results, self.outbox)
         self.tasks = TaskSubmitter(NODE, self.results, self.references, self.outbox)
         self.tasks.split_values = lambda values, item: values[item : item + 1]

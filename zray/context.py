@@ -18,10 +18,10 @@ from zray import errors
 from zray.actor import ActorHandle, exit_actor, named_handle, restore_handle
 from zray.client import global_state
 from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
-from zray.client.task_context import MethodField, stepped_method
+from zray.client.task_context import MethodFields, stepped_method
 from zray.protocol import messages
 from zray.protocol.accelerators import device_kind, devices_of
-from zray.protocol.method_names import SHARD_SUFFIX, client_of
+from zray.protocol.method_names import SHARD_SUFFIX, MethodField, client_of
 from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
@@ -86,12 +86,12 @@ class GatewayClient:
         return named_handle(self.gateway_id, GATEWAYS_NAMESPACE)
 
 
-def _method_field() -> MethodField:
+def _method_field() -> MethodFields:
     execution = global_state.execution()
     return stepped_method.get() if execution is None else execution.method
 
 
-def _client_in(method: str | bytes) -> GatewayClient | None:
+def _client_in(method: MethodField) -> GatewayClient | None:
     fields = client_of(method)
     return None if fields is None else GatewayClient(*fields)
 
@@ -329,9 +329,9 @@ class RuntimeContext:
     @property
     def was_current_actor_reconstructed(self) -> bool:
         """Whether the current actor has been restarted. Raises UserError outside an actor."""
-        place = self._require_actor("was_current_actor_reconstructed").info
+        info = self._require_actor("was_current_actor_reconstructed").info
         _runtime_unreplayable()
-        return place.is_restarted
+        return info.is_restarted
 
     @property
     def is_replaying(self) -> bool:
@@ -347,16 +347,16 @@ class RuntimeContext:
     @property
     def current_actor(self) -> ActorHandle:
         """A handle to the current actor. Raises UserError outside an actor."""
-        place = self._require_actor("current_actor").info
-        class_name = place.class_name + ("" if place.key is None else SHARD_SUFFIX)
-        fields = (class_name, place.methods, place.pending_calls_max)
+        info = self._require_actor("current_actor").info
+        class_name = info.class_name + ("" if info.key is None else SHARD_SUFFIX)
+        fields = (class_name, info.methods, info.pending_calls_max)
         return restore_handle(
-            place.actor_id,
+            info.actor_id,
             *fields,
-            is_journaled=bool(place.journal_path),
-            durable=place.durable,
+            is_journaled=bool(info.journal_path),
+            durable=info.durable,
             is_current=True,
-        )._of_key(place.key)
+        )._of_key(info.key)
 
     def is_canceled(self) -> bool:
         """Return whether the current task or call was cancelled or has passed its deadline."""
@@ -408,9 +408,9 @@ def fencing_token() -> int:
     Raises:
         UserError: the calling thread is not running an actor method.
     """
-    place = _context._require_actor("fencing_token()").info
+    info = _context._require_actor("fencing_token()").info
     _runtime_unreplayable()
-    return place.incarnation + 1 if place.fencing_token is None else place.fencing_token()
+    return info.incarnation + 1 if info.fencing_token is None else info.fencing_token()
 
 
 # exit_actor() is listed because stored pickles may name it here.

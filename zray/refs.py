@@ -297,7 +297,7 @@ def restore(object_id: bytes, inlined: bytes | None = None) -> ObjectRef[Any]:
         raise errors.NotInitializedError("an ObjectRef was unpickled before zray.init()")
     client = _current()
     references = client.session.references
-    key = references.key_of(object_id)
+    key = references.ref_key_of(object_id)
     # Use `with`: a Ctrl-C between acquire() and `try` would leak the lock for good.
     with client.lock:
         references.restore(key)

@@ -14,7 +14,7 @@ from zray.client.core_worker import CoreWorker
 from zray.protocol import outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import NODE_PREFIX_BYTES
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 
 from ..actor_call import ActorCall
 
@@ -24,8 +24,8 @@ class _WaitQueue:
 
     def __init__(self) -> None:
         self.calls: deque[ActorCall] = deque()
-        self.missing: set[Key] = set()
-        self.refs: list[Key] = []
+        self.missing: set[RefKey] = set()
+        self.refs: list[RefKey] = []
         """The references that keep the arguments on this node until the call has run."""
 
 
@@ -58,7 +58,7 @@ class ArgumentWaiter:
             queue.calls.append(call)
         return True
 
-    def take(self) -> tuple[ActorCall, list[Key]]:
+    def take(self) -> tuple[ActorCall, list[RefKey]]:
         """Return a ready call, and the references to drop after it has run."""
         actor = self.ready.popleft()
         queue = self.queues[actor]
@@ -70,30 +70,30 @@ class ArgumentWaiter:
             del self.queues[actor]
         return call, refs
 
-    def _remote_arguments(self, call: ActorCall) -> list[Key]:
+    def _remote_arguments(self, call: ActorCall) -> list[RefKey]:
         runtime = self._runtime
         # A STORED outcome refers to the memory of the caller's node.
         is_foreign = call.client[:NODE_PREFIX_BYTES] != runtime.connection.node[:NODE_PREFIX_BYTES]
         return [
-            runtime.session.references.key_of(object_id)
+            runtime.session.references.ref_key_of(object_id)
             for object_id, result in stored_inputs(call.arguments).items()
             if is_foreign or result[0] == outcome.REMOTE
         ]
 
-    def _fetch(self, actor: bytes, queue: _WaitQueue, keys: list[Key]) -> None:
+    def _fetch(self, actor: bytes, queue: _WaitQueue, ref_keys: list[RefKey]) -> None:
         runtime = self._runtime
         with runtime.lock:
-            for key in keys:
-                runtime.session.references.restore(key)
-        queue.refs, queue.missing = keys, set(keys)
-        for key in keys:
-            if runtime.waiter.when_ready(key, partial(self._on_arrived, actor, queue, key)):
-                queue.missing.discard(key)
+            for ref_key in ref_keys:
+                runtime.session.references.restore(ref_key)
+        queue.refs, queue.missing = ref_keys, set(ref_keys)
+        for ref_key in ref_keys:
+            if runtime.waiter.when_ready(ref_key, partial(self._on_arrived, actor, queue, ref_key)):
+                queue.missing.discard(ref_key)
         if not queue.missing:
             self.ready.append(actor)
 
-    def _on_arrived(self, actor: bytes, queue: _WaitQueue, key: Key) -> None:
-        queue.missing.discard(key)
+    def _on_arrived(self, actor: bytes, queue: _WaitQueue, ref_key: RefKey) -> None:
+        queue.missing.discard(ref_key)
         if not queue.missing:
             self.ready.append(actor)
             self._wake()

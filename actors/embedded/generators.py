@@ -22,7 +22,7 @@ from ..result_batcher import ResultBatcher
 from ..tasks.cancellation import END, advance
 from ..values import ValueIO
 
-_Key = tuple[bytes, int]
+_CallId = tuple[bytes, int]
 
 
 class _Stream:
@@ -59,10 +59,10 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         super().__init__(values, outbound)
         self._wake = wake
         self._failed = failed
-        self._open: dict[_Key, _Stream] = {}
-        self._advancing: set[_Key] = set()
+        self._open: dict[_CallId, _Stream] = {}
+        self._advancing: set[_CallId] = set()
         """The generators whose code is running. It may run a nested event loop."""
-        self.ready: deque[_Key] = deque()
+        self.ready: deque[_CallId] = deque()
         """The generators whose consumers have credit, in round-robin order."""
 
     def run_call(self, generator: Any, call: ActorCall, method: Method) -> None:
@@ -72,42 +72,46 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
         # It needs its own execution, because the actor's is reused for the next call.
         running = Execution(client, number, caller.name, caller.info)
         running.method = call.method
-        key = client, number
+        call_id = client, number
         stream = _Stream(iterator_of(generator), call, running, method.backlog)
         self.outbound.begin_stream(client, number)
-        self.outbound.on_consumed(client, number, lambda: self._on_consumed(key))
-        self._open[key] = stream
-        self.ready.append(key)
+        self.outbound.on_consumed(client, number, lambda: self._on_consumed(call_id))
+        self._open[call_id] = stream
+        self.ready.append(call_id)
 
-    def _on_consumed(self, key: _Key) -> None:
+    def _on_consumed(self, call_id: _CallId) -> None:
         """Wake a generator whose consumer has advanced or has gone (any thread)."""
-        if key in self._open:
-            self.ready.append(key)  # A duplicate entry is harmless.
+        if call_id in self._open:
+            self.ready.append(call_id)  # A duplicate entry is harmless.
             self._wake()
 
     def advance_all(self, until: float) -> None:
         """Advance the ready generators in turn until none is ready or the deadline has passed."""
         while self.ready:
-            key = self.ready.popleft()
-            stream = self._open.get(key)
-            if stream is not None and key not in self._advancing and self._step(key, stream):
-                self.ready.append(key)
+            call_id = self.ready.popleft()
+            stream = self._open.get(call_id)
+            if (
+                stream is not None
+                and call_id not in self._advancing
+                and self._step(call_id, stream)
+            ):
+                self.ready.append(call_id)
             if time.monotonic() >= until:
                 return
 
-    def _step(self, key: _Key, stream: _Stream) -> bool:
+    def _step(self, call_id: _CallId, stream: _Stream) -> bool:
         """Produce and send one item; return whether there is credit for the next."""
         outbound, running = self.outbound, stream.running
-        client, number = key
+        client, number = call_id
         if not outbound.has_credit(client, number, stream.index, stream.backlog):
             return False  # The consumer has not advanced far enough.
         token = current_task.local.set(running)
         try:
             if not outbound.is_abandoned(client, number):
-                self._advancing.add(key)
+                self._advancing.add(call_id)
                 value = advance(stream.iterator)
-                self._advancing.discard(key)
-                if key not in self._open:  # It was cancelled meanwhile.
+                self._advancing.discard(call_id)
+                if call_id not in self._open:  # It was cancelled meanwhile.
                     _close_iterator(stream.iterator)
                     return False
                 if value is not END:
@@ -116,23 +120,23 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
                     outbound.send_item(client, number, stream.index, result)
                     stream.index += 1
                     return outbound.has_credit(client, number, stream.index, stream.backlog)
-            self._close(key)
+            self._close(call_id)
             result = self.values.make_outcome(stream.index, client, number)
             outbound.reply(client, number, result, False)
         except BaseException as error:
-            self._advancing.discard(key)
-            self._close(key)
+            self._advancing.discard(call_id)
+            self._close(call_id)
             self._failed(stream.call, running, error)
         finally:
             current_task.local.reset(token)
         return False
 
-    def _close(self, key: _Key) -> None:
-        stream = self._open.pop(key, None)
+    def _close(self, call_id: _CallId) -> None:
+        stream = self._open.pop(call_id, None)
         if stream is None:
             return
-        self.outbound.end_stream(*key)
-        if key not in self._advancing:
+        self.outbound.end_stream(*call_id)
+        if call_id not in self._advancing:
             _close_iterator(stream.iterator)
 
     def cancel(self, client: bytes, number: int) -> Execution | None:
@@ -149,9 +153,9 @@ class NonBlockingGeneratorRunner(GeneratorRunner):
 
     def close_all_except(self, actors: Container[bytes]) -> None:
         """Close the generators of all other actors. The node notifies their consumers."""
-        for key, stream in list(self._open.items()):
+        for call_id, stream in list(self._open.items()):
             if stream.running.info.actor_id not in actors:
-                self._close(key)
+                self._close(call_id)
 
 
 def _close_iterator(iterator: Iterator[Any]) -> None:

@@ -23,7 +23,7 @@ from .turn import ActiveKey, Turn
 
 if TYPE_CHECKING:
     from .shard import Shard
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
 _ACTIVE_MAX = knobs.rebuilds(2048, tiny=2)
@@ -52,9 +52,9 @@ def check_states(shard: Shard) -> None:
 class Activations:
     """The active keys of one incarnation, least recently used first."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self._scheduler, self._shard, self._context = scheduler, scheduler.shard, scheduler.context
-        self._session = scheduler.context.runtime.session
+    def __init__(self, executor: ShardExecutor) -> None:
+        self._executor, self._shard, self._context = executor, executor.shard, executor.context
+        self._session = executor.context.runtime.session
         self.keys: OrderedDict[bytes, ActiveKey] = OrderedDict()
         self._nbytes = 0
 
@@ -64,13 +64,13 @@ class Activations:
         if key is not None:
             self.keys.move_to_end(packed)
             return key
-        scheduler = self._scheduler
+        executor = self._executor
         self.evict()
-        mailbox = Mailbox(scheduler.dispatcher.callers, _SERIAL, is_serial=True)
-        mailbox.policy_of = scheduler.methods.mailbox.policy_of
-        mailbox.is_repeat = scheduler.instance.mailbox.is_repeat
-        place = scheduler.methods.place.for_key(packed)
-        key = self.keys[packed] = ActiveKey(packed, slot_of(packed), mailbox, place)
+        mailbox = Mailbox(executor.dispatcher.callers, _SERIAL, is_serial=True)
+        mailbox.policy_of = executor.methods.mailbox.policy_of
+        mailbox.is_repeat = executor.instance.mailbox.is_repeat
+        info = executor.methods.info.for_key(packed)
+        key = self.keys[packed] = ActiveKey(packed, slot_of(packed), mailbox, info)
         return key
 
     def evict(self) -> None:
@@ -85,7 +85,7 @@ class Activations:
             if key.is_busy or any(each in self._session.timers for each in key.hook_timers):
                 self.keys.move_to_end(key.packed)
             elif key.transient is not None and hasattr(key.value, "__ray_shutdown__"):
-                self._scheduler.unload_in_turn(key)
+                self._executor.unload_in_turn(key)
             else:
                 self.unload(key)
                 del self.keys[key.packed]
@@ -111,28 +111,28 @@ class Activations:
         if (row := shard.read(key.slot)) is None:
             key.value = self._construct(shard.instance_class, unpack_key(key.packed))
         else:
-            timers, turn.may_park = self._scheduler.timers, False
+            timers, turn.may_park = self._executor.timers, False
             self._set_state(key, state := state_in(key.packed, row))
             with shard.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
                 key.value, key.stored = shard.codec.decode(state), {**refs}
             turn.may_park = True
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
-            key.transient = run_start_hook(key.value, self._scheduler.fibers.drive)
+            key.transient = run_start_hook(key.value, self._executor.fibers.drive)
         finally:
             turn.is_journaled, live = True, self._session.timers
             numbers = range(first, self._session.tasks.next_number)
             key.hook_timers += [
-                n for n in numbers if (each := live.get(n)) and each.owner is key.place
+                n for n in numbers if (each := live.get(n)) and each.owner is key.info
             ]
         return key.value
 
     @calls_user_code
     def _construct(self, cls: Any, key: Any) -> Any:
-        if self._scheduler.hub.loop is None or not inspect.iscoroutinefunction(cls.__init__):
+        if self._executor.hub.loop is None or not inspect.iscoroutinefunction(cls.__init__):
             return cls(key)
         value = cls.__new__(cls)
-        self._scheduler.fibers.drive(value.__init__(key))
+        self._executor.fibers.drive(value.__init__(key))
         return value
 
     def encode(self, key: ActiveKey) -> EncodedState:
@@ -180,7 +180,7 @@ class Activations:
             self._shard.anchor.key_count = (self._shard.anchor.key_count or 0) - 1
             self._shard.put(key.slot, None)
             self._shard.refs.store(key.slot, {})
-            self._scheduler.timers.delete_all(key)
+            self._executor.timers.delete_all(key)
 
     @calls_user_code
     def shut_down(self, key: ActiveKey, wait: Any) -> None:
@@ -198,8 +198,8 @@ class Activations:
             if (timer := self._session.timers.get(number)) is not None:
                 self._context.runtime.call_timers.cancel(timer)
                 if timer.tick:  # A tick in the mailbox would activate the key again.
-                    self._scheduler.dispatcher.cancel(self._session.process, timer.tick, False)
+                    self._executor.dispatcher.cancel(self._session.process, timer.tick, False)
         self._set_state(key, None)
         key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []
         if key.timers:
-            self._scheduler.timers.unload(key)
+            self._executor.timers.unload(key)

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 
 from zray.journal.journal import RUNNING
 from zray.protocol import knobs
+from zray.protocol.method_names import MethodField
 from zray.session.routes import HeldCall
 
 from ..recovery.deduplication import Reply
 
 if TYPE_CHECKING:
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
 
 _METHODS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of methods whose peak durations are remembered. A forgotten one is measured again."""
@@ -26,9 +27,9 @@ _IDLE_S = 0.05
 class GroupCommit:
     """The changes of one shard since its last checkpoint."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self._scheduler, self._parts, self._log = scheduler, scheduler.parts, scheduler.parts.log
-        self._context, self._runtime = scheduler.context, scheduler.context.runtime
+    def __init__(self, executor: ShardExecutor) -> None:
+        self._executor, self._parts, self._log = executor, executor.parts, executor.parts.log
+        self._context, self._runtime = executor.context, executor.context.runtime
         self.count = 0
         """The number of changes. Each takes one sequence number of the journal."""
         self._calls: list[HeldCall] = []
@@ -46,14 +47,14 @@ class GroupCommit:
         log.replies.withheld += replies
         self._calls += calls
 
-    def before_run(self, method: str | bytes) -> None:
+    def before_run(self, method: MethodField) -> None:
         """Commit before a method runs, unless that is known to take less time than a commit."""
         is_due = self._delayed_s > _DELAY_S + 2 * self._commit_s
         if is_due or self._peak_s.get(method, 1.0) > _QUICK_S + self._commit_s:
             self.commit()
             self._runtime.sender.flush()
 
-    def after_run(self, method: str | bytes, took_s: float) -> None:
+    def after_run(self, method: MethodField, took_s: float) -> None:
         self._delayed_s += took_s
         peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
         if not peak_s and len(self._peak_s) > _METHODS_MAX:  # Each call may have a name of its own.
@@ -74,14 +75,14 @@ class GroupCommit:
         parts.checkpointer.write()
         self._commit_s = time.monotonic() - started_at
         self._delayed_s = 0.0
-        self._scheduler.random.on_checkpoint(parts.checkpointer.rng.last)
+        self._executor.random.on_checkpoint(parts.checkpointer.rng.last)
         log.journal.cells[RUNNING] = log.completed
         if parts.output_commit is not None and (calls or has_output):
             parts.output_commit.await_journal(log.journal)
         if calls:
             self.release(calls)
-            if self._scheduler.hub.loop is not None:  # The worker's other loop does this itself.
-                self._scheduler.hub.at(time.monotonic() + _IDLE_S, self._report_finished)
+            if self._executor.hub.loop is not None:  # The worker's other loop does this itself.
+                self._executor.hub.at(time.monotonic() + _IDLE_S, self._report_finished)
 
     def _send_ahead(self, calls: list[HeldCall]) -> None:
         """Send calls to actors without a journal. A crash may repeat them, but loses none."""
@@ -92,17 +93,17 @@ class GroupCommit:
         for route, call in delayed:
             if call.number not in self.awaited:  # A repeated turn makes such a call itself.
                 self._parts.outgoing.on_sent(route.identity, call.number)
-                self._scheduler.hooks.idempotent_calls.has_unreported = True
+                self._executor.hooks.idempotent_calls.has_unreported = True
 
     def release(self, calls: Iterable[HeldCall]) -> None:
         with self._runtime.lock:
             for each in calls:
                 self._runtime.session.actors.release(*each)
             self._runtime.session.after_arrival()
-        self._scheduler.fibers.poll_soon()  # A call to a dead actor has failed.
+        self._executor.fibers.poll_soon()  # A call to a dead actor has failed.
 
     def _report_finished(self) -> None:
-        calls = self._scheduler.hooks.idempotent_calls
+        calls = self._executor.hooks.idempotent_calls
         calls.report_finished()
         if calls.has_unreported:
-            self._scheduler.hub.at(time.monotonic() + _IDLE_S, self._report_finished)
+            self._executor.hub.at(time.monotonic() + _IDLE_S, self._report_finished)

@@ -16,7 +16,7 @@ from zray.actor import METHOD_OPTIONS
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.method_names import DELETE_KEY, IF_EXISTS, KILL_KEY, options_of
+from zray.protocol.method_names import DELETE_KEY, IF_EXISTS, KILL_KEY, MethodField, options_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import MethodSpec
@@ -29,14 +29,14 @@ from .timers import END, FIRE
 from .turn import RESTARTS, Turn
 
 if TYPE_CHECKING:
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
 
 UNLOAD = "__zray_unload__"
 _CALL_0_2 = "__zray_call__"
 
 
 @functools.lru_cache(maxsize=knobs.memoized(8192))
-def split_address(method: str | bytes) -> tuple[bytes | None, str | bytes]:
+def split_address(method: MethodField) -> tuple[bytes | None, MethodField]:
     """Split a wire name without an idempotency key into its key and the name that keys share."""
     if isinstance(method, bytes):
         name, group, options = unpackb(method)
@@ -51,37 +51,37 @@ def split_address(method: str | bytes) -> tuple[bytes | None, str | bytes]:
 class KeyMethods(Instance):
     """The running key, as an Instance."""
 
-    __slots__ = ("_cls", "_scheduler")
+    __slots__ = ("_cls", "_executor")
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        shard, self._cls = scheduler.instance, scheduler.shard.instance_class
+    def __init__(self, executor: ShardExecutor) -> None:
+        shard, self._cls = executor.instance, executor.shard.instance_class
         details: Any = {**shard.details, "class": self._cls.__name__}
         start = ActorStart(shard.actor, shard.incarnation, b"", details, b"", (b"", ""))
-        super().__init__(start, scheduler.dispatcher.callers)
-        self._scheduler, self.place = scheduler, shard.place.for_key(b"")
-        self.place.class_name = self.place.printed_name = self._cls.__name__
+        super().__init__(start, executor.dispatcher.callers)
+        self._executor, self.info = executor, shard.info.for_key(b"")
+        self.info.class_name = self.info.printed_name = self._cls.__name__
         self.crashes = self if shard.crashes is not None else None
         self.set_policies(self._cls)
 
     @property
     def _turn(self) -> Turn:
-        turn = self._scheduler.fibers.turn
+        turn = self._executor.fibers.turn
         assert turn is not None
         return turn
 
     @property
     def description(self) -> str:
-        return self._scheduler.activations.label(self._turn.key.packed)
+        return self._executor.activations.label(self._turn.key.packed)
 
     def is_crash(self, error: BaseException) -> bool:
-        return self._scheduler.instance.is_crash(error)
+        return self._executor.instance.is_crash(error)
 
     def on_call_failed(self, _instance: Any, _call: Any, _label: str, error: BaseException) -> bool:
         """Let an exception that the RestartPolicy lists crash the key, and not its shard."""
         self._turn.has_crashed = self.is_crash(error)
         return False
 
-    def retries_of(self, name: str, wire_name: str | bytes) -> int:
+    def retries_of(self, name: str, wire_name: MethodField) -> int:
         spec = self.details["methods"].get(name)
         return int(
             options_of(wire_name).get("retries", MethodSpec(*spec).max_retries if spec else 0)
@@ -93,7 +93,7 @@ class KeyMethods(Instance):
         except Exception:  # The call raises it again when it runs.
             return None
 
-    def _resolve(self, wire_name: str | bytes) -> Method:
+    def _resolve(self, wire_name: MethodField) -> Method:
         method = super()._resolve(wire_name)
         if options_of(wire_name).get(IF_EXISTS) and not method.batch_size:
             function = method.function
@@ -103,13 +103,11 @@ class KeyMethods(Instance):
         return method
 
     def _is_known(self) -> bool:
-        scheduler, key = self._scheduler, self._turn.key
-        return bool(
-            scheduler.activations.exists(key) or scheduler.shard.subscriptions_of(key.packed)
-        )
+        executor, key = self._executor, self._turn.key
+        return bool(executor.activations.exists(key) or executor.shard.subscriptions_of(key.packed))
 
     def _function(self, name: str) -> Callable[..., Any]:
-        timers = self._scheduler.timers
+        timers = self._executor.timers
         system: dict[str, Callable[..., Any]] = {
             "__ray_ready__": lambda: self._invoke(lambda _value: True, (), {}),
             "__ray_call__": lambda function, /, *args, **named: self._invoke(function, args, named),
@@ -143,25 +141,25 @@ class KeyMethods(Instance):
 
     @calls_user_code
     def _invoke(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        scheduler = self._scheduler
-        turn: Any = scheduler.fibers.turn
+        executor = self._executor
+        turn: Any = executor.fibers.turn
         key = turn.key
-        value = scheduler.activations.activate(turn) if key.transient is None else key.value
+        value = executor.activations.activate(turn) if key.transient is None else key.value
         if type(method) is not str:
             function = functools.partial(method, value)
         elif not callable(function := getattr(value, method)):  # An attribute shadows the method.
             function = inspect.getattr_static(type(value), method).__get__(value)
         result = function(*args, **kwargs)
-        if scheduler.hub.loop is not None:
+        if executor.hub.loop is not None:
             if inspect.iscoroutine(result):
-                result = scheduler.fibers.drive(result)
+                result = executor.fibers.drive(result)
             if inspect.isasyncgen(result):
                 return self._iterate(result)
         return result
 
     @calls_user_code
     def _iterate(self, items: AsyncGenerator[Any, Any]) -> Generator[Any]:
-        drive = self._scheduler.fibers.drive
+        drive = self._executor.fibers.drive
         try:
             while True:
                 yield drive(anext(items))
@@ -171,16 +169,16 @@ class KeyMethods(Instance):
             drive(items.aclose())
 
     def _delete(self, *_key: bytes) -> bool:
-        scheduler, key = self._scheduler, self._turn.key
-        if stems := scheduler.shard.subscriptions_of(key.packed):
+        executor, key = self._executor, self._turn.key
+        if stems := executor.shard.subscriptions_of(key.packed):
             from zray.topics.subscriptions import delete_rows  # Few programs need it.
 
-            delete_rows(scheduler.context.runtime, stems)
-            scheduler.shard.put(SUBSCRIPTIONS + key.slot, None)
-        with scheduler.shard.refs.loading(key.slot) as refs:
-            scheduler.parts.timers.end_for_key(key.packed, {ref.key for ref in refs.values()})
+            delete_rows(executor.context.runtime, stems)
+            executor.shard.put(SUBSCRIPTIONS + key.slot, None)
+        with executor.shard.refs.loading(key.slot) as refs:
+            executor.parts.timers.end_for_key(key.packed, {ref.key for ref in refs.values()})
         self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")
-        return self._scheduler.activations.exists(self._turn.key)
+        return self._executor.activations.exists(self._turn.key)
 
     def _kill(self, no_restart: bool) -> None:
         self._turn.end = (KILLED, "zray.kill() ended it") if no_restart else RESTARTS

@@ -25,7 +25,7 @@ from .stored_refs import StoredRefs
 if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
     from ..methods.instance import Instance
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
 
 _PAGE_BYTES = 4096
 _FLUSH_BYTES_MIN = knobs.tunes(256 << 10, tiny=1)
@@ -45,7 +45,7 @@ class Shard:
     """The rows of some keys."""
 
     instance_class: ClassVar[type]
-    scheduler: Scheduler | None = None
+    executor: ShardExecutor | None = None
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -55,8 +55,8 @@ class Shard:
         self._of_0_2: dict[str, Any] = {}
 
     def __getstate__(self) -> Any:
-        if self.scheduler is not None:
-            self.scheduler.before_checkpoint()
+        if self.executor is not None:
+            self.executor.before_checkpoint()
         return [self._count, self._rows, self._live]
 
     def __setstate__(self, state: Any) -> None:
@@ -70,16 +70,16 @@ class Shard:
     def __zray_start__(self) -> None:
         execution = global_state.execution()
         assert execution is not None
-        place, must_exist = execution.info, self._of_0_2.get("_has_database", False)
-        self.anchor = place.database
+        info, must_exist = execution.info, self._of_0_2.get("_has_database", False)
+        self.anchor = info.database
         self._database = StateDatabase(
-            f"{place.journal_path}.keys",
+            f"{info.journal_path}.keys",
             self.anchor,
-            is_durable=place.durable is not None,
+            is_durable=info.durable is not None,
             must_exist=must_exist,
         )
         self.codec = StateCodec(self.instance_class, bindings.active)
-        self.refs = StoredRefs(global_state.runtime(), self, self._live, place.actor_id)
+        self.refs = StoredRefs(global_state.runtime(), self, self._live, info.actor_id)
         self._stored_code = dict(self.scan(CODE))
         stored_code.provide(self._stored_code)
         self._new: set[bytes] = set()
@@ -95,8 +95,8 @@ class Shard:
         self._add_code()  # The next checkpoint drops the code of an earlier run.
 
     def __ray_shutdown__(self) -> None:
-        if self.scheduler is not None:
-            self.scheduler.close()
+        if self.executor is not None:
+            self.executor.close()
         self._database.close()
 
     # -- For the worker --------------------------------------------------------------------------
@@ -109,11 +109,11 @@ class Shard:
         if instance.code_changes.may_roll_back:
             check_states(self)
 
-    def _zray_schedule(self, actors: ActorExecutor, instance: Instance) -> Scheduler:
-        from .shard_executor import Scheduler  # A driver imports this module too.
+    def _zray_schedule(self, actors: ActorExecutor, instance: Instance) -> ShardExecutor:
+        from .shard_executor import ShardExecutor  # A driver imports this module too.
 
-        self.scheduler = Scheduler(actors, instance, self)
-        return self.scheduler
+        self.executor = ShardExecutor(actors, instance, self)
+        return self.executor
 
     def _zray_after_checkpoint(self, sync: Callable[[], None]) -> None:
         """Move the changed rows to the database if that is cheaper than checkpointing them."""
@@ -137,8 +137,8 @@ class Shard:
 
     def __zray_code__(self) -> dict[str, bytes]:
         """Return the fingerprint of each source file that this incarnation runs."""
-        assert self.scheduler is not None
-        version = self.scheduler.instance.version
+        assert self.executor is not None
+        version = self.executor.instance.version
         sources = {**imported.known, SCRIPT: version.script if version else None}
         return {name: each.fingerprint for name, each in sources.items() if each is not None}
 
@@ -157,8 +157,8 @@ class Shard:
 
     def keys(self) -> list[bytes]:
         """Return the keys that have an instance, or a call that creates one."""
-        assert self.scheduler is not None
-        return [*{*self._stored_keys(), *self.scheduler.busy_keys()}]
+        assert self.executor is not None
+        return [*{*self._stored_keys(), *self.executor.busy_keys()}]
 
     def _stored_keys(self) -> Iterator[bytes]:
         for _digest, value in self.scan(LONG_STATE):

@@ -57,7 +57,7 @@ _STARTING_MAX = knobs.waits(128, tiny=1)
 _CONGESTED_S = 0.01
 
 
-class Scheduler:
+class ShardExecutor:
     """The Executor of one incarnation of a shard, which also connects its parts."""
 
     def __init__(self, actors: ActorExecutor, instance: Instance, shard: Shard) -> None:
@@ -127,9 +127,7 @@ class Scheduler:
         wait = None if loop is None else loop.run_until_complete
         for key in [each for each in self.activations.keys.values() if each.turn is None]:
             if hasattr(key.value, "__ray_shutdown__"):
-                with self.dispatcher.calls.entered(
-                    Execution(b"", 0, "__ray_shutdown__", key.place)
-                ):
+                with self.dispatcher.calls.entered(Execution(b"", 0, "__ray_shutdown__", key.info)):
                     self.activations.shut_down(key, wait)
 
     def before_checkpoint(self) -> None:

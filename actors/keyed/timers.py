@@ -32,7 +32,7 @@ from .turn import ActiveKey, LocalCall, Turn
 
 if TYPE_CHECKING:
     from ..recovery.timer_table import Payload
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
 FIRE, END = "__zray_fire__", "__zray_end__"
@@ -78,10 +78,10 @@ class KeyTimer(Timer):
 class KeyTimers:
     """The timers of one incarnation of a shard."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self._scheduler, self._shard, self._hub = scheduler, scheduler.shard, scheduler.hub
-        self._runtime = scheduler.context.runtime
-        self.own_route: ActorRoute = scheduler.parts.timers.own_route()
+    def __init__(self, executor: ShardExecutor) -> None:
+        self._executor, self._shard, self._hub = executor, executor.shard, executor.hub
+        self._runtime = executor.context.runtime
+        self.own_route: ActorRoute = executor.parts.timers.own_route()
         self._live: dict[bytes, KeyTimer] = {}
         self._window: list[bytes] = []
         """A heap of the unfired rows by due time below `_horizon`. Some may have been deleted."""
@@ -152,7 +152,7 @@ class KeyTimers:
         key, row = turn.key, self._read(turn.key, timer_id)
         if row is None or row.due != due:
             return
-        self._scheduler.activations.activate(turn)
+        self._executor.activations.activate(turn)
         with self._shard.refs.loading(TIMER + key.slot + timer_id):
             method, args, kwargs, watched = self._shard.codec.loads(row.payload)
         timer, changes, now = self.reference(key, timer_id), turn.own_effects().timers, time.time()
@@ -184,7 +184,7 @@ class KeyTimers:
     def end(self, turn: Turn, timer_id: bytes, error: bytes) -> None:
         """Remove a timer that was cancelled from outside its key."""
         if self._read(turn.key, timer_id) is not None:
-            self._scheduler.activations.activate(turn)  # Its state may have the reference.
+            self._executor.activations.activate(turn)  # Its state may have the reference.
             turn.own_effects().timers[self.reference(turn.key, timer_id)] = error
 
     # -- At the end of a turn --------------------------------------------------------------------
@@ -244,7 +244,7 @@ class KeyTimers:
 
     def _fire_due(self) -> None:
         if (
-            len(self.own_route.outgoing) + len(self._scheduler.instance.mailbox.inbox)
+            len(self.own_route.outgoing) + len(self._executor.instance.mailbox.inbox)
             > _WINDOW
             < len(self.own_route.pending)
         ):
@@ -275,17 +275,17 @@ class KeyTimers:
         # The identity stays the same after a crash, so that the attempts are counted.
         client = hashlib.blake2b(packb(args), digest_size=8).digest()
         call = ActorCall(client, 0, b"", 1, method, 1, pickle.dumps(args, 5))
-        self._scheduler.add_local(key, LocalCall(call))
+        self._executor.add_local(key, LocalCall(call))
 
     def retry(self, turn: Turn, delay_s: float = _FAILED_RETRY_S) -> None:
         """Repeat a step that has failed, for example because the key's state does not load."""
         again: Callable[[], None] = partial(
-            self._scheduler.add_local, turn.key.packed, LocalCall(turn.call)
+            self._executor.add_local, turn.key.packed, LocalCall(turn.call)
         )
         self._hub.at(time.monotonic() + delay_s, again)
 
     def request_end(self, timer: KeyTimer, error: bytes) -> None:
-        turn = self._scheduler.hooks.turn()
+        turn = self._executor.hooks.turn()
         if turn is not None and turn.key.packed == timer.key:
             turn.own_effects().timers[timer] = error
         else:

@@ -43,12 +43,12 @@ class ActiveKey:
     """A key that has calls, or whose instance is in memory."""
 
     __slots__ = (
-        *("hook_timers", "local", "mailbox", "packed", "place", "slot", "state", "stored"),
+        *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
         *("timers", "transient", "turn", "value"),
     )
 
-    def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, place: ExecutionInfo) -> None:
-        self.packed, self.mailbox, self.place = packed, mailbox, place
+    def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
+        self.packed, self.mailbox, self.info = packed, mailbox, info
         self.slot = slot
         """The key of the row with its state."""
         self.local: list[LocalCall] = []
@@ -125,7 +125,7 @@ class Turn:
         """The call's wire name as it has arrived, and without its key and its idempotency key."""
         self.members = [*members_of(call)]
         self.call_id = call_id_of(call.client, call.number, call.method)
-        self.running = Execution(call.client, call.number, "", key.place)
+        self.running = Execution(call.client, call.number, "", key.info)
         self.replies: list[Reply] = []
 
     def own_effects(self) -> Effects:

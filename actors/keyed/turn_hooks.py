@@ -19,9 +19,9 @@ from greenlet import getcurrent
 from zray import errors
 from zray.protocol import outcome
 from zray.protocol.ids import task_number_of
-from zray.protocol.method_names import KILL_KEY, WATCH_KEY, key_of, name_of
+from zray.protocol.method_names import KILL_KEY, WATCH_KEY, MethodField, key_of, name_of
 from zray.serialization.exceptions import encode_exception
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute, HeldCall
 
 from .. import current_task
@@ -35,7 +35,7 @@ from .turn import Effects, Turn
 from .wait_graph import Wait, deadlocked_keys
 
 if TYPE_CHECKING:
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
 
 _HELD_WARNING_S = 10.0
 
@@ -43,9 +43,9 @@ _HELD_WARNING_S = 10.0
 class TurnAttempts(AttemptLog):
     """The attempts of one turn. They are rows, because checkpoints are written while it runs."""
 
-    def __init__(self, scheduler: Scheduler, turn: Turn) -> None:
-        super().__init__(scheduler.context, scheduler.methods, scheduler.parts.log, None)
-        self._hooks, self.earlier = scheduler.hooks, scheduler.parts.attempts.earlier
+    def __init__(self, executor: ShardExecutor, turn: Turn) -> None:
+        super().__init__(executor.context, executor.methods, executor.parts.log, None)
+        self._hooks, self.earlier = executor.hooks, executor.parts.attempts.earlier
         self._call = turn.call.client, turn.call.number, turn.wire_name
         self._first_number = turn.first_number
 
@@ -58,9 +58,9 @@ class TurnHooks:
 
     is_skipping = False
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self._scheduler, self._fibers, self._parts = scheduler, scheduler.fibers, scheduler.parts
-        self._runtime, self._thread = scheduler.context.runtime, scheduler.context.main_thread
+    def __init__(self, executor: ShardExecutor) -> None:
+        self._executor, self._fibers, self._parts = executor, executor.fibers, executor.parts
+        self._runtime, self._thread = executor.context.runtime, executor.context.main_thread
         self._session = self._runtime.session
         worker: Any = self._runtime.hooks.worker
         self.idempotent_calls: IdempotentCalls = worker.idempotent_calls
@@ -69,9 +69,9 @@ class TurnHooks:
 
     def install(self) -> None:
         hooks: Any = self._runtime.hooks
-        hooks.recorder = hooks.turns = self._scheduler.context.journaled = self
+        hooks.recorder = hooks.turns = self._executor.context.journaled = self
         hooks.check_wait, hooks.check_await = self.check_wait, self.check_await
-        self._scheduler.instance.recovery.read_for_keys = self.observe
+        self._executor.instance.recovery.read_for_keys = self.observe
 
     def turn(self) -> Turn | None:
         """Return the turn whose effects the calling code is a part of."""
@@ -84,14 +84,14 @@ class TurnHooks:
         if get_ident() == self._thread:
             return self._fibers.turn
         running = current_task.current()
-        key = running and self._scheduler.activations.keys.get(running.info.key or b"")
+        key = running and self._executor.activations.keys.get(running.info.key or b"")
         turn = key.turn if key else None
         return turn if turn is not None and turn.running is running else None
 
     def _calls_of_thread(self) -> IdempotentCalls | None:
         if get_ident() == self._thread:
             return None
-        calls, turn = IdempotentCalls(self._scheduler.context), self._caller()
+        calls, turn = IdempotentCalls(self._executor.context), self._caller()
         with self._runtime.lock:
             effects = Effects() if turn is None else turn.own_effects()
             effects.thread_calls = effects.thread_calls or calls
@@ -99,7 +99,7 @@ class TurnHooks:
 
     def attempts_of(self, turn: Turn) -> TurnAttempts:
         if turn.attempts is None:
-            turn.attempts = TurnAttempts(self._scheduler, turn)
+            turn.attempts = TurnAttempts(self._executor, turn)
         return turn.attempts
 
     def running_attempts(self, turn: Turn) -> Attempts:
@@ -118,12 +118,12 @@ class TurnHooks:
     def track(self, ref: Any) -> None:
         if self._parts.log.archive.nested is not None:
             self._parts.recorder.track(ref)
-        elif self._scheduler.runner.inputs is not None:
-            self._scheduler.runner.inputs.append((ref.id, ref))
+        elif self._executor.runner.inputs is not None:
+            self._executor.runner.inputs.append((ref.id, ref))
 
     def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
         assert self._fibers.turn is not None
-        return self._scheduler.timers.add(self._fibers.turn, payload, delay_s, period_s)
+        return self._executor.timers.add(self._fibers.turn, payload, delay_s, period_s)
 
     def observe(self, key: str, read: Callable[[], Any]) -> Any:
         turn = self.turn()
@@ -139,18 +139,18 @@ class TurnHooks:
             self._commit_now(turn)
 
     def _log_attempt(self, turn: Turn) -> None:
-        self._scheduler.random.claim(turn)
+        self._executor.random.claim(turn)
         if turn.attempts is not None and turn.attempts.running.unlogged:
-            self._scheduler.open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
-            self._scheduler.commits.add([])
+            self._executor.open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
+            self._executor.commits.add([])
 
     def _commit_now(self, turn: Turn) -> None:
         self._fibers.turn = None  # The checkpoint is no part of the turn.
         try:
-            self._scheduler.commits.commit(has_output=True)
+            self._executor.commits.commit(has_output=True)
         finally:
             self._fibers.turn = turn
-        self._scheduler.runner.blame(turn)
+        self._executor.runner.blame(turn)
 
     # -- The Journaled protocol ------------------------------------------------------------------
 
@@ -174,7 +174,7 @@ class TurnHooks:
         return self._parts.outgoing.has_pending
 
     def before_outgoing_call(
-        self, _route: ActorRoute, _method: str | bytes, arguments: object, /
+        self, _route: ActorRoute, _method: MethodField, arguments: object, /
     ) -> None:
         if get_ident() == self._thread:
             self._checksum = checksum_of_output(arguments)
@@ -189,7 +189,7 @@ class TurnHooks:
         return self._parts.outgoing.is_unsettled(number)
 
     def on_idle(self) -> None:
-        self._scheduler.commits.commit()
+        self._executor.commits.commit()
         self._parts.outgoing.on_idle()
 
     # -- Held calls ------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class TurnHooks:
                 self.attempts_of(turn).add_call(route, call.method, checksums.pop(call.number))
         return len(checksums) < count
 
-    def _take_needed(self, effects: Effects, keys: Collection[Key]) -> list[HeldCall]:
+    def _take_needed(self, effects: Effects, keys: Collection[RefKey]) -> list[HeldCall]:
         references, passed = self._session.references, self._session.resolver.waiting
         awaited = {task_number_of(each) for each in (*keys, *passed.copy()) if type(each) is int}
         needed, targets = list[HeldCall](), set[tuple[ActorRoute, bytes | None]]()
@@ -213,30 +213,30 @@ class TurnHooks:
                 needed.append(effects.held.pop(number, each))
         return needed[::-1]
 
-    def _release(self, turn: Turn, keys: Collection[Key]) -> None:
-        effects, scheduler = turn.effects, self._scheduler
+    def _release(self, turn: Turn, keys: Collection[RefKey]) -> None:
+        effects, executor = turn.effects, self._executor
         if effects is None or not effects.held:
             return
         if needed := self._take_needed(effects, keys):
             if self.compare(turn, needed):
-                scheduler.open_calls.open(turn)
+                executor.open_calls.open(turn)
             self._log_attempt(turn)
-            if scheduler.commits.count and not all(each.route.is_journaled for each in needed):
+            if executor.commits.count and not all(each.route.is_journaled for each in needed):
                 self._commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
-            scheduler.commits.add([], needed)
-            scheduler.commits.awaited.update(each.call.number for each in needed)
+            executor.commits.add([], needed)
+            executor.commits.awaited.update(each.call.number for each in needed)
 
     def on_suspended(self, effects: Effects) -> None:
         effects.positions = self.idempotent_calls.keys.suspend()
         if effects.held:
-            self._scheduler.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
+            self._executor.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
 
     def _warn_of_held(self) -> None:
-        for turn in self._scheduler.turns:
+        for turn in self._executor.turns:
             if turn.effects is not None and turn.effects.held:
                 due_at = turn.running.started_at + _HELD_WARNING_S
                 if due_at > time.monotonic():
-                    self._scheduler.hub.at(due_at, self._warn_of_held)
+                    self._executor.hub.at(due_at, self._warn_of_held)
                     continue
                 method = name_of(next(iter(turn.effects.held.values())).call.method)
                 print(
@@ -257,19 +257,19 @@ class TurnHooks:
 
     # -- The Turns protocol ----------------------------------------------------------------------
 
-    def before_await(self, keys: Collection[Key]) -> None:
+    def before_await(self, keys: Collection[RefKey]) -> None:
         turn = self._caller()
         if get_ident() != self._thread:
             # The turn may be blocking the main thread, and no other one may write to the journal.
             if turn is not None and (effects := turn.effects) is not None:
-                self._scheduler.commits.release(self._take_needed(effects, keys))
+                self._executor.commits.release(self._take_needed(effects, keys))
         elif turn is not None:
             self._release(turn, keys)
-            if self._scheduler.hub.loop is None:
+            if self._executor.hub.loop is None:
                 self._commit_now(turn)  # The method may block on a future next.
 
     def suspend(
-        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[Key]
+        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[RefKey]
     ) -> bool:
         turn, worker = self._fibers.turn, self._runtime.hooks.worker
         if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
@@ -291,24 +291,26 @@ class TurnHooks:
 
     # -- Deadlocks -------------------------------------------------------------------------------
 
-    def check_await(self, key: Key) -> None:
+    def check_await(self, key: RefKey) -> None:
         self.check_wait((key,), None)
         own = (
-            self._scheduler.timers.own_route.pending.get(task_number_of(key))
+            self._executor.timers.own_route.pending.get(task_number_of(key))
             if type(key) is int
             else None
         )
-        if own and own.returns >= 0 and self._scheduler.hub.loop is None and self.turn():
+        if own and own.returns >= 0 and self._executor.hub.loop is None and self.turn():
             self._runtime.waiter.await_keys([key], None)  # The method's own loop would block.
 
     def check_wait(
-        self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
+        self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
     ) -> None:
         turn = self._fibers.turn
         if turn is None or get_ident() != self._thread:
             return
-        spare = 0 if needed is None else len(keys) - needed
-        calls = dict(self._calls_to_keys(turn, keys if spare else self._with_dependencies(keys)))
+        spare = 0 if needed is None else len(ref_keys) - needed
+        calls = dict(
+            self._calls_to_keys(turn, ref_keys if spare else self._with_dependencies(ref_keys))
+        )
         if not calls:
             return
         effects, fiber = turn.own_effects(), self._fibers.running
@@ -316,7 +318,7 @@ class TurnHooks:
         if not (cycle := deadlocked_keys(turn.key.packed, self._waits_of)):
             return
         del effects.waits[fiber]
-        labels = " waits for ".join(map(self._scheduler.activations.label, (*cycle, cycle[0])))
+        labels = " waits for ".join(map(self._executor.activations.label, (*cycle, cycle[0])))
         text = (
             f"deadlock in {turn.running.name}: {labels}, and a key runs one call at a time. Pass"
             " the needed values as arguments, or do not wait for one of these calls"
@@ -326,11 +328,11 @@ class TurnHooks:
         self.cancel_held(effects, [n for n, key in calls.items() if key in cycle], "of a deadlock")
         raise errors.DeadlockError(text)
 
-    def _with_dependencies(self, keys: Collection[Key]) -> Collection[Key]:
+    def _with_dependencies(self, ref_keys: Collection[RefKey]) -> Collection[RefKey]:
         """Add the unresolved arguments that keep these tasks and calls from being sent."""
-        resolver, found, stack = self._session.resolver, set[Key](), [*keys]
+        resolver, found, stack = self._session.resolver, set[RefKey](), [*ref_keys]
         if not resolver.waiting:
-            return keys
+            return ref_keys
         with self._runtime.lock:
             arguments = {each.origin.first: each.ref_args for each in resolver.calls()}
             while stack:
@@ -341,8 +343,8 @@ class TurnHooks:
                     stack += [each for each, positions in needs.items() if positions]
         return found
 
-    def _calls_to_keys(self, turn: Turn, keys: Collection[Key]) -> Iterator[tuple[int, bytes]]:
-        pending = self._scheduler.timers.own_route.pending
+    def _calls_to_keys(self, turn: Turn, keys: Collection[RefKey]) -> Iterator[tuple[int, bytes]]:
+        pending = self._executor.timers.own_route.pending
         for each in keys:
             number = task_number_of(each) if type(each) is int else 0
             timer = self._session.timers.get(number)
@@ -355,12 +357,12 @@ class TurnHooks:
 
     def _waits_of(self, packed: bytes) -> Iterator[Wait]:
         """Yield a key's waits, without the calls that have run and whose replies are in flight."""
-        key = self._scheduler.activations.keys.get(packed)
+        key = self._executor.activations.keys.get(packed)
         if key is None or key.turn is None or key.turn.effects is None:
             return
         pending, answered = (
-            self._scheduler.timers.own_route.pending,
-            self._scheduler.runner.answered,
+            self._executor.timers.own_route.pending,
+            self._executor.runner.answered,
         )
         for calls, spare in key.turn.effects.waits.values():
             unfinished = {

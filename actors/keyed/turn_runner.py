@@ -18,7 +18,7 @@ from zray.client.actor_client import STREAMING
 from zray.journal.journal import FATAL, RUNNING
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.serialization.instance_state import EncodedState
@@ -35,7 +35,7 @@ from .timers import END, FIRE
 from .turn import RESTARTS, Turn
 
 if TYPE_CHECKING:
-    from .shard_executor import Scheduler
+    from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
 _ANSWERED_MIN = 64
@@ -44,12 +44,12 @@ _ANSWERED_MIN = 64
 class TurnRunner:
     """Runs the turns of one shard. It is also the CallValues of their CallExecutor."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self._scheduler, self._context, self._parts = scheduler, scheduler.context, scheduler.parts
-        self._values, self._session = scheduler.context.values, scheduler.context.runtime.session
-        self._log, self._deduplicator = scheduler.parts.log, scheduler.parts.deduplicator
+    def __init__(self, executor: ShardExecutor) -> None:
+        self._executor, self._context, self._parts = executor, executor.context, executor.parts
+        self._values, self._session = executor.context.values, executor.context.runtime.session
+        self._log, self._deduplicator = executor.parts.log, executor.parts.deduplicator
         self.make_error = self._values.make_error
-        self._calls = CallExecutor(scheduler.context, self._on_exit, values=self, reply=self._reply)
+        self._calls = CallExecutor(executor.context, self._on_exit, values=self, reply=self._reply)
         self._calls.filter_items = self._checked_items
         self._turn: Turn
         self.entered_at = 0.0
@@ -64,10 +64,10 @@ class TurnRunner:
     # -- Context switches ------------------------------------------------------------------------
 
     def enter(self, turn: Turn) -> None:
-        scheduler, fibers = self._scheduler, self._scheduler.fibers
-        if scheduler.commits.count:
+        executor, fibers = self._executor, self._executor.fibers
+        if executor.commits.count:
             fibers.turn = None
-            scheduler.commits.before_run(turn.name)
+            executor.commits.before_run(turn.name)
             fibers.turn = turn
         self._turn, current_task.main = turn, turn.running
         self.blame(turn)
@@ -75,25 +75,25 @@ class TurnRunner:
             self._deduplicator.resume(turn.entered)
         if turn.effects is not None:
             turn.effects.waits.pop(fibers.running, None)
-            scheduler.hooks.idempotent_calls.keys.resume(turn.effects.positions)
-        if scheduler.random.is_used:
-            scheduler.random.enter(turn)
+            executor.hooks.idempotent_calls.keys.resume(turn.effects.positions)
+        if executor.random.is_used:
+            executor.random.enter(turn)
         self.entered_at = _now()
 
     def leave(self, turn: Turn) -> None:
-        scheduler = self._scheduler
-        scheduler.commits.after_run(turn.name, _now() - self.entered_at)
+        executor = self._executor
+        executor.commits.after_run(turn.name, _now() - self.entered_at)
         current_task.main = None
         if turn.entered is not None:
             self._deduplicator.stop_holding()
         if not turn.is_finished:
-            scheduler.random.suspend(turn)
+            executor.random.suspend(turn)
             if turn.effects is not None:
-                scheduler.hooks.on_suspended(turn.effects)
+                executor.hooks.on_suspended(turn.effects)
         self.blame(None)
         del self._turn
-        if not scheduler.is_running:
-            scheduler.run_soon()
+        if not executor.is_running:
+            executor.run_soon()
 
     def blame(self, turn: Turn | None) -> None:
         """Record the turn whose attempts count a crash of the worker from now on."""
@@ -112,7 +112,7 @@ class TurnRunner:
         try:
             if not turn.is_open:
                 return self._values.load_arguments(data, writable)
-            with self._scheduler.shard.refs.loading(open_row(turn.call_id)):
+            with self._executor.shard.refs.loading(open_row(turn.call_id)):
                 arguments = self._values.load_arguments(data, writable)
                 self._values.evict_pins(idle=True)  # The pins know the objects by the stored ids.
                 return arguments
@@ -122,7 +122,7 @@ class TurnRunner:
             self.inputs, turn.may_park = None, True
 
     def make_outcome(
-        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+        self, value: Any, client: bytes, number: int, method: MethodField = ""
     ) -> bytes:
         turn = self._turn
         if turn.attempts is not None and turn.attempts.is_repeat:
@@ -135,10 +135,10 @@ class TurnRunner:
             turn.may_park = True
 
     def _compare_held(self) -> None:
-        self._scheduler.hooks.compare(self._turn, self._turn.own_effects().held.values())
+        self._executor.hooks.compare(self._turn, self._turn.own_effects().held.values())
 
     def _checked_items(self, generator: Any) -> Any:
-        return self._scheduler.hooks.attempts_of(self._turn).checked_items(generator)
+        return self._executor.hooks.attempts_of(self._turn).checked_items(generator)
 
     def _reply(self, client: bytes, number: int, result: bytes, special: bool) -> None:
         self._turn.replies.append((client, number, result, special))
@@ -154,9 +154,9 @@ class TurnRunner:
         self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
 
     def death_of(self, key: bytes, reason: str) -> bytes:
-        label = self._scheduler.activations.label(key)
+        label = self._executor.activations.label(key)
         text = f"{label} has ended: {reason}. The next call starts it with its stored state"
-        actor = self._scheduler.instance.actor.hex()
+        actor = self._executor.instance.actor.hex()
         error = errors.ActorDiedError(text, actor_id=actor, reason=reason)
         return outcome.error(encode_exception(error, where=label))
 
@@ -168,15 +168,15 @@ class TurnRunner:
     # -- A turn ----------------------------------------------------------------------------------
 
     def run(self, turn: Turn) -> None:
-        scheduler, call, key = self._scheduler, turn.call, turn.key
+        executor, call, key = self._executor, turn.call, turn.key
         sending_key.set(key.packed)  # Each turn has its own context.
         turn.fiber = getcurrent()
         turn.first_number, turn.running.thread = (
             self._session.tasks.next_number,
             self._context.main_thread,
         )
-        if scheduler.hub.loop is not None:
-            scheduler.starting -= 1
+        if executor.hub.loop is not None:
+            executor.starting -= 1
             turn.running.task = asyncio.current_task()
             current_task.local.set(turn.running)
         is_plain = turn.local is None and call.returns != BATCHED and not key_bytes_of(call.method)
@@ -185,7 +185,7 @@ class TurnRunner:
             encoded = self._execute(turn)
             if turn.end is not None or encoded is None:
                 self._shut_down(turn)
-            if scheduler.hub.is_closed or self._context.exiting is not None:
+            if executor.hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
             self._apply(turn, encoded)  # From here on, no checkpoint may come in between.
             call.method, turn.may_park = addressed, False
@@ -197,11 +197,11 @@ class TurnRunner:
                 )
                 record(call, turn.replies, self._log.completed + 1)
         self._finish(turn)
-        scheduler.on_finished(key, turn)
+        executor.on_finished(key, turn)
 
     def _admit(self, turn: Turn) -> bool:
         """Return False, with the replies, for a call that has already run or that must not."""
-        call, deduplicator, scheduler = turn.call, self._deduplicator, self._scheduler
+        call, deduplicator, executor = turn.call, self._deduplicator, self._executor
         if turn.local is not None:
             turn.is_open = turn.local.is_open
             if call.returns == STREAMING and not turn.local.has_caller:
@@ -212,12 +212,12 @@ class TurnRunner:
                 self._fail(turn, refusal)
                 return False
         if turn.call_id in self._parts.attempts.earlier:
-            attempts = scheduler.hooks.attempts_of(turn)
+            attempts = executor.hooks.attempts_of(turn)
             if (poison := attempts.begin(call)) is not None:
-                self._fail(turn, self.make_error(poison, scheduler.methods.class_name))
+                self._fail(turn, self.make_error(poison, executor.methods.class_name))
                 return False
-            scheduler.open_calls.add_record(turn, attempts.running.snapshot())
-            scheduler.random.repeat(turn)
+            executor.open_calls.add_record(turn, attempts.running.snapshot())
+            executor.random.repeat(turn)
         if (duplicate := deduplicator.enter(call)) is not True:
             turn.replies += deduplicator.replies(call, duplicate)
             return False
@@ -229,9 +229,9 @@ class TurnRunner:
 
     def _execute(self, turn: Turn) -> EncodedState | None:
         """Run the method. Return the new state, or None if the turn must be undone."""
-        scheduler = self._scheduler
+        executor = self._executor
         while True:
-            self._calls.execute(scheduler.methods, turn.call, turn.running)
+            self._calls.execute(executor.methods, turn.call, turn.running)
             if not (turn.has_crashed and self._prepare_retry(turn)):
                 break
         turn.may_park = False
@@ -240,87 +240,85 @@ class TurnRunner:
         if turn.has_crashed or turn.is_killed or turn.deletes or turn.key.transient is None:
             return None
         try:
-            return scheduler.activations.encode(turn.key)
+            return executor.activations.encode(turn.key)
         except errors.SerializationError as error:
             self._fail(turn, self.make_error(error, turn.running.name))
             return None
 
     def _prepare_retry(self, turn: Turn) -> bool:
-        scheduler, attempts = self._scheduler, self._scheduler.hooks.attempts_of(turn)
+        executor, attempts = self._executor, self._executor.hooks.attempts_of(turn)
         failures = attempts.running.failures
-        if turn.is_killed or failures == scheduler.methods.retries_of(
-            name_of(turn.name), turn.name
-        ):
+        if turn.is_killed or failures == executor.methods.retries_of(name_of(turn.name), turn.name):
             return False
         self._shut_down(turn)
         self._apply(turn, None)
-        scheduler.hooks.idempotent_calls.keys.suspend()  # The next attempt has the same positions.
+        executor.hooks.idempotent_calls.keys.suspend()  # The next attempt has the same positions.
         turn.own_effects().thread_calls = None
-        policy = RestartSpec(*scheduler.instance.details.get("restart_policy", ()))
+        policy = RestartSpec(*executor.instance.details.get("restart_policy", ()))
         backoff_s = min(policy.backoff_max_s, policy.backoff_min_s * 2 ** min(failures, 30))
         try:
-            scheduler.fibers.park(bool, _now() + backoff_s)
+            executor.fibers.park(bool, _now() + backoff_s)
         except asyncio.CancelledError:
             return False
         attempts.running.rewind()
         attempts.is_repeat, turn.has_crashed = True, False
-        scheduler.random.repeat(turn)
+        executor.random.repeat(turn)
         turn.replies.clear()
         turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
         return True
 
     def _shut_down(self, turn: Turn) -> None:
         turn.is_journaled, turn.may_park = False, not turn.is_killed
-        self._scheduler.activations.shut_down(turn.key, self._scheduler.fibers.drive)
+        self._executor.activations.shut_down(turn.key, self._executor.fibers.drive)
         turn.is_journaled, turn.may_park = True, False
 
     def _apply(self, turn: Turn, encoded: EncodedState | None) -> None:
         """Write the rows of a turn, or undo it if it has no new state."""
-        scheduler, key, effects = self._scheduler, turn.key, turn.effects
+        executor, key, effects = self._executor, turn.key, turn.effects
         if encoded is not None:
             if effects is not None and effects.timers:
-                scheduler.timers.commit(key, effects.timers)
-            scheduler.activations.save(key, encoded)
+                executor.timers.commit(key, effects.timers)
+            executor.activations.save(key, encoded)
             if turn.end is None:
                 return
         elif effects is not None:
-            scheduler.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
-            scheduler.timers.roll_back(key, effects.timers)
+            executor.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
+            executor.timers.roll_back(key, effects.timers)
             effects.timers.clear()
         if turn.deletes:
-            scheduler.activations.delete(key)
-        scheduler.activations.unload(key)
+            executor.activations.delete(key)
+        executor.activations.unload(key)
         if turn.end is not None and turn.end != RESTARTS:
-            scheduler.notify_watches(key.packed, *turn.end)
+            executor.notify_watches(key.packed, *turn.end)
 
     def _finish(self, turn: Turn) -> None:
         """Hand a turn's replies and calls to the next checkpoint."""
-        scheduler, effects, replies = self._scheduler, turn.effects, turn.replies
+        executor, effects, replies = self._executor, turn.effects, turn.replies
         self.in_thread.pop(turn, None)
         if turn.is_open or turn.record_count:
-            scheduler.open_calls.close(turn)
+            executor.open_calls.close(turn)
         if turn.local is None or turn.local.has_caller:
             for each in turn.members:
-                scheduler.open_calls.finish(each.client, each.number)
+                executor.open_calls.finish(each.client, each.number)
                 if each.client == self._session.process:
                     self._note_answered(each.number)
         else:
             self._report_errors(turn)
             replies = []
         if effects is None:
-            scheduler.commits.add(replies)
+            executor.commits.add(replies)
             return
         for target, number in effects.numbers:
             self._parts.outgoing.on_sent(target, number)
-        keys = scheduler.hooks.idempotent_calls.keys
+        keys = executor.hooks.idempotent_calls.keys
         if effects.thread_calls is not None:
             keys.resume(effects.thread_calls.keys.suspend())
         keys.end()
-        scheduler.commits.add(replies, effects.held.values())
+        executor.commits.add(replies, effects.held.values())
         turn.effects = None
 
     def _note_answered(self, number: int) -> None:
-        pending = self._scheduler.timers.own_route.pending
+        pending = self._executor.timers.own_route.pending
         if len(self.answered) > 2 * len(pending) + _ANSWERED_MIN:
             self.answered &= pending.keys()
         self.answered.add(number)
@@ -334,7 +332,7 @@ class TurnRunner:
                     if is_timer
                     else "has failed in a call of its last run"
                 )
-                label = self._scheduler.activations.label(turn.key.packed)
+                label = self._executor.activations.label(turn.key.packed)
                 print(f"{label} {what}: {decode_exception(result[1:])}", file=sys.stderr)
                 if is_timer:
-                    self._scheduler.timers.retry(turn)
+                    self._executor.timers.retry(turn)

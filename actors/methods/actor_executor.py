@@ -130,14 +130,14 @@ class ActorExecutor:
         if endpoint:
             context.runtime.connection.transport.connect(owner, endpoint)
         instance = Instance(start, self.dispatcher.callers, self._system_methods)
-        self.creating[instance.place] = instance
+        self.creating[instance.info] = instance
         policy = start.details.get("restart_policy")
         if policy is not None and (classes := RestartSpec(*policy).crash_classes):
             instance.crashes = CrashHandler(context, classes)
         context.runtime.hooks.check_wait = self._self_waits.check_wait
         context.runtime.hooks.check_await = self._self_waits.check_await
         self.holds_cpu = bool(start.details["resources"].get("CPU"))
-        context.runtime.job.captured_group = captured_group_of(instance.place.group)
+        context.runtime.job.captured_group = captured_group_of(instance.info.group)
         started = instance.created_at = _now()
         if self.span is not None:
             self.span.close(started)  # Otherwise it would include this __init__.
@@ -193,7 +193,7 @@ class ActorExecutor:
 
     def _unregister(self, instance: Instance) -> None:
         """End an incarnation that has not finished its start, and drop its early calls."""
-        del self.creating[instance.place]
+        del self.creating[instance.info]
         instance.end()
         with self.context.dequeue_lock:
             if (older := self.instances.get(instance.actor)) is not None:
@@ -219,12 +219,12 @@ class ActorExecutor:
     ) -> None:
         """Release an actor's early calls and notify the node, after __init__ has ended."""
         context, error, exits, is_crash = self.context, None, None, False
-        del self.creating[instance.place]
+        del self.creating[instance.info]
         if isinstance(raised, SystemExit) and instance.recovery is None and not context.shared:
             exits = raised  # An orderly exit, as from a method.
         elif raised is not None:
             error = self._encode_init_error(raised, instance)
-            instance.error, instance.place.has_ended = outcome.error(error), True
+            instance.error, instance.info.has_ended = outcome.error(error), True
             is_crash = instance.is_crash(raised)
             if is_crash and instance.recovery is not None:
                 instance.recovery.absolve_running_call()
@@ -296,7 +296,7 @@ class ActorExecutor:
         with instance.lock:
             if instance.ended or instance.error is not None:
                 return
-            if instance.busy or instance.place in self.creating:
+            if instance.busy or instance.info in self.creating:
                 instance.loop.postpone()
                 return
             instance.busy = True
@@ -365,7 +365,7 @@ class ActorExecutor:
         if instance.recovery is not None:
             instance.recovery.restore(construct, start)
             if (schedule := getattr(type(instance.value), "_zray_schedule", None)) is not None:
-                instance.executor = instance.keys = schedule(instance.value, self, instance)
+                instance.executor = instance.shard = schedule(instance.value, self, instance)
             return
         if instance.code_changes.current.handover:
             starting = restore_handover(self.context, instance, start)
@@ -548,12 +548,12 @@ class ActorExecutor:
             return
         if (error := next(filter(instance.is_crash, failure.leaves), None)) is None:
             return
-        if instance.keys is None:
+        if instance.shard is None:
             label = f"background task {failure.name}"
             result = outcome.error(encode_exception(error, where=label, pid=os.getpid()))
             instance.crashes.crash(instance, label, error, result)
         elif failure.info is not None and failure.info.key is not None:
-            instance.keys.unload_in_turn(instance.keys.activations.find(failure.info.key))
+            instance.shard.unload_in_turn(instance.shard.activations.find(failure.info.key))
 
     def _exit(self, instance: Instance, label: str, error: SystemExit) -> None:
         """End an actor after exit_actor() or sys.exit(). A nonzero status counts as a crash."""
@@ -615,7 +615,7 @@ class ActorExecutor:
         if instance.recovery is not None and instance.value is not None:
             with self._switched_to(instance):
                 instance.recovery.before_exit()
-        running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
+        running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.info)
         value, instance.value = instance.value, None
         instance.construction = None
         instance.methods.clear()  # They refer to the instance.

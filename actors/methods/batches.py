@@ -15,6 +15,7 @@ from typing import Any
 from zray.protocol import knobs
 from zray.protocol.arguments import ArgumentRecord, stored_inputs, unpack_record
 from zray.protocol.ids import return_number
+from zray.protocol.method_names import MethodField
 
 from ..actor_call import ActorCall
 
@@ -22,7 +23,7 @@ BATCHED = -2
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
-def batch_of(members: list[ActorCall], method: str | bytes, *, is_logged: bool) -> ActorCall:
+def batch_of(members: list[ActorCall], method: MethodField, *, is_logged: bool) -> ActorCall:
     """Return the batch of these calls. No caller's number is its own, so none can cancel it."""
     first = members[0]
     rows = [each.row() for each in members]

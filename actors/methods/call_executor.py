@@ -20,7 +20,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import MethodField, name_of
 
 from .. import current_task
 from ..actor_call import ActorCall
@@ -48,7 +48,7 @@ class CallValues(Protocol):
         """Return (args, kwargs)."""
 
     def make_outcome(
-        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+        self, value: Any, client: bytes, number: int, method: MethodField = ""
     ) -> bytes:
         """Encode a result for `client` as its object `number`."""
 

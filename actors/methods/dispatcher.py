@@ -261,7 +261,7 @@ class Dispatcher:
 
     def _run_barrier(self, instance: Instance, call: ActorCall) -> None:
         """Run a call that waits for all others, in a thread that none of them needs."""
-        running = Execution(call.client, call.number, "", instance.place)
+        running = Execution(call.client, call.number, "", instance.info)
         with self.calls.entered(running):
             self.calls.execute(instance, call, running)
         with instance.lock:
@@ -390,8 +390,8 @@ class Dispatcher:
         queued = context.queue.find_call(client, number)
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
-                keys = instance.keys
-                mailbox = instance.mailbox if keys is None else keys.mailbox_of(client, number)
+                shard = instance.shard
+                mailbox = instance.mailbox if shard is None else shard.mailbox_of(client, number)
                 call = mailbox.cancel(client, number)
                 if call is None:
                     continue
@@ -426,14 +426,14 @@ class Dispatcher:
         """Return the arrival time of the oldest call that waits for the slot of a running one."""
         if (instance := self._incarnations.current.get(call.actor)) is None:
             return None
-        keys = instance.keys
+        shard = instance.shard
         with instance.lock:
             mailbox = (
-                instance.mailbox if keys is None else keys.mailbox_of(call.client, call.number)
+                instance.mailbox if shard is None else shard.mailbox_of(call.client, call.number)
             )
             calls = mailbox.waiting_behind(call)
         if (
-            keys is None and mailbox.is_serial
+            shard is None and mailbox.is_serial
         ):  # The thread that would deliver them is the stream's.
             calls += [each for each in self.context.queue.calls() if each.actor == call.actor]
         return min(
@@ -445,6 +445,6 @@ class Dispatcher:
         calls = self._incarnations.waiting()
         for instance in list(self._incarnations.current.values()):
             with instance.lock:
-                calls += instance.keys.waiting() if instance.keys is not None else ()
+                calls += instance.shard.waiting() if instance.shard is not None else ()
                 calls += instance.mailbox.waiting()
         return calls + self.context.queue.calls()

@@ -308,7 +308,7 @@ class EventLoop:
     def _run_inline(self, instance: Instance, call: ActorCall) -> None:
         """Run a synchronous method without an asyncio task, which would often cost more."""
         if not self.in_main_thread:
-            running = Execution(call.client, call.number, "", instance.place)
+            running = Execution(call.client, call.number, "", instance.info)
             with self._calls.entered(running):
                 self._calls.execute(instance, call, running)
             return
@@ -322,7 +322,7 @@ class EventLoop:
     async def _run(self, instance: Instance, group: Group, method: Method, call: ActorCall) -> None:
         if call not in self._tasks:
             await asyncio.sleep(0)  # An eager task factory would recurse through a backlog.
-        running = Execution(call.client, call.number, method.label, instance.place)
+        running = Execution(call.client, call.number, method.label, instance.info)
         running.task = self._tasks[call]
         current_task.local.set(running)
         try:
@@ -363,7 +363,7 @@ class EventLoop:
         for call in instance.running_calls():
             if call.execution is not None:
                 call.execution.cancel_task()
-        if (tasks := instance.place.tasks) and (value := instance.value) is not None:
+        if (tasks := instance.info.tasks) and (value := instance.value) is not None:
             with contextlib.suppress(RuntimeError):  # The loop is closed.
                 self.loop.call_soon_threadsafe(self._cancel_background, value, tasks)
 

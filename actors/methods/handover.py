@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import time
+from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
@@ -92,7 +93,7 @@ class Handover:
             calls = instance.mailbox.last_numbers.copy(), instance.mailbox.late_numbers()
         code = stored_code.used.copy()
         snapshot = _Snapshot(saved.state, rng, code, sources, saved.arguments, *calls)
-        self._snapshot: Ref = runtime.objects.put((*snapshot,), lambda key: ObjectRef(runtime, key))
+        self._snapshot: Ref = runtime.objects.put((*snapshot,), partial(ObjectRef, runtime))
         self.refs: list[Ref] = [self._snapshot, *saved.refs]
         """The objects that the next incarnation needs."""
         with runtime.call_timers.paused():
@@ -100,7 +101,7 @@ class Handover:
                 self._describe(each)
                 for each in runtime.call_timers.timers.copy().values()
                 if isinstance(each, PreparedCall)
-                and each.owner is instance.place
+                and each.owner is instance.info
                 and each.result is None
                 and each.number not in instance.start_numbers
             ]
@@ -109,7 +110,7 @@ class Handover:
     def _describe(self, timer: PreparedCall) -> _TimerRow:
         (route, *method), arguments, ref_args, keepalive = timer.describe()
         id_of = self._context.runtime.session.references.id_of
-        unresolved = [[id_of(key), positions] for key, positions in ref_args.items()]
+        unresolved = [[id_of(ref_key), positions] for ref_key, positions in ref_args.items()]
         self.refs += refs_in(keepalive)
         due = timer.due_at - time.monotonic() + time.time()
         trigger = None if timer.trigger is None or due != inf else timer.trigger.id
@@ -118,16 +119,16 @@ class Handover:
 
     def pack(self, own_calls: list[int]) -> bytes:
         """Return what restore_handover() needs, given the actor's unstarted calls to itself."""
-        runtime, keys = self._context.runtime, [ref.key for ref in self.refs]
+        runtime, ref_keys = self._context.runtime, [ref.key for ref in self.refs]
         with runtime.lock:
             if self._context.shared:  # That worker stays until its tasks and calls have finished.
-                keys = [key for key in keys if key in runtime.session.watches]
+                ref_keys = [ref_key for ref_key in ref_keys if ref_key in runtime.session.watches]
             else:
-                keys = [*own_calls, *keys]
+                ref_keys = [*own_calls, *ref_keys]
                 for number in own_calls:
                     call = runtime.session.actors.by_number[number].pending[number]
                     call.retries_left = call.retries_left or 1  # Otherwise it gets no row.
-            rows = PendingSubmissions(runtime).rows(keys)
+            rows = PendingSubmissions(runtime).rows(ref_keys)
             self.refs += [restore(each) for row in rows for each in row.inputs]
             for ref in self.refs:
                 runtime.session.references.share(ref.key)
@@ -198,7 +199,7 @@ async def _restore_instance(
         if inspect.iscoroutine(result := value.__init__(*args, **kwargs)):
             await result
     for timer in timers.timers.copy().values():  # The actor still has those of the first run.
-        if timer.number >= first and timer.owner is instance.place:
+        if timer.number >= first and timer.owner is instance.info:
             timers.cancel(timer)
     instance.construction = recorder.finish(value, arguments, is_shared=context.shared)
 

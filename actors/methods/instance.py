@@ -22,7 +22,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
 from zray.protocol import knobs
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
-from zray.protocol.method_names import UPGRADE, client_of, without_client
+from zray.protocol.method_names import UPGRADE, MethodField, client_of, without_client
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
@@ -84,7 +84,7 @@ class Method:
 
     def __init__(
         self,
-        wire_name: str | bytes,
+        wire_name: MethodField,
         function: Callable[..., Any],
         label: str,
         group: str,
@@ -125,17 +125,17 @@ class Instance:
         "handed_over",
         "has_started",
         "incarnation",
+        "info",
         "init_coroutine",
         "is_stopping",
-        "keys",
         "lock",
         "loop",
         "mailbox",
         "make_loop",
         "methods",
-        "place",
         "recovery",
         "running",
+        "shard",
         "slots",
         "start_numbers",
         "system_methods",
@@ -187,9 +187,9 @@ class Instance:
         """The event loop of a serial actor whose class has async methods."""
         self.make_loop: Callable[[Instance], SerialLoop] | None = None
         """Creates that loop. It is None unless the actor has recovery="state"."""
-        self.keys: Any = None
+        self.shard: Any = None
         """The ShardExecutor of a shard, whose keys have their own mailboxes."""
-        self.methods: dict[str | bytes, Method] = {}
+        self.methods: dict[MethodField, Method] = {}
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""
         limits = {"": details["concurrency"], **details["groups"]}
@@ -202,18 +202,18 @@ class Instance:
         self.busy = False
         """Whether a thread is running the calls of this serial actor, or is blocked in one."""
         group = group_of(details.get("where"))
-        self.place = ExecutionInfo(details["resources"], details["gpus"], group)
-        self.place.actor_id = start.actor
-        self.place.actor_name = details["name"] or ""
-        self.place.class_name = self.place.printed_name = details["class"]
-        self.place.incarnation = start.incarnation
+        self.info = ExecutionInfo(details["resources"], details["gpus"], group)
+        self.info.actor_id = start.actor
+        self.info.actor_name = details["name"] or ""
+        self.info.class_name = self.info.printed_name = details["class"]
+        self.info.incarnation = start.incarnation
         planned = details.get("load_failures", 0) + details.get("reloads", 0)
-        self.place.is_restarted = start.incarnation > planned
-        self.place.methods = details["methods"]
-        self.place.pending_calls_max = details["pending"]
+        self.info.is_restarted = start.incarnation > planned
+        self.info.methods = details["methods"]
+        self.info.pending_calls_max = details["pending"]
         if durable := details.get("durable"):
-            self.place.durable = DurableSpec(*durable)
-        self.running = Execution(b"", 0, "", self.place)
+            self.info.durable = DurableSpec(*durable)
+        self.running = Execution(b"", 0, "", self.info)
         self.created_at = 0.0
         """The time at which its worker began to load its class and to run __init__."""
 
@@ -224,7 +224,7 @@ class Instance:
     def end(self) -> bool:
         """Start no more calls. Return False if the incarnation had already ended (any thread)."""
         with self.lock:
-            had_ended, self.place.has_ended = self.ended, True
+            had_ended, self.info.has_ended = self.ended, True
             self.mailbox.close()
         return not had_ended
 
@@ -312,7 +312,7 @@ class Instance:
         name = truncated(
             name, _PRINTED_NAME_LEN_MAX, lambda: knobs.reached("_PRINTED_NAME_LEN_MAX")
         )
-        self.place.printed_name = name or self.class_name
+        self.info.printed_name = name or self.class_name
 
     @property
     def class_name(self) -> str:
@@ -333,7 +333,7 @@ class Instance:
             return "zray.get_actor() finds it when a program serves it again"
         return "make a new one"
 
-    def method(self, wire_name: str | bytes) -> Method:
+    def method(self, wire_name: MethodField) -> Method:
         """Return the method that a call names.
 
         Raises AttributeError if there is none, and OptionError for an unknown group.
@@ -358,7 +358,7 @@ class Instance:
         except Exception:  # The call raises it again when it runs.
             return None
 
-    def _resolve(self, wire_name: str | bytes) -> Method:
+    def _resolve(self, wire_name: MethodField) -> Method:
         """Resolve "name", "name@group", or a packed [name, group, options of this call]."""
         overrides: dict[str, Any] = {}
         if isinstance(wire_name, bytes):

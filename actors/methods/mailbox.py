@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, Protocol
 
 from zray.protocol import knobs
 from zray.protocol.deadlines import local_time, slack_of
+from zray.protocol.method_names import MethodField
 
 from ..actor_call import ActorCall, Delivery, Stamp
 from .batches import BATCHED, batch_of, members_of
@@ -87,7 +88,7 @@ class Barrier:
 class MethodPolicy(Protocol):
     """The options of a method that decide when its calls start."""
 
-    wire_name: str | bytes
+    wire_name: MethodField
     group: str
     batch_size: int
     batch_wait_s: float

@@ -195,7 +195,7 @@ class Quiescence:
 
     def _run_shutdown_hook(self, hook: Callable[[], Any]) -> None:
         instance, has_returned = self._instance, threading.Event()
-        running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.place)
+        running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.info)
 
         @calls_user_code
         async def run_on_loop() -> None:

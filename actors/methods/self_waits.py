@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from zray import errors
 from zray.client.task_context import Execution
 from zray.protocol.ids import task_number_of
-from zray.protocol.method_names import group_of
-from zray.session.reference_counter import Key
+from zray.protocol.method_names import MethodField, group_of
+from zray.session.reference_counter import RefKey
 
 from .. import current_task
 from .event_loop import EventLoop
@@ -45,26 +45,31 @@ class SelfWaits:
         self._actors, self._session = actors, actors.context.runtime.session
 
     def check_wait(
-        self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
+        self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
     ) -> None:
         """Raise if a thread would wait in vain for `needed` of these keys, by default for all."""
-        spare = 0 if needed is None else len(keys) - needed
-        self._check(keys, timeout_s, spare, is_blocking=True)
+        spare = 0 if needed is None else len(ref_keys) - needed
+        self._check(ref_keys, timeout_s, spare, is_blocking=True)
 
-    def check_await(self, key: Key) -> None:
+    def check_await(self, ref_key: RefKey) -> None:
         """Raise if a coroutine would await this key in vain."""
-        self._check((key,), None, 0, is_blocking=False)
+        self._check((ref_key,), None, 0, is_blocking=False)
 
     def _check(
-        self, keys: Collection[Key], timeout_s: float | None, spare: int, *, is_blocking: bool
+        self,
+        ref_keys: Collection[RefKey],
+        timeout_s: float | None,
+        spare: int,
+        *,
+        is_blocking: bool,
     ) -> None:
         current = current_task.current()
         if current is None:
             return
         routes, timers = self._session.actors.by_number, self._session.timers
-        identity, waiter, free = current.info.identity, None, len(keys) - spare
-        for key in keys:
-            number = task_number_of(key) if type(key) is int else 0
+        identity, waiter, free = current.info.identity, None, len(ref_keys) - spare
+        for ref_key in ref_keys:
+            number = task_number_of(ref_key) if type(ref_key) is int else 0
             route = routes.get(number)
             if (route is not None and route.identity == identity) or number in timers:
                 waiter = waiter or self._find_waiter(current)
@@ -106,13 +111,13 @@ class SelfWaits:
         if timer is not None and timer.result is None:
             if instance.recovery is not None and instance.recovery.timers.owns(timer):
                 return True  # It fires in a call of this actor.
-            is_own = timer.route.identity == instance.place.identity
+            is_own = timer.route.identity == instance.info.identity
             return is_own and _holds(waiter, None, is_blocking=is_blocking)
         if timer is not None:
             number = timer.tick
         route = session.actors.by_number.get(number)
         call = None if route is None else route.pending.get(number)
-        if route is None or call is None or route.identity != instance.place.identity:
+        if route is None or call is None or route.identity != instance.info.identity:
             return False
         early_cancels = self._actors.dispatcher.callers.early_cancels
         if (session.process, number) in early_cancels or number in session.actors.cancelled:
@@ -140,7 +145,7 @@ def _awaiters_of(future: object) -> Iterator[object]:
             yield callback.__closure__[callback.__code__.co_freevars.index("outer")].cell_contents
 
 
-def _holds(waiter: _Waiter, method: str | bytes | None, *, is_blocking: bool) -> bool:
+def _holds(waiter: _Waiter, method: MethodField | None, *, is_blocking: bool) -> bool:
     """Return whether the waiter holds something that a call needs. None is any method."""
     instance = waiter.instance
     if waiter.group is None or instance.executor is None:

@@ -93,7 +93,7 @@ class ThreadPools:
     def _serve(self, instance: Instance, group: Group, handoff: _Handoff) -> None:
         dispatcher, context, call = self._dispatcher, self._context, handoff.get()
         while call is not None:
-            running = Execution(call.client, call.number, "", instance.place)
+            running = Execution(call.client, call.number, "", instance.info)
             running.thread = threading.get_ident()
             current_task.local.set(running)
             if not instance.mailbox.is_closed:

@@ -109,8 +109,8 @@ class Upgrades:
 
     @staticmethod
     def rename(instance: Instance, spec: UpgradeSpec) -> None:
-        instance.details, instance.place.methods = spec.applied_to(instance.details), spec.methods
-        instance.place.class_name = instance.place.printed_name = spec.class_name
+        instance.details, instance.info.methods = spec.applied_to(instance.details), spec.methods
+        instance.info.class_name = instance.info.printed_name = spec.class_name
         instance.methods.clear()
 
     def after_failed_start(self, instance: Instance, error: BaseException) -> CodeChange | None:

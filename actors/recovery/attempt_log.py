@@ -13,7 +13,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.journal.journal import FATAL
 from zray.journal.journal_reader import ATTEMPT, AttemptRecord
 from zray.protocol.ids import number_of, owner_of
-from zray.protocol.method_names import key_of, name_of
+from zray.protocol.method_names import MethodField, key_of, name_of
 from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute
 
@@ -93,7 +93,7 @@ class AttemptLog:
         if has_record and self._output_commit is not None:
             self._output_commit.await_journal(self._log.journal)
 
-    def add_call(self, route: ActorRoute, method: str | bytes, checksum: int) -> None:
+    def add_call(self, route: ActorRoute, method: MethodField, checksum: int) -> None:
         """Compare a call to a journaled actor with that of an earlier attempt."""
         is_new = owner_of(route.actor) == self._process and route.durable is None
         # Each attempt creates an actor of its own, which has seen no other attempt.

@@ -16,6 +16,7 @@ from typing import Any
 
 from zray.journal.journal_reader import AttemptRecord
 from zray.protocol import knobs
+from zray.protocol.method_names import MethodField
 
 from .idempotency_keys import key_bytes_of
 
@@ -34,7 +35,7 @@ _ID_MODULUS = 0x9E3779B97F4A7C15
 _ITEMS = b""
 
 
-def call_id_of(client: bytes, number: int, wire_name: str | bytes) -> int:
+def call_id_of(client: bytes, number: int, wire_name: MethodField) -> int:
     """Return a 64-bit hash that all attempts of a call share, even if its caller is retried."""
     if type(wire_name) is bytes and (key := key_bytes_of(wire_name)):
         return int.from_bytes(key, "big") % _ID_MODULUS

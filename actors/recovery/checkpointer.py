@@ -18,7 +18,7 @@ from zray.journal import journal_reader
 from zray.journal.journal import DONE
 from zray.journal.journal_reader import Checkpoint, Origin
 from zray.protocol import knobs
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
 from zray.refs import restore
 from zray.serialization import stored_code
@@ -73,7 +73,7 @@ class CheckpointPolicy:
         """The sequence number of the last call in the latest checkpoint."""
         self.log_bytes_max = LOG_BYTES_MAX
         self._last_time, self._last_duration_s = _now(), 0.0
-        self._last_method: str | bytes = ""
+        self._last_method: MethodField = ""
         self._last_label = ""
         self._peak_s: dict[str, float] = {}
 
@@ -269,9 +269,9 @@ class Checkpointer:
             origin,
             pending,
             timers,
-            database=self._instance.place.database.version,
-            timer_count=self._instance.place.database.timer_count,
-            key_count=self._instance.place.database.key_count,
+            database=self._instance.info.database.version,
+            timer_count=self._instance.info.database.timer_count,
+            key_count=self._instance.info.database.key_count,
             late=self._instance.mailbox.late_numbers(),
             attempts=self._outgoing.attempts.checkpoint(),
             transient=[*self._instance.transient.substitutes],
@@ -298,16 +298,16 @@ class Checkpointer:
         if self._runtime.session.tasks.open or self._runtime.session.tasks.ready:
             self._runtime.sender.flush()  # This turns the tasks into batches, which rows() reads.
         with self._runtime.lock:
-            keys = [*sent.pending_numbers(), *(ref.key for ref in state_refs)]
-            rows = self.pending.rows(keys)
+            ref_keys = [*sent.pending_numbers(), *(ref.key for ref in state_refs)]
+            rows = self.pending.rows(ref_keys)
             refs += (restore(each) for row in rows for each in row.inputs)
         return rows, refs
 
     def _origin(self, *, always: bool) -> Origin | None:
         version = self._version
-        key, previous = (version, imported.changes), self._origin_key
-        self._origin_key = key
-        is_same = key == previous and not always
+        origin_key, previous = (version, imported.changes), self._origin_key
+        self._origin_key = origin_key
+        is_same = origin_key == previous and not always
         return (
             None if is_same else version.origin(self._deduplicator.identity, self._instance.actor)
         )

@@ -24,6 +24,7 @@ from zlib import crc32
 
 from zray.errors import ClusterError
 from zray.protocol import knobs, outcome
+from zray.protocol.method_names import MethodField
 from zray.serialization import blob
 from zray.serialization.module_sources import is_users_class
 
@@ -69,7 +70,7 @@ class ChecksummedValues:
         """The text of the last ClusterError, such as the loss of an argument."""
 
     def make_outcome(
-        self, value: Any, client: bytes, number: int, method: str | bytes = ""
+        self, value: Any, client: bytes, number: int, method: MethodField = ""
     ) -> bytes:
         if self._attempts is None:
             self.digest_0_2 = checksum_of(value, self.digest_0_2, has_objects=False)

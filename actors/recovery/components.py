@@ -61,9 +61,9 @@ class Components:
         if _needs_replica(instance, runtime.connection.node):
             commit = OutputCommit(runtime, instance, context.outbound.reply)
         self.output_commit = commit
-        instance.place.database = DatabaseAnchor()
+        instance.info.database = DatabaseAnchor()
         journal, self.durability = _open_journal(context, instance)
-        instance.place.journal_path = journal.path
+        instance.info.journal_path = journal.path
         self.rng_state = None if switcher is None else RngState()
 
         def is_actor_thread() -> bool:

@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from zray.journal import journal_reader
 from zray.protocol import knobs, outcome
-from zray.protocol.method_names import key_of, name_of
+from zray.protocol.method_names import MethodField, key_of, name_of
 from zray.protocol.packing import packb, unpackb
 
 from .idempotency_keys import LANE_LEN, IdempotencyKey, ParentId
@@ -54,7 +54,7 @@ class FinishedCall(Struct):
 
     parent: ParentId
     position: int
-    method: str | bytes
+    method: MethodField
     client: bytes
     """The owner of those outcomes that are in shared memory."""
     number: int
@@ -93,7 +93,7 @@ class DedupTable:
         self._append = append
         self._dropped = dropped
 
-    def find(self, key: IdempotencyKey, method: str | bytes) -> FinishedCall | None:
+    def find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None:
         """Return the call that this one repeats, or None if it is new."""
         finished_call = self.get(key)
         if finished_call is not None and _target_of(finished_call.method) != _target_of(method):
@@ -277,7 +277,7 @@ class DedupTable:
         self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents)))
 
 
-def _target_of(method: str | bytes) -> tuple[str, bytes | None]:
+def _target_of(method: MethodField) -> tuple[str, bytes | None]:
     """Leave out a call's options, which an earlier release may have encoded differently."""
     return name_of(method), key_of(method)
 

@@ -16,6 +16,7 @@ from zray import errors
 from zray.journal.journal import Journal
 from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
+from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
 
@@ -137,7 +138,7 @@ class Deduplicator:
         call = ActorCall(client, 0, self._actor, call_number, self.table.method, 1, b"")
         self.record(call, [reply], number)
 
-    def record_replayed(self, method: str | bytes, result: bytes, number: int) -> None:
+    def record_replayed(self, method: MethodField, result: bytes, number: int) -> None:
         """Add the call that has just been replayed, unless the journal already has its entry."""
         _client, _number, idempotency_key = self._last
         if (
@@ -279,7 +280,7 @@ class Deduplicator:
         """Return a reference to a result, whose caller may be an actor of this same worker."""
         runtime = self._context.runtime
         references = runtime.session.references
-        key = references.key_of(result_id)
+        key = references.ref_key_of(result_id)
         with runtime.lock:
             if type(key) is int and not (
                 key in references.dropped_pending or references.is_shared(key)

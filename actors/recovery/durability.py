@@ -94,7 +94,7 @@ class Durability:
             raise self.damage_error(str(error)) from None
         except OSError as error:
             raise self.error(f"{path} can't be written ({error})", _DISK_ADVICE) from None
-        instance.place.database.is_verified = True
+        instance.info.database.is_verified = True
         if spec.directory:
             durable_directory.describe_holder(spec, instance.description)
         return journal

@@ -42,7 +42,7 @@ class FencingToken:
     def load(self, contents: JournalContents) -> None:
         instance = self._instance
         self._record = next_fencing(contents, instance.actor, instance.incarnation)
-        instance.place.fencing_token = self._read
+        instance.info.fencing_token = self._read
 
     def write(self, *, again: bool = False) -> None:
         """Append the record, `again` if the journal is about to drop the earlier one."""

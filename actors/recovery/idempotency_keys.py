@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from zray.protocol import knobs
 from zray.protocol.ids import object_id
-from zray.protocol.method_names import key_of
+from zray.protocol.method_names import MethodField, key_of
 from zray.protocol.packing import packb, unpackb
 
 ParentId = bytes
@@ -50,28 +50,28 @@ class IdempotencyKey(Struct):
     """Parents that will never call again, whose entries the actor may drop."""
 
 
-def with_key(method: str | bytes, key: IdempotencyKey) -> bytes:
+def with_key(method: MethodField, key: IdempotencyKey) -> bytes:
     """Return a method's wire name with a key appended."""
     return keyed_prefix(method, key.parent, key.finished) + key.position.to_bytes(
         POSITION_BYTES, "big"
     )
 
 
-def keyed_prefix(method: str | bytes, parent: ParentId, finished: list[ParentId]) -> bytes:
+def keyed_prefix(method: MethodField, parent: ParentId, finished: list[ParentId]) -> bytes:
     """Return a keyed wire name without the position at its end."""
     key = packb(finished) + packb(parent) + _EIGHT_BYTES
     return _name_prefix(method) + _LIST_OF_THREE + key
 
 
 @lru_cache(maxsize=knobs.memoized(1024))
-def _name_prefix(method: str | bytes) -> bytes:
+def _name_prefix(method: MethodField) -> bytes:
     if isinstance(method, bytes):
         return _LIST_OF_FOUR + method[1:]  # Replaces the header of a list of three.
     name, _at, group = method.partition("@")
     return _LIST_OF_FOUR + packb(name) + packb(group) + packb({})
 
 
-def split_key(method: str | bytes) -> tuple[str | bytes, IdempotencyKey | None]:
+def split_key(method: MethodField) -> tuple[MethodField, IdempotencyKey | None]:
     """Split a wire name into the plain name and the key, if it has one."""
     if isinstance(method, str) or method[:1] != _LIST_OF_FOUR:
         return method, None
@@ -82,13 +82,13 @@ def split_key(method: str | bytes) -> tuple[str | bytes, IdempotencyKey | None]:
     return f"{name}@{group}" if group else name, key
 
 
-def lane_of(method: str | bytes) -> int:
+def lane_of(method: MethodField) -> int:
     """Return the position below a parent's first call with this wire name."""
     key = key_of(method)
     return 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
 
 
-def key_bytes_of(wire_name: str | bytes) -> bytes:
+def key_bytes_of(wire_name: MethodField) -> bytes:
     """Return the parent and position at the end of a wire name, or b"" if it has no key."""
     return (
         wire_name[-_KEY_BYTES:]

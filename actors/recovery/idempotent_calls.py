@@ -19,7 +19,7 @@ from zray.client.actor_client import STREAMING
 from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
 from zray.protocol.deadlines import Deadline
-from zray.protocol.method_names import in_form_of_0_2
+from zray.protocol.method_names import MethodField, in_form_of_0_2
 from zray.session.routes import ActorRoute, persistent
 
 from .. import current_task
@@ -70,7 +70,7 @@ class IdempotentCalls:
     def call(
         self,
         route: ActorRoute,
-        method: str | bytes,
+        method: MethodField,
         returns: int,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
@@ -148,7 +148,7 @@ class IdempotentCalls:
         with self._lock:
             return self.keys.next(actor, lane)
 
-    def _cache_prefix(self, route: ActorRoute, method: str | bytes, parent: ParentId) -> None:
+    def _cache_prefix(self, route: ActorRoute, method: MethodField, parent: ParentId) -> None:
         """Cache the keyed prefix for the running task's next calls to this method."""
         execution = current_task.current()
         if execution is None or execution.values is not None:

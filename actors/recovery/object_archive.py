@@ -81,10 +81,10 @@ class ObjectArchive:
             if not (ref.id in skipped or ref.id in actors or runtime.actors.is_durable(ref))
         }
         unknown = {
-            key: ref
-            for key, ref in wanted.items()
-            if key not in results
-            and (type(key) is not int or key in references.adopted)
+            ref_key: ref
+            for ref_key, ref in wanted.items()
+            if ref_key not in results
+            and (type(ref_key) is not int or ref_key in references.adopted)
             and ref.id not in self._awaited
         }
         if unknown:
@@ -93,10 +93,10 @@ class ObjectArchive:
                 runtime, waited, [*unknown], [], len(waited), _LOCATE_S, fetch=False
             )
             self._awaited.update(ref.id for ref in late)
-        existing = [key for key in wanted if key in results]
+        existing = [ref_key for ref_key in wanted if ref_key in results]
         if not all(map(runtime.waiter.is_ready, existing)):
             runtime.waiter.await_keys(existing, None)
-        return [wanted[key] for key in existing]
+        return [wanted[ref_key] for ref_key in existing]
 
     def _nested_in(self, ref: Ref) -> list[Ref]:
         self.nested = nested = list[Ref]()
@@ -141,7 +141,7 @@ class ObjectArchive:
                 with bindings.using(bindings.active, kind):
                     value = blob.decode(data)
                 # Pickling the value again gives its references their new ids.
-                return runtime.objects.put(value, lambda key: ObjectRef(runtime, key))
+                return runtime.objects.put(value, lambda ref_key: ObjectRef(runtime, ref_key))
             except errors.SerializationError as error:
                 data = outcome.error(encode_exception(error, where="a durable actor's journal"))
         with runtime.lock:

@@ -7,6 +7,7 @@ from typing import Any
 
 from zray.journal import journal_reader
 from zray.protocol.ids import ObjectId
+from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute, retries_of
 
@@ -54,7 +55,7 @@ class OutgoingCalls:
         return bool(self.calls.pending) and not self.calls.has_resubmitted
 
     def before_outgoing_call(
-        self, route: ActorRoute, method: str | bytes, arguments: object
+        self, route: ActorRoute, method: MethodField, arguments: object
     ) -> None:
         log = self._log
         if log.running <= log.completed:

@@ -27,7 +27,7 @@ from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
 from zray.session.batches import MODE_CALLS, TaskClass
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.routes import from_timer, sending_key
 from zray.supervision import watch_route
 
@@ -76,21 +76,25 @@ class PendingSubmissions:
 
     # -- Before a crash --------------------------------------------------------------------------
 
-    def rows(self, keys: Iterable[Key]) -> list[Row]:
+    def rows(self, ref_keys: Iterable[RefKey]) -> list[Row]:
         """Return the pending submissions that these objects need, dependencies first.
 
         The caller holds the session's lock.
         """
         rows: dict[int, Row] = {}
-        for key in keys:
-            self._add(key, rows)
+        for ref_key in ref_keys:
+            self._add(ref_key, rows)
         return list(rows.values())
 
-    def _add(self, key: Key, rows: dict[int, Row]) -> None:
+    def _add(self, ref_key: RefKey, rows: dict[int, Row]) -> None:
         session = self._session
-        if type(key) is not int or key in session.results or key in session.references.adopted:
+        if (
+            type(ref_key) is not int
+            or ref_key in session.results
+            or ref_key in session.references.adopted
+        ):
             return
-        number = task_number_of(key)
+        number = task_number_of(ref_key)
         if number in rows:
             return
         if number in session.watches.pending:
@@ -197,11 +201,11 @@ class PendingSubmissions:
                     sending_key.reset(token)
             with runtime.lock:
                 for index in range(max(1, row.returns)):
-                    key = return_number(number, index)
+                    ref_key = return_number(number, index)
                     old_number = return_number(number_of(row.result), index)
-                    references.recreated[object_id(row.result[:8], old_number)] = key
-                    references.share(key)
-                    refs.append(ObjectRef(runtime, key))
+                    references.recreated[object_id(row.result[:8], old_number)] = ref_key
+                    references.share(ref_key)
+                    refs.append(ObjectRef(runtime, ref_key))
             sent.has_resubmitted = True
         if rows:
             runtime.sender.flush()
@@ -214,8 +218,8 @@ class PendingSubmissions:
             if task_class is None:
                 task_class = session.tasks.register_class(TaskSpec(*row.spec))
                 self._classes[packed] = task_class
-            key_of = session.references.key_of
-            hard = {key_of(each): positions for each, positions in row.unresolved if positions}
+            ref_key_of = session.references.ref_key_of
+            hard = {ref_key_of(each): positions for each, positions in row.unresolved if positions}
             record = unpack_record(row.arguments)
             deadline = self._restarted(record.deadline) if record.deadline else None
             record = record._replace(deadline=deadline)

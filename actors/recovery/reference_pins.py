@@ -25,7 +25,7 @@ from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import ObjectId, task_number_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 
 from ..execution_context import ExecutionContext
 from .object_archive import ObjectArchive, Ref
@@ -75,9 +75,9 @@ class ReferencePins:
     def pin(self, objects: Iterable[ObjectId]) -> None:
         unpinned = [each for each in objects if each not in self._pinned]
         if unpinned:
-            keys = self._values.acquire(unpinned)
+            ref_keys = self._values.acquire(unpinned)
             refs: dict[ObjectId, Ref] = {
-                each: ObjectRef(self._runtime, key) for each, key in keys.items()
+                each: ObjectRef(self._runtime, ref_key) for each, ref_key in ref_keys.items()
             }
             self._protect([*refs.values()])
             self._hold(refs)
@@ -89,8 +89,8 @@ class ReferencePins:
             if object_id not in self._pinned_before:
                 self.nbytes += self._size_of(ref.key)
 
-    def _size_of(self, key: Key) -> int:
-        result = self._runtime.results.get(key, b"-")
+    def _size_of(self, ref_key: RefKey) -> int:
+        result = self._runtime.results.get(ref_key, b"-")
         if result[0] == outcome.STORED:
             return outcome.stored_location(result)[1]
         return _REMOTE_BYTES if result[0] == outcome.REMOTE else len(result)

@@ -299,18 +299,18 @@ class Restorer:
     @contextmanager
     def _shown_as_replay(self) -> Generator[None]:
         """Make RuntimeContext.is_replaying true in this actor."""
-        self._instance.place.is_replaying = True
+        self._instance.info.is_replaying = True
         try:
             yield
         finally:
-            self._instance.place.is_replaying = False
+            self._instance.info.is_replaying = False
 
     def _load_checkpoint(self, version: ClassVersion, *, is_resumed: bool) -> None:
         contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
         checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
         assert checkpoint is not None
         log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
-        instance.place.database.restore(checkpoint)
+        instance.info.database.restore(checkpoint)
         instance.mailbox.set_admitted(checkpoint.last_numbers, checkpoint.late)
         self._replayer.replies += map(tuple, checkpoint.replies)
         rows = [Row(*each) for each in checkpoint.pending]

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
 _FIRE, _END = "__zray_timer__", "__zray_end_timer__"
 _CLOCK_STEP_S = 0.1
-TIMER_KEY = "timer"
-"""The key of the INTERACTION record of a new timer."""
+TIMER_LABEL = "timer"
+"""The label of the INTERACTION record of a new timer."""
 
 
 class TimerRecord(NamedTuple):
@@ -70,8 +70,8 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
                 for each in timers
                 if each.id not in call.arguments or (each.period_s and method == _FIRE)
             ]
-        for key, result in call.interactions:
-            if key == TIMER_KEY:
+        for label, result in call.interactions:
+            if label == TIMER_LABEL:
                 timer_id, due, *added = result
                 period_s = added[0] if added else None  # Release 0.2 has logged no period.
                 timers.append(TimerRecord(timer_id, b"", b"", due, period_s, None))
@@ -134,9 +134,9 @@ class TimerTable:
         return isinstance(timer, _JournaledTimer) and timer.table is self
 
     def own_route(self) -> ActorRoute:
-        place = self._instance.place
+        info = self._instance.info
         return self._runtime.actors.route_to(
-            place.actor_id, -1, is_journaled=True, durable=place.durable, is_current=True
+            info.actor_id, -1, is_journaled=True, durable=info.durable, is_current=True
         )
 
     # -- Inside the actor's calls ----------------------------------------------------------------
@@ -162,7 +162,7 @@ class TimerTable:
     ) -> Ref:
         runtime = self._runtime
         ref = runtime.call_timers.add(timer)
-        timer.id, timer.owner = timer_id or ref.id, self._instance.place
+        timer.id, timer.owner = timer_id or ref.id, self._instance.info
         self._timers[timer.id] = timer
         if old_placeholder:
             with runtime.lock:
@@ -204,7 +204,7 @@ class TimerTable:
 
         That release kept the timers of all keys here, and did not record which key had set one.
         """
-        timers, own = self._runtime.call_timers, self._instance.place.identity
+        timers, own = self._runtime.call_timers, self._instance.info.identity
         for timer in [*self._timers.values()]:
             if timer.number in held or (timer.key == key and timer.route.identity == own):
                 self.end(timer.id, timers.cancelled_outcome(timer))
@@ -215,8 +215,8 @@ class TimerTable:
         pending = self._runtime.session.timers
         if always or len(self._timers) > 2 * len(pending):
             self._timers = {
-                key: each
-                for key, each in self._timers.items()
+                timer_id: each
+                for timer_id, each in self._timers.items()
                 if each.result is None or each.number in pending
             }
 

@@ -12,7 +12,7 @@ from zray.client.core_worker import CoreWorker
 from zray.protocol import knobs
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.purposes import Purpose
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 
 Task = tuple[bytes, int]
 """A task's caller and number."""
@@ -27,7 +27,7 @@ class Prefetcher:
 
     def __init__(self, runtime: CoreWorker) -> None:
         self.runtime = runtime
-        self.refs: dict[Task, list[Key]] = {}
+        self.refs: dict[Task, list[RefKey]] = {}
         """The local references to drop after each task has run."""
 
     def request(self, tasks: Iterable[tuple[Task, bytes]]) -> None:
@@ -41,14 +41,14 @@ class Prefetcher:
         for task, data in ahead.items():
             if task in self.refs:
                 continue
-            keys = [references.key_of(each) for each in stored_inputs(data)]
-            if not keys:
+            ref_keys = [references.ref_key_of(each) for each in stored_inputs(data)]
+            if not ref_keys:
                 continue
             with runtime.lock:
-                for key in keys:
-                    references.restore(key)
-            runtime.waiter.locate(keys, Purpose.PREFETCH)
-            self.refs[task] = keys
+                for ref_key in ref_keys:
+                    references.restore(ref_key)
+            runtime.waiter.locate(ref_keys, Purpose.PREFETCH)
+            self.refs[task] = ref_keys
             requested = True
         if requested:
             runtime.sender.flush()
@@ -59,5 +59,5 @@ class Prefetcher:
 
     def clear(self) -> None:
         refs, self.refs = self.refs, {}
-        for keys in refs.values():
-            self.runtime.garbage.extend(keys)
+        for ref_keys in refs.values():
+            self.runtime.garbage.extend(ref_keys)

@@ -93,11 +93,11 @@ class TaskExecutor:
         queue = context.queue
         task_class = work.task_class
         queue.running = work
-        place = task_class.place
-        if place is None or place.gpus != work.gpus:
-            place = ExecutionInfo(task_class.resources, work.gpus, task_class.group)
-            task_class.place = place
-        running = Execution(work.client, work.first, task_class.name, place)
+        info = task_class.info
+        if info is None or info.gpus != work.gpus:
+            info = ExecutionInfo(task_class.resources, work.gpus, task_class.group)
+            task_class.info = info
+        running = Execution(work.client, work.first, task_class.name, info)
         context.runtime.job.captured_group = task_class.captured_group
         current_task.main = self._interrupts.running = running
         self.values.work = work

@@ -35,7 +35,7 @@ from ..work_queue import TaskRange
 from .stalls import has_thread, queue_waits
 
 if TYPE_CHECKING:
-    from ..keyed.shard_executor import Scheduler
+    from ..keyed.shard_executor import ShardExecutor
 
 _READ_S = 0.2
 """The time limit for reading the transport. The node waits PROCESS_STATE_S for the reply."""
@@ -87,17 +87,17 @@ class WorkerInspector:
 
     def _shards(self) -> Iterator[ShardCounts]:
         for instance in list(self._actors.instances.values()):
-            if (scheduler := instance.keys) is not None:
+            if (executor := instance.shard) is not None:
                 yield ShardCounts(
                     instance.actor.hex(),
                     instance.details["name"] or "",
                     instance.details["namespace"] or "",
-                    scheduler.shard.instance_class.__name__,
-                    keys=scheduler.shard.anchor.key_count,
-                    active_keys=len(scheduler.activations.keys),
-                    timers=scheduler.shard.anchor.timer_count,
+                    executor.shard.instance_class.__name__,
+                    keys=executor.shard.anchor.key_count,
+                    active_keys=len(executor.activations.keys),
+                    timers=executor.shard.anchor.timer_count,
                     running_s=max(
-                        (run.row["since_s"] for run in _running_turns(scheduler, time.monotonic())),
+                        (run.row["since_s"] for run in _running_turns(executor, time.monotonic())),
                         default=0.0,
                     ),
                 )
@@ -116,8 +116,8 @@ class WorkerInspector:
         for instance in list(self._actors.instances.values()):
             for running in _running_calls(instance):
                 yield _Run(running, _running_row(running, now - running.started_at, direct=True))
-            if instance.keys is not None:
-                yield from _running_turns(instance.keys, now)
+            if instance.shard is not None:
+                yield from _running_turns(instance.shard, now)
 
     def _stack(self, run: _Run, threads: dict[int, FrameType]) -> dict[str, Any]:
         running = run.execution
@@ -175,15 +175,15 @@ def _running_calls(instance: Instance) -> list[Execution]:
     return sorted(started, key=lambda each: not has_thread(each))
 
 
-def _running_turns(scheduler: Scheduler, now: float) -> Iterator[_Run]:
-    current = scheduler.fibers.turn
-    turns = scheduler.turns.copy()
+def _running_turns(executor: ShardExecutor, now: float) -> Iterator[_Run]:
+    current = executor.fibers.turn
+    turns = executor.turns.copy()
     for turn in sorted(turns, key=lambda each: (each is not current, not each.key.mailbox.inbox)):
         if turn.fiber is not None:
             running = turn.running  # It has no start time while its key is being loaded.
-            since_s = now - (running.started_at or scheduler.runner.entered_at)
+            since_s = now - (running.started_at or executor.runner.entered_at)
             row = _running_row(running, since_s, direct=True)
-            row["name"] = row["name"] or f"{scheduler.shard.instance_class.__name__}.__init__"
+            row["name"] = row["name"] or f"{executor.shard.instance_class.__name__}.__init__"
             row["key"] = reprlib.repr(unpack_key(turn.key.packed))
             yield _Run(running, row, None if turn is current else turn.fiber.gr_frame)
 

@@ -49,7 +49,7 @@ def queue_waits(actors: ActorExecutor, now: float) -> Iterator[QueueWait]:
     for instance in instances:
         with instance.lock:
             arrived = undelivered[instance.actor]
-            if instance.keys is not None:
+            if instance.shard is not None:
                 queues = [*_queues_of_shard(instance, arrived)]
             else:
                 queues = [*_queues_of(instance, arrived, by_executor[instance.executor])]
@@ -90,12 +90,12 @@ def has_thread(running: Execution) -> bool:
 
 
 def _queues_of_shard(instance: Instance, arrived: list[ActorCall]) -> Iterator[_Queue]:
-    scheduler = instance.keys
-    if (turn := scheduler.fibers.turn) is not None:  # It has the thread that all keys need.
-        calls = (*scheduler.waiting(), *instance.mailbox.inbox, *arrived)
+    executor = instance.shard
+    if (turn := executor.fibers.turn) is not None:  # It has the thread that all keys need.
+        calls = (*executor.waiting(), *instance.mailbox.inbox, *arrived)
         if waiting := [call for call in calls if not call.is_answered]:
-            yield _Queue(scheduler.runner.entered_at, waiting, [turn.call], turn.key.packed)
-    for turn in scheduler.turns.copy():
+            yield _Queue(executor.runner.entered_at, waiting, [turn.call], turn.key.packed)
+    for turn in executor.turns.copy():
         waiting = [call for call in turn.key.mailbox.waiting() if not call.is_answered]
         if waiting and turn.running.started_at:
             yield _Queue(turn.running.started_at, waiting, [turn.call], turn.key.packed)

@@ -15,9 +15,9 @@ from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import (
     ENDED,
     JournalRecord,
+    catalog_key_of,
     is_node_durable,
     is_revivable,
-    key_of,
     record_key,
 )
 from zray.protocol.specs import ActorSpec
@@ -115,7 +115,7 @@ class JournaledNames:
         """
         if is_node_durable(details) and (refusal := self._why_not_durable(details)):
             raise errors.OptionError(refusal, option="durable")
-        revival, key = self._revival, key_of(details)
+        revival, key = self._revival, catalog_key_of(details)
         if self._is_undecided(key) or key in revival.catalog.records or self._is_cataloged(details):
             seen = await self._read_when_decided(details)
             if seen is None:
@@ -154,7 +154,7 @@ class JournaledNames:
 
     async def _read_when_decided(self, details: ActorSpec) -> Snapshot | None:
         """Return a name's catalog entry once no revival is pending, or None if its actor lives."""
-        node, revival, key = self._node, self._revival, key_of(details)
+        node, revival, key = self._node, self._revival, catalog_key_of(details)
         name, namespace = details["name"] or "", details["namespace"] or ""
         deadline = self._new_deadline()
         while True:

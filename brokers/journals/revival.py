@@ -26,7 +26,15 @@ from zray.journal.journal_reader import CREATION
 from zray.journal.journal_store import JournalStore
 from zray.protocol import knobs
 from zray.protocol.ids import JOB_VARIABLE, ActorId, NodeId, external_process_id, object_id
-from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest, key_of
+from zray.protocol.journal_records import (
+    ENDED,
+    LIVE,
+    LOST,
+    Holder,
+    JournalRecord,
+    Manifest,
+    catalog_key_of,
+)
 from zray.protocol.packing import unpackb
 from zray.protocol.roles import Role
 
@@ -129,7 +137,7 @@ class Revival:
         actor = manager.actors.get(actor_id)
         if actor is not None and "generation" in actor.details:
             if actor_id not in self._keys:
-                self._keys[actor_id] = key_of(actor.details)
+                self._keys[actor_id] = catalog_key_of(actor.details)
                 self._sets.track(actor_id, {})
             self._sets.set_fields(actor_id, class_id=actor.class_id, details={**actor.details})
         elif actor_id in self._keys:

@@ -175,7 +175,7 @@ DURABLE = (
     Fault(
         "keys: a call that has sent is not finished in the next run",
         "actors/keyed/turn_hooks.py",
-        "scheduler.open_calls.open(turn)",
+        "executor.open_calls.open(turn)",
         "pass",
         "tests/cluster/test_key_turns.py::"
         "test_an_interrupted_call_finishes_with_the_values_that_it_has_sent",
@@ -183,7 +183,7 @@ DURABLE = (
     Fault(
         "keys: a deleted key keeps its timers",
         "actors/keyed/activations.py",
-        "self._scheduler.timers.delete_all(key)",
+        "self._executor.timers.delete_all(key)",
         "pass",
         "tests/cluster/test_key_turns.py::"
         "test_timers_outlive_eviction_and_resume_and_end_with_their_key",

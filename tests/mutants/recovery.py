@@ -158,12 +158,12 @@ RECOVERY = (
     Fault(
         "a retried task's call is not deduplicated",
         "actors/recovery/dedup_table.py",
-        "    def find(self, key: IdempotencyKey, method: str | bytes) -> FinishedCall | None:\n",
-        "    def find(self, key: IdempotencyKey, method: str | bytes) -> FinishedCall | None:"
+        "    def find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None:\n",
+        "    def find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None:"
         "\n"
         "        return None\n"
         "\n"
-        "    def _find(self, key: IdempotencyKey, method: str | bytes) -> FinishedCall | None"
+        "    def _find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None"
         ":\n",
         _CALLERS + "test_a_retried_task_does_not_repeat_its_actor_calls",
     ),

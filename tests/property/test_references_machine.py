@@ -22,7 +22,7 @@ from zray.interrupts.atomic import atomically
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, ReferenceCounter
+from zray.session.reference_counter import ReferenceCounter, RefKey
 
 NODE, WORKER = b"the-node", b"a-worker"
 PLAIN, ERROR, LOST = b"\x80plain", b"\x02boom", b"\x02lost"
@@ -35,13 +35,13 @@ class Client:
     def __init__(self, process: bytes) -> None:
         self.process = process
         self.outbox = Outbox()
-        self.results: dict[Key, bytes] = {}
+        self.results: dict[RefKey, bytes] = {}
         self.references = ReferenceCounter(process, NODE, self.results, self.outbox)
         self.references.free_private = self.free
         self.references.register_private = self.register
         self.private: dict[int, int] = {}
         self.extents: set[int] = set()
-        self.held: dict[Key, int] = {}
+        self.held: dict[RefKey, int] = {}
         self.pending: dict[int, int] = {}
         """The number of undelivered executions of each task."""
         self.kinds: dict[int, str] = {}
@@ -58,11 +58,11 @@ class Client:
             messages.Register(self.references.id_of(number), offset, 1, held, self.process)
         )
 
-    def take(self, key: Key) -> None:
+    def take(self, key: RefKey) -> None:
         """Give the program one more reference, which the table has already counted."""
         self.held[key] = self.held.get(key, 0) + 1
 
-    def drop(self, key: Key) -> None:
+    def drop(self, key: RefKey) -> None:
         self.held[key] -= 1
         if not self.held[key]:
             del self.held[key]
@@ -136,11 +136,11 @@ class ReferencesMachine(RuleBasedStateMachine):
     @rule(which=st.booleans(), data=st.data(), stored=st.booleans())
     def put(self, which: bool, data: st.DataObject, stored: bool) -> None:
         client = self.client(which)
-        inner: list[Key] = sorted(client.held, key=repr)
+        inner: list[RefKey] = sorted(client.held, key=repr)
         number, client.next_number = client.next_number, client.next_number + 1
         nested: bool = data.draw(st.booleans())
         if inner and nested:
-            key: Key = data.draw(st.sampled_from(inner))
+            key: RefKey = data.draw(st.sampled_from(inner))
             client.references.share(key)
             client.references.contained[number] = [Contained(client, key)]
         if stored:
@@ -222,12 +222,12 @@ class ReferencesMachine(RuleBasedStateMachine):
         client.references.share(key)
         self.flush(client)
         identity = client.references.id_of(key)
-        theirs = other.references.key_of(identity)
+        theirs = other.references.ref_key_of(identity)
         other.references.restore(theirs)
         other.take(theirs)
         self.flush(other)
         if back:
-            mine = client.references.key_of(identity)
+            mine = client.references.ref_key_of(identity)
             client.references.restore(mine)
             client.take(mine)
             self.flush(client)
@@ -331,7 +331,7 @@ class ReferencesMachine(RuleBasedStateMachine):
 class Contained:
     """A reference inside a value: it goes when the value goes."""
 
-    def __init__(self, client: Client, key: Key) -> None:
+    def __init__(self, client: Client, key: RefKey) -> None:
         self.client = client
         self.id = client.references.id_of(key)
         client.references.add(key)

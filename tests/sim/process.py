@@ -34,7 +34,7 @@ from zray.protocol.limits import (
 from zray.protocol.purposes import Purpose
 from zray.serialization.exceptions import decode_exception
 from zray.session.outbox import RPC_STREAM
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.session import Session
 from zray.store.started_calls import StartedCalls
 
@@ -76,7 +76,7 @@ class SimRef:
 
     __slots__ = ("__weakref__", "key", "process")
 
-    def __init__(self, process: SimProcess, key: Key) -> None:
+    def __init__(self, process: SimProcess, key: RefKey) -> None:
         self.process = process
         self.key = key
 
@@ -525,7 +525,7 @@ class SimProcess:
             self.references.contained[number] = list(refs)
         return SimRef(self, number)
 
-    def ready(self, key: Key) -> bool:
+    def ready(self, key: RefKey) -> bool:
         """Return whether the result is available locally."""
         result = self.results.get(key)
         return result is not None and result[0] != outcome.REMOTE
@@ -552,14 +552,14 @@ class SimProcess:
     def blocked(self) -> None:
         """Hook that runs after the process has reported that it is blocked."""
 
-    def locate(self, keys: Iterable[Key], purpose: Purpose) -> None:
+    def locate(self, keys: Iterable[RefKey], purpose: Purpose) -> None:
         """Request the locations of unavailable objects from the node."""
         for key in keys:
             if not self.ready(key):
                 self.references.locate(key, purpose)
 
     def await_keys(
-        self, keys: list[Key], timeout_s: float | None = None, purpose: Purpose = Purpose.GET
+        self, keys: list[RefKey], timeout_s: float | None = None, purpose: Purpose = Purpose.GET
     ) -> Program:
         """Wait until every key has a result. Raises SimError("timeout") on timeout."""
         self.locate(keys, purpose)
@@ -589,7 +589,7 @@ class SimProcess:
             yield from self.await_keys([ref.key], timeout_s)
         return self.value(ref.id, ref.key, self.results[ref.key])
 
-    def value(self, identity: ObjectId, key: Key, result: bytes) -> Any:
+    def value(self, identity: ObjectId, key: RefKey, result: bytes) -> Any:
         """Decode a result, and turn its nested references into SimRefs."""
         if result[0] == outcome.ERROR:
             raise self.error(identity, result)
@@ -620,7 +620,7 @@ class SimProcess:
         """Return whether a caller still awaits the running task, which may be a duplicate."""
         return True
 
-    def _read_extent(self, identity: ObjectId, key: Key, result: bytes) -> Any:
+    def _read_extent(self, identity: ObjectId, key: RefKey, result: bytes) -> Any:
         """Read an extent, and assert that it stays unchanged until its view is closed."""
         offset, _nbytes = outcome.stored_location(result)
         memory = self.own_node.memory
@@ -645,7 +645,7 @@ class SimProcess:
         if isinstance(value, dict) and value.get("refs"):
             restored = []
             for identity, expected in value["refs"]:
-                key = self.references.key_of(identity)
+                key = self.references.ref_key_of(identity)
                 self.references.restore(key)
                 restored.append((SimRef(self, key), expected))
             value = {**value, "refs": restored}

@@ -29,7 +29,7 @@ from zray.protocol.specs import TaskSpec
 from zray.session.batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
 from zray.session.dependency_resolver import RefArgs
 from zray.session.generators import Stream
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorCall, ActorRoute
 
 MAP_CHUNK = 8
@@ -175,7 +175,7 @@ class SimRuntime(SimProcess):
             self._depends(number, task_class.returns, keys)
         return number
 
-    def _depends(self, number: int, returns: int, slots: Iterable[Key]) -> None:
+    def _depends(self, number: int, returns: int, slots: Iterable[RefKey]) -> None:
         loss_oracle = self.world.loss_oracle
         if loss_oracle is not None:
             arguments = [self.references.id_of(key) for key in slots]
@@ -347,7 +347,7 @@ class SimRuntime(SimProcess):
         if not route.watched:
             route.watched = True
             self.session.outbox.call(messages.WatchActor(actor))
-        key = self.references.key_of(actor)
+        key = self.references.ref_key_of(actor)
         self.references.restore(key)
         return SimHandle(SimRef(self, key), route)
 

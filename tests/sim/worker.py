@@ -487,7 +487,7 @@ class SimWorker(SimRuntime):
         else:
             script = yield from self._fetch(values.object_id, values.outcome)
         for identity, result in nested.items():
-            key = self.references.key_of(identity)
+            key = self.references.ref_key_of(identity)
             if result is not None and self.references.is_shared(key):
                 self.references.accept_piggybacked(key, result)
         arguments = []
@@ -500,7 +500,7 @@ class SimWorker(SimRuntime):
         if result[0] not in (outcome.STORED, outcome.REMOTE):
             return self.value(identity, identity, result)
         references = self.references
-        key = references.key_of(identity)
+        key = references.ref_key_of(identity)
         known = self.results.get(key) if references.is_shared(key) else None
         if known is not None:
             references.add(key)

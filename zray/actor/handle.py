@@ -20,6 +20,7 @@ from zray.client.ray_ids import ActorID
 from zray.options.table import MethodOptions
 from zray.protocol import knobs, method_names
 from zray.protocol.deadlines import Deadline
+from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.sizes import check_option_size
 from zray.protocol.specs import MethodSpec
@@ -104,7 +105,7 @@ class ActorMethod(CalledWithOptions):
         self._latest: tuple[Any, ActorMethod] | None = None
         """The key and result of the last options() call, which programs make in loops."""
         self._args_min, self._args_max = positional_range(parameters)
-        self._call_name: str | bytes = f"{name}@{group}" if group else name
+        self._call_name: MethodField = f"{name}@{group}" if group else name
         if overrides:
             self._call_name = packed_spec((name, group, overrides))
 
@@ -522,7 +523,7 @@ def restore_handle(
 
 
 def _restore_method(
-    route_fields: list[Any], spec: list[Any], call_name: str | bytes
+    route_fields: list[Any], spec: list[Any], call_name: MethodField
 ) -> ActorMethod:
     """Unpickle an ActorMethod."""
     handle = restore_handle(route_fields[0], "", {}, *route_fields[1:])
@@ -532,7 +533,7 @@ def _restore_method(
 
 
 def _restore_weak_method(
-    route_fields: list[Any], spec: list[Any], call_name: str | bytes
+    route_fields: list[Any], spec: list[Any], call_name: MethodField
 ) -> ActorMethod:
     """Unpickle the result of ActorMethod._weak()."""
     runtime = global_state.runtime()

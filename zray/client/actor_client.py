@@ -20,7 +20,7 @@ from zray.protocol.deadlines import Deadline, slack_of
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
-from zray.protocol.method_names import is_pinned
+from zray.protocol.method_names import MethodField, is_pinned
 from zray.protocol.specs import ActorSpec, DurableSpec
 from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob, earlier_run
@@ -105,7 +105,7 @@ class ActorClient:
         return b"" if execution is None else execution.info.actor_id
 
     def snapshot(
-        self, route: ActorRoute, method: str | bytes, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, route: ActorRoute, method: MethodField, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Arguments:
         """Encode the arguments of a deferred call."""
         if route.data_only or self.sends_data_only:
@@ -258,7 +258,7 @@ class ActorClient:
     def call(
         self,
         route: ActorRoute,
-        method: str | bytes,
+        method: MethodField,
         returns: int,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
@@ -303,7 +303,7 @@ class ActorClient:
     def call_with_data(
         self,
         route: ActorRoute,
-        method: str | bytes,
+        method: MethodField,
         returns: int,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
@@ -326,7 +326,7 @@ class ActorClient:
         return self.call_encoded(route, method, returns, data, keepalive, retries, deadline)
 
     def call_packed(
-        self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
+        self, route: ActorRoute, method: MethodField, returns: int, data: bytes, **rest: Any
     ) -> int:
         """Queue a call for the next flush. Its arguments are already encoded (safe_codec.py).
 
@@ -345,7 +345,7 @@ class ActorClient:
     def call_encoded(
         self,
         route: ActorRoute,
-        method: str | bytes,
+        method: MethodField,
         returns: int,
         arguments: bytes | ArgumentRecord,
         keepalive: object,

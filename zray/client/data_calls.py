@@ -11,12 +11,13 @@ from typing import Any
 from zray import errors
 from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_CALL_BYTES_MAX
+from zray.protocol.method_names import MethodField
 from zray.protocol.packing import unpackb
 from zray.refs import ObjectRef
 from zray.serialization.safe_codec import encode_data
 
 
-def data_arguments(method: str | bytes, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+def data_arguments(method: MethodField, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
     """Encode the arguments of a call. `method` is its name or packed spec.
 
     Raises:

@@ -18,6 +18,7 @@ from zray.client.data_calls import check_size
 from zray.client.function_table import FunctionTable
 from zray.client.rpc import RpcClient
 from zray.protocol import messages
+from zray.protocol.method_names import MethodField
 from zray.protocol.specs import ActorSpec
 from zray.session.routes import ActorRoute
 
@@ -58,7 +59,7 @@ class _DataOnlyActors(ActorClient):
         _refuse(f"{details['class']} would be an actor")
 
     def call_packed(
-        self, route: ActorRoute, method: str | bytes, returns: int, data: bytes, **rest: Any
+        self, route: ActorRoute, method: MethodField, returns: int, data: bytes, **rest: Any
     ) -> int:
         """Send the data inline, because the cluster accepts no objects from a gateway."""
         check_size(data)

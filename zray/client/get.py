@@ -20,7 +20,7 @@ from zray.interrupts.locks import interrupt_safe
 from zray.protocol import outcome
 from zray.protocol.purposes import Purpose
 from zray.serialization import blob
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.unhandled_errors import FirstErrorWaiter
 from zray.session.wait_set import WaitSet
 
@@ -42,7 +42,7 @@ _PICKLE = outcome.PICKLE
 
 
 class _Ref(Protocol):
-    key: Key
+    key: RefKey
 
 
 R = TypeVar("R", bound=_Ref)
@@ -108,7 +108,7 @@ class Getter:
     def _get_as_list(self, ref: _Ref, timeout_s: float | None, *, writable: bool) -> list[Any]:
         return [self.get_one(ref, timeout_s, writable=writable)]
 
-    def mark_retrieved(self, key: Key) -> None:
+    def mark_retrieved(self, key: RefKey) -> None:
         """Mark an error as retrieved, so that it is not logged as unhandled."""
         result = self._results.get(key)
         if result is not None and result[0] == _ERROR:
@@ -121,7 +121,7 @@ class Getter:
             keys = [ref.key for ref in refs]
             self._session.references.unhandled_errors.mark_all_retrieved(keys, self._results)
 
-    def mark_unretrieved(self, key: Key) -> bool:
+    def mark_unretrieved(self, key: RefKey) -> bool:
         """Mark an error that only a future holds as unretrieved; return False for a value."""
         result = self._results.get(key)
         if result is None or result[0] != _ERROR or not isinstance(key, int):
@@ -163,7 +163,7 @@ class Getter:
                 value(key, results[key], writable=writable)  # As in get_one().
             raise
 
-    def _await_all(self, keys: list[Key], timeout_s: float | None) -> bool:
+    def _await_all(self, keys: list[RefKey], timeout_s: float | None) -> bool:
         """Wait until all keys have an outcome, or raise the first error.
 
         Return False at once if some values are remote or spilled. The caller reads those one by
@@ -195,7 +195,7 @@ class Getter:
 
     @contextmanager
     def _watch_for_error(
-        self, awaited: Callable[[], Container[Key]]
+        self, awaited: Callable[[], Container[RefKey]]
     ) -> Generator[FirstErrorWaiter]:
         """Register a waiter that is notified when one of the awaited keys fails."""
         error_waiter = FirstErrorWaiter(awaited)
@@ -208,7 +208,7 @@ class Getter:
             with self._lock:
                 waiters.remove(error_waiter)
 
-    def _raise_first(self, keys: Sequence[Key]) -> Any:
+    def _raise_first(self, keys: Sequence[RefKey]) -> Any:
         """Raise the first available error, and mark the errors of all keys as retrieved."""
         results = self._results
         for key in keys:
@@ -222,7 +222,7 @@ class Getter:
                 raise first_error.pop()  # A local would form a cycle with the traceback.
         raise errors.InternalError("a get was notified of an error that it cannot find")
 
-    def _await_failed_fetches(self, keys: Sequence[Key]) -> None:
+    def _await_failed_fetches(self, keys: Sequence[RefKey]) -> None:
         """Wait for the other fetches after one has failed because the store is full.
 
         They may fail too. Their objects still exist, so a late failure must not reach the next get.
@@ -244,7 +244,7 @@ class Getter:
                 self._objects.error(key, result)  # This resets a store-full error.
 
     def _get_spilled(
-        self, keys: list[Key], timeout_s: float | None, *, writable: bool
+        self, keys: list[RefKey], timeout_s: float | None, *, writable: bool
     ) -> list[Any]:
         """Read each value as it arrives, because later fetches may spill the unread ones again.
 
@@ -252,7 +252,7 @@ class Getter:
         """
         session, results, value = self._session, self._results, self._objects.value
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        values: dict[Key, list[Any]] = {}
+        values: dict[RefKey, list[Any]] = {}
         pending = Counter(keys)  # Each occurrence of a ref gets an independent value.
         wait_set = WaitSet()
         try:

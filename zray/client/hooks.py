@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 from msgspec import Struct
 
 from zray.protocol import messages
+from zray.protocol.method_names import MethodField
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
     from zray.errors import ZrayError
-    from zray.session.reference_counter import Key
+    from zray.session.reference_counter import RefKey
     from zray.session.routes import ActorRoute, HeldCall
 
 
@@ -77,7 +78,7 @@ class WaitCheck(Protocol):
     """Detects an actor that waits for a call to itself."""
 
     def __call__(
-        self, keys: Collection[Key], timeout_s: float | None, needed: int | None = None
+        self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
     ) -> None:
         """Raise if an actor's wait for `needed` of these keys, by default all, is a deadlock."""
 
@@ -125,7 +126,7 @@ class Recorder(Protocol):
     def observe(self, key: str, read: Callable[[], Any]) -> Any:
         """Return the plain data that `read` learns from other processes."""
 
-    def call(self, route: ActorRoute, method: str | bytes, submit: Callable[[], int]) -> Any:
+    def call(self, route: ActorRoute, method: MethodField, submit: Callable[[], int]) -> Any:
         """Call an actor. `submit` returns the number of the call's only result."""
         ...
 
@@ -134,12 +135,12 @@ class Turns(Protocol):
     """Lets the other keys of a shard run while one of them waits."""
 
     def suspend(
-        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[Key]
+        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[RefKey]
     ) -> bool:
         """Wait for these objects. Return False if the calling thread must block instead."""
         ...
 
-    def before_await(self, keys: Collection[Key]) -> None:
+    def before_await(self, keys: Collection[RefKey]) -> None:
         """Send the held calls that these objects need."""
 
 
@@ -262,7 +263,7 @@ class Hooks(Struct):
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""
     check_wait: WaitCheck | None = None
-    check_await: Callable[[Key], None] | None = None
+    check_await: Callable[[RefKey], None] | None = None
     """Raises if an actor's await of this key is a deadlock."""
     turns: Turns | None = None
     recorder: Recorder | None = None

@@ -11,20 +11,20 @@ import itertools
 import threading
 from collections.abc import Callable, Container
 
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 
 
 class Followers:
     """The waiting threads, each with the key that it waits for."""
 
     def __init__(self) -> None:
-        self.waiting: dict[int, tuple[threading.Lock, Key | None]] = {}
+        self.waiting: dict[int, tuple[threading.Lock, RefKey | None]] = {}
         """In order of arrival. Each operation on the dict is atomic under the GIL."""
         self.listener: Callable[[], None] | None = None
         """Called like a waiter that any message concerns, but that never becomes the reader."""
         self._numbers = itertools.count()
 
-    def wait(self, key: Key | None, timeout_s: float, is_done: Callable[[], bool]) -> None:
+    def wait(self, key: RefKey | None, timeout_s: float, is_done: Callable[[], bool]) -> None:
         """Register the calling thread, and sleep unless `is_done` is true by then.
 
         Args:
@@ -40,7 +40,7 @@ class Followers:
         finally:
             self.waiting.pop(number, None)
 
-    def notify(self, results: Container[Key]) -> None:
+    def notify(self, results: Container[RefKey]) -> None:
         """Wake the threads that a handled message may concern."""
         if (listener := self.listener) is not None:
             listener()

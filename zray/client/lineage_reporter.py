@@ -29,7 +29,7 @@ from zray.protocol.packing import packb
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
     from zray.session.batches import TaskBatch
-    from zray.session.reference_counter import Key
+    from zray.session.reference_counter import RefKey
 
 _REF_BYTES = 32
 """The most bytes that a ref or a child task takes in a record."""
@@ -81,7 +81,7 @@ class LineageReporter:
         self._dropped += 1
         return True
 
-    def record_call(self, number: int, callee: Any, refs: Sequence[Key]) -> None:
+    def record_call(self, number: int, callee: Any, refs: Sequence[RefKey]) -> None:
         """Record that a call or an actor creation depends on these keys."""
         if len(refs) * _REF_BYTES > LINEAGE_RECORD_BYTES_MAX:
             knobs.reached("LINEAGE_RECORD_BYTES_MAX")

@@ -173,7 +173,7 @@ class NameResolver:
                 return None
             actor, details = reply
             with client.lock:  # The handles keep only their original actor alive.
-                references.restore(key := references.key_of(actor))
+                references.restore(key := references.ref_key_of(actor))
                 route.keepalive = ObjectRef(client, key)
         flags = route_flags(details, *route.name)
         return self._route_to(actor, details["pending"], *flags, is_current=True)

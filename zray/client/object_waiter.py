@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from zray.client.receiver import Receiver
     from zray.client.sender import Sender
     from zray.session.generators import Stream
-    from zray.session.reference_counter import Key
+    from zray.session.reference_counter import RefKey
     from zray.session.unhandled_errors import FirstErrorWaiter
 
 _PRUNE_INTERVAL = 64
@@ -41,18 +41,18 @@ class ObjectWaiter:
         self._hooks = hooks
         self.after_interrupt = connection.after_interrupt
 
-    def is_ready(self, key: Key) -> bool:
+    def is_ready(self, key: RefKey) -> bool:
         """Return whether the value or error is available locally."""
         result = self._results.get(key)
         return result is not None and result[0] != _REMOTE
 
-    def has_error(self, key: Key) -> bool:
+    def has_error(self, key: RefKey) -> bool:
         result = self._results.get(key)
         return result is not None and result[0] == _ERROR
 
     def await_keys(
         self,
-        keys: list[Key],
+        keys: list[RefKey],
         timeout_s: float | None,
         purpose: int = Purpose.GET,
         *,
@@ -93,7 +93,7 @@ class ObjectWaiter:
             if fetches is not None:
                 fetches.closed = True
 
-    def timeout_error(self, keys: list[Key], timeout_s: float | None) -> errors.GetTimeoutError:
+    def timeout_error(self, keys: list[RefKey], timeout_s: float | None) -> errors.GetTimeoutError:
         """Return the error for a wait for these keys that has timed out."""
         waiting = [key for key in keys if not self.is_ready(key)] or keys[-1:]
         return errors.GetTimeoutError(
@@ -103,7 +103,7 @@ class ObjectWaiter:
             timeout_s=timeout_s or 0.0,
         )
 
-    def locate(self, keys: Sequence[Key], purpose: int) -> None:
+    def locate(self, keys: Sequence[RefKey], purpose: int) -> None:
         """Ask the node to locate those of these objects that will not arrive by themselves."""
         results, references = self._results, self._session.references
         units, registered = references.units, references.registered
@@ -129,7 +129,7 @@ class ObjectWaiter:
     @interrupt_safe
     def when_ready(
         self,
-        key: Key,
+        key: RefKey,
         callback: Callable[[], None],
         *,
         send_soon: Callable[[Sender], None] | None = None,
@@ -168,7 +168,7 @@ class ObjectWaiter:
                 self._connection.wakeup.set()
         return False
 
-    def add_callback(self, key: Key, callback: Callable[[], None]) -> bool:
+    def add_callback(self, key: RefKey, callback: Callable[[], None]) -> bool:
         """Do as when_ready() does, for a caller that reads and flushes by itself."""
         with self._lock:
             if self.is_ready(key):
@@ -178,7 +178,7 @@ class ObjectWaiter:
             return False
 
     @interrupt_safe
-    def when_item(self, stream: Stream, completion: Key, callback: Callable[[], None]) -> None:
+    def when_item(self, stream: Stream, completion: RefKey, callback: Callable[[], None]) -> None:
         """Call back when a generator has an item or has finished."""
         self._connection.check_usable()
         if self._hooks.turns is not None:

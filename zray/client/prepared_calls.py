@@ -8,6 +8,7 @@ from zray.client.arguments import encode_arguments, plain_arguments
 from zray.client.call_timers import Timer
 from zray.protocol.arguments import ArgumentRecord
 from zray.protocol.limits import INLINE_BYTES_MAX
+from zray.protocol.method_names import MethodField
 from zray.refs import ObjectRef
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ class Target(NamedTuple):
 
     route: ActorRoute
     name: str
-    wire_name: str | bytes
+    wire_name: MethodField
     returns: int
     retries: int
     timeout_s: float | None

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from zray.client.sender import Sender
     from zray.client.timers import Timers
     from zray.net.zmtp import Message
-    from zray.session.reference_counter import Key
+    from zray.session.reference_counter import RefKey
 
 _log = logging.getLogger("zray")
 _WAIT_SLICE_MS = 500
@@ -60,7 +60,7 @@ class Receiver:
         self.reads = 0
         """How often a waiting thread has become the reader."""
         self.io_thread_reads = False
-        self.awaited: dict[int, Collection[Key]] = {}
+        self.awaited: dict[int, Collection[RefKey]] = {}
         """The objects that each thread waits for, for the state API."""
 
     def wait_until(
@@ -68,9 +68,9 @@ class Receiver:
         ready: Callable[[], bool],
         timeout_s: float | None = None,
         *,
-        first: Key | None = None,
-        only: Key | None = None,
-        keys: Collection[Key] = (),
+        first: RefKey | None = None,
+        only: RefKey | None = None,
+        keys: Collection[RefKey] = (),
     ) -> bool:
         """Flush, then receive until ready() is true or the timeout expires; return ready().
 
@@ -127,8 +127,8 @@ class Receiver:
         ready: Callable[[], bool],
         timeout_s: float | None,
         deadline: float | None,
-        first: Key | None,
-        only: Key | None,
+        first: RefKey | None,
+        only: RefKey | None,
     ) -> bool:
         """Handle a poll, and a wait in a worker, which releases its CPU if the wait lasts."""
         if timeout_s is not None and timeout_s < _POLL_S:
@@ -161,7 +161,7 @@ class Receiver:
             worker.on_blocked(False)
 
     def _wait(
-        self, ready: Callable[[], bool], deadline: float | None, only: Key | None = None
+        self, ready: Callable[[], bool], deadline: float | None, only: RefKey | None = None
     ) -> bool:
         followers, read_lock = self._connection.followers, self._connection.read_lock
         try:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from zray.client.hooks import Hooks
     from zray.client.object_waiter import ObjectWaiter
     from zray.client.sender import Sender
-    from zray.session.reference_counter import Key
+    from zray.session.reference_counter import RefKey
     from zray.store.segment import Segment
     from zray.store.views import CachedView
 
@@ -67,7 +67,7 @@ class StoreClient:
         """The offset and size of each private object's extent, by object number."""
         self.before_result: Callable[[ObjectId], None] | None = None
         """A worker's callback for each result that is about to be registered with the node."""
-        self.cached_views: dict[Key, CachedView] = {}
+        self.cached_views: dict[RefKey, CachedView] = {}
         """Open views for the next value_cached(). A thread pops a view to use it exclusively."""
         references = connection.session.references
         references.free_private = self._free_private
@@ -234,7 +234,7 @@ class StoreClient:
 
     def value(
         self,
-        key: Key,
+        key: RefKey,
         result: bytes,
         *,
         writable: bool = False,
@@ -253,7 +253,7 @@ class StoreClient:
             return self.value(key, outcome.split_refs(result)[1], writable=writable)
         raise errors.InternalError(f"an outcome of kind {tag} reached a reader")
 
-    def value_cached(self, key: Key, result: bytes, writable: bool) -> Any:
+    def value_cached(self, key: RefKey, result: bytes, writable: bool) -> Any:
         """Return the value of a STORED outcome, and cache its view for the next read."""
         cached = self.cached_views.pop(key, None)
         view = None if cached is None else cached.reuse()
@@ -268,12 +268,12 @@ class StoreClient:
             self.cached_views[key] = cached
         return value
 
-    def read_encoded(self, key: Key) -> bytes | memoryview:
+    def read_encoded(self, key: RefKey) -> bytes | memoryview:
         """Return the blob or the error outcome of a ready object."""
         result, unpin = self._pin(key, self._connection.session.results[key])
         return result if unpin is None else self._view(result, unpin)
 
-    def _read(self, key: Key, result: bytes, writable: bool) -> Any:
+    def _read(self, key: RefKey, result: bytes, writable: bool) -> Any:
         result, unpin = self._pin(key, result)
         if unpin is None:
             return self.value(key, result, writable=writable)
@@ -282,7 +282,7 @@ class StoreClient:
             self._record_read(key, result)
         return blob.decode(view, writable=writable)
 
-    def _record_read(self, key: Key, result: bytes) -> None:
+    def _record_read(self, key: RefKey, result: bytes) -> None:
         """Record the first read of a result from another node, so that the next come sooner."""
         connection, session = self._connection, self._connection.session
         # A journal would copy each eager result that its actor reads, and only names an object.
@@ -305,7 +305,9 @@ class StoreClient:
             unpin()
             raise
 
-    def read_part(self, key: Key, result: bytes, start: int, nbytes: int, *, writable: bool) -> Any:
+    def read_part(
+        self, key: RefKey, result: bytes, start: int, nbytes: int, *, writable: bool
+    ) -> Any:
         """Return the value in one part of a slab. Arrays are copied, so that they do not pin it."""
         location, unpin = self._pin(key, result)
         if unpin is None:
@@ -317,7 +319,7 @@ class StoreClient:
         finally:
             unpin()
 
-    def _pin(self, key: Key, result: bytes) -> tuple[bytes, Callable[[], None] | None]:
+    def _pin(self, key: RefKey, result: bytes) -> tuple[bytes, Callable[[], None] | None]:
         """Pin an object, and return its outcome and the function that unpins it.
 
         The function is None if the outcome is no longer STORED.
@@ -335,7 +337,7 @@ class StoreClient:
                 return result, None
             self._waiter.await_keys([key], None)
 
-    def error(self, key: Key, result: bytes) -> BaseException:
+    def error(self, key: RefKey, result: bytes) -> BaseException:
         """Return the exception of an error outcome, and mark it as retrieved."""
         connection = self._connection
         references = connection.session.references

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import object_id
+from zray.protocol.method_names import MethodField
 from zray.protocol.specs import DurableSpec
 
 if TYPE_CHECKING:
@@ -16,10 +17,10 @@ if TYPE_CHECKING:
 
     from zray.journal.journal_reader import DatabaseAnchor
 
-MethodField = str | bytes | list[str | bytes]
+MethodFields = MethodField | list[MethodField]
 """The method field of an actor call, or that of each call in a batch."""
 
-stepped_method: ContextVar[MethodField] = ContextVar("zray_stepped_method", default="")
+stepped_method: ContextVar[MethodFields] = ContextVar("zray_stepped_method", default="")
 """That of the call which `zray-node replay` runs. No worker runs it, so it has no Execution."""
 
 
@@ -81,9 +82,9 @@ class ExecutionInfo:
 
     def for_key(self, key: bytes) -> ExecutionInfo:
         """Return the facts of one key of this shard."""
-        place = _KeyInfo.__new__(_KeyInfo)
-        place.key, place.shard = key, self
-        return place
+        info = _KeyInfo.__new__(_KeyInfo)
+        info.key, info.shard = key, self
+        return info
 
     @property
     def identity(self) -> bytes:
@@ -111,12 +112,12 @@ class Execution:
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""
 
-    def __init__(self, client: bytes, number: int, name: str, place: ExecutionInfo) -> None:
+    def __init__(self, client: bytes, number: int, name: str, info: ExecutionInfo) -> None:
         self.submitter = client
         self.number = number
         self.name = name
-        self.info = place
-        self.method: MethodField = ""
+        self.info = info
+        self.method: MethodFields = ""
         self.cancelled = -1
         """The number of the cancelled task. Comparing it is cheaper than resetting a flag."""
         self.exit_request: SystemExit | None = None

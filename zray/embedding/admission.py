@@ -20,7 +20,7 @@ from zray.client.hooks import is_unmetered
 from zray.protocol import outcome
 from zray.protocol.ids import return_number, task_number_of
 from zray.serialization.exceptions import encode_exception
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 
 _log = logging.getLogger("zray")
 _WARNING_INTERVAL_S = 10.0
@@ -199,7 +199,7 @@ class Admission:
                     results[key] = failure = failure or _outcome_of(error)
 
 
-def _keys_of(number: int, returns: int) -> Iterable[Key]:
+def _keys_of(number: int, returns: int) -> Iterable[RefKey]:
     return (return_number(number, index) for index in range(max(1, returns)))
 
 

@@ -22,11 +22,11 @@ from zray.client.actor_client import STREAMING
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import CallbackLoop
 from zray.protocol.ids import number_of, return_number
-from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS, with_options
+from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS, MethodField, with_options
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, ObjectRefGenerator
 from zray.remote_function import refs_of
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.routes import DEAD, ActorRoute
 
 from .calls import Gateway
@@ -218,7 +218,7 @@ class ActorCalls:
         self._await_key(call, runtime, ref.key)
         return False
 
-    def _await_key(self, call: Call, runtime: CoreWorker, key: Key) -> None:
+    def _await_key(self, call: Call, runtime: CoreWorker, key: RefKey) -> None:
         is_awaited = key in runtime.session.callbacks
         if not is_awaited and runtime.waiter.add_callback(key, partial(self._arrived.append, call)):
             self._arrived.append(call)
@@ -423,7 +423,7 @@ class ActorCalls:
             _log.warning(text, len(self._notices), DISCONNECT_HOOK)
 
 
-def _method_field(client: Client, field: str | bytes) -> bytes:
+def _method_field(client: Client, field: MethodField) -> bytes:
     """Add the client to a call's method field. Only the fields without a key are cached."""
     named = with_options(field, {CLIENT: (client.member or None, client.connection_id)})
     if isinstance(field, str):

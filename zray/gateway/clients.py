@@ -16,6 +16,7 @@ from typing import Any
 
 from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_BACKLOG_BYTES_MAX, GATEWAY_UNREAD_BYTES_MAX
+from zray.protocol.method_names import MethodField
 
 from .values import Buffer
 
@@ -81,7 +82,7 @@ class Client:
         """The I/O layer's handle of the disconnect hook of each actor that it has called."""
         self.stopping: set[Call] = set()
         """Its streams to such actors that have their reply, and whose generators may still run."""
-        self.method_fields: dict[str | bytes, bytes] = {}
+        self.method_fields: dict[MethodField, bytes] = {}
         """The I/O layer's cache of the method fields that name this client."""
         self.logged: set[str] = set()
         """The lines already logged about this client."""

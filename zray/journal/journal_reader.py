@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar, NamedTuple, cast
 
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId, ObjectId
+from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb, unpackb
 
 from .journal import Record
@@ -42,7 +43,7 @@ PINNED_OBJECTS = 11
 """[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
 may restart on another node, which keeps the objects alive until then."""
 INTERACTION = 12
-"""[call number, key, result] of a put, get, wait, outgoing call or new timer
+"""[call number, label, result] of a put, get, wait, outgoing call or new timer
 (actors/recovery/replay/interaction_log.py)."""
 SENDING = 13
 """[call number, rows]: this call is about to call a journaled actor, so it must finish after a
@@ -204,9 +205,9 @@ class JournaledCall:
         return client, number
 
     @property
-    def method(self) -> str | bytes:
+    def method(self) -> MethodField:
         _client, _number, method, *_rest = self.row
-        return cast("str | bytes", method)
+        return cast("MethodField", method)
 
     @property
     def arguments(self) -> bytes:
@@ -308,8 +309,8 @@ class JournalContents:
         (self.calls[number - self.first].values if number else self.values).append(value)
 
     def _read_interaction(self, fields: list[Any]) -> None:
-        number, key, result = fields
-        self.calls[number - self.first].interactions.append((key, result))
+        number, label, result = fields
+        self.calls[number - self.first].interactions.append((label, result))
 
     def _read_sending(self, fields: list[Any]) -> None:
         number, rows = fields

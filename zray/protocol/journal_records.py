@@ -30,7 +30,7 @@ def record_key(namespace: str, name: str) -> bytes:
     return RECORD_PREFIX + blake2b(packb([namespace, name]), digest_size=16).digest()
 
 
-def key_of(details: ActorSpec) -> bytes:
+def catalog_key_of(details: ActorSpec) -> bytes:
     return record_key(details["namespace"] or "", details["name"] or "")
 
 
@@ -75,7 +75,7 @@ class JournalRecord(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        return key_of(self.details)
+        return catalog_key_of(self.details)
 
     @property
     def is_durable(self) -> bool:

@@ -12,6 +12,8 @@ from zray.protocol import knobs
 
 from .packing import packb, unpackb
 
+MethodField = str | bytes
+"""The method field of a call, as messages and journals have it."""
 DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_watch__"
 """The system methods of a key of KeyedActors. A watch returns an ActorEnd when the key ends."""
 UPGRADE = "__zray_upgrade__"
@@ -47,7 +49,7 @@ def client_of(method: Any) -> list[Any] | None:
     return options_of(method).get(CLIENT)
 
 
-def without_client(method: bytes) -> str | bytes:
+def without_client(method: bytes) -> MethodField:
     """Return the method field that a caller other than a gateway would have sent."""
     name, group, options = unpackb(method)
     del options[CLIENT]
@@ -63,7 +65,7 @@ def has_idempotency_key(method: Any) -> bool:
     return isinstance(method, bytes) and len(unpackb(method)) > 3
 
 
-def with_options(method: str | bytes, options: dict[str, Any]) -> bytes:
+def with_options(method: MethodField, options: dict[str, Any]) -> bytes:
     """Add options to a method field that has no idempotency key."""
     return packb((name_of(method), group_of(method), {**options_of(method), **options}))
 
@@ -79,7 +81,7 @@ def name_of(method: Any) -> str:
     return str(name)
 
 
-def in_form_of_0_2(method: str | bytes) -> tuple[str | bytes, tuple[Any, ...]]:
+def in_form_of_0_2(method: MethodField) -> tuple[MethodField, tuple[Any, ...]]:
     """Return the method field and the leading arguments with which release 0.2 made a call."""
     options, name = options_of(method), name_of(method)
     if (key := options.pop("key", None)) is None:

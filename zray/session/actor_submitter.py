@@ -55,7 +55,7 @@ from zray.protocol.rows import NOTHING_LOST, MethodCall
 from zray.protocol.specs import DurableSpec
 
 from .outbox import Outbox
-from .reference_counter import Key, ReferenceCounter
+from .reference_counter import ReferenceCounter, RefKey
 from .routes import (
     CALL_BATCH_SIZE,
     DEAD,
@@ -412,7 +412,7 @@ class ActorSubmitter:
         message = messages.Call(calls, incarnation)
         self.outbox.message(worker, message, payloads=tuple(frames), then=then)
 
-    def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[Key]:
+    def _to_transfer(self, worker: ProcessId, route: ActorRoute, arguments: bytes) -> list[RefKey]:
         """Return the large arguments of a single call, whose references the caller transfers.
 
         The worker would otherwise request them from the node and wait. A batch of calls needs no
@@ -429,7 +429,9 @@ class ActorSubmitter:
         stored = stored_inputs(arguments).items()
         large = [object_id for object_id, result in stored if result[0] == outcome.STORED]
         before, route.transferred = route.transferred, large
-        return [self.references.key_of(object_id) for object_id in large if object_id not in before]
+        return [
+            self.references.ref_key_of(object_id) for object_id in large if object_id not in before
+        ]
 
     def on_replies(self, numbers: list[int], outcomes: list[bytes], special: bool) -> None:
         """Handle REPLIES, which lists outcomes by object number."""

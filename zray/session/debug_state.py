@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 
 from zray.protocol import knobs, outcome
 from zray.protocol.ids import object_id, task_number_of
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import MethodField, name_of
 
 from .batches import TaskBatch
 from .dependency_resolver import Waiting
-from .reference_counter import Key
+from .reference_counter import RefKey
 from .routes import ActorCall, ActorRoute
 from .session import Session
 
@@ -35,7 +35,7 @@ _READY = {
 }
 
 
-def awaited_fields(session: Session, keys: Collection[Key]) -> Row:
+def awaited_fields(session: Session, keys: Collection[RefKey]) -> Row:
     """Return the ids of the first keys as "waits_for", and the number of others as "unlisted"."""
     row: Row = {"waits_for": [session.references.id_of(key) for key in islice(keys, AWAITED_MAX)]}
     if len(keys) > AWAITED_MAX:
@@ -60,7 +60,7 @@ def describe_object(session: Session, object_id: bytes) -> dict[str, Any]:
     - AWAITED: only the node or another process knows the state.
     - UNKNOWN: this process has no reference to the object.
     """
-    key = session.references.key_of(object_id)
+    key = session.references.ref_key_of(object_id)
     result = session.results.get(key)
     if result is not None:
         return {"state": "READY", "how": _READY.get(result[0], "a value")}
@@ -126,7 +126,7 @@ def _describe_waiting(session: Session, waiting: Waiting) -> dict[str, Any]:
     }
 
 
-def _label(route: ActorRoute | None, method: str | bytes) -> str:
+def _label(route: ActorRoute | None, method: MethodField) -> str:
     """Return Class.method for an actor call, as its worker does, or a task's function name."""
     name = name_of(method)
     return name if route is None or not route.class_name else f"{route.class_name}.{name}"

@@ -24,16 +24,17 @@ from zray.protocol import knobs, outcome
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, sole_argument
 from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
+from zray.protocol.method_names import MethodField
 from zray.protocol.packing import pack_bytes
 from zray.protocol.purposes import Purpose
 
 from .actor_submitter import ActorSubmitter
 from .batches import MODE_MAP, TaskBatch, TaskClass
-from .reference_counter import Key, ReferenceCounter
+from .reference_counter import ReferenceCounter, RefKey
 from .routes import ActorRoute
 from .task_submitter import TaskSubmitter
 
-RefArgs = dict[Key, list[Position]]
+RefArgs = dict[RefKey, list[Position]]
 """The positions that take the value of each reference. A soft dependency has no positions."""
 
 _TRACKED_MAX = knobs.rebuilds(256, tiny=1)
@@ -151,7 +152,7 @@ class WaitingActorCall:
         actors: ActorSubmitter,
         route: ActorRoute,
         number: int,
-        method: str | bytes,
+        method: MethodField,
         record: ArgumentRecord,
         ref_args: RefArgs,
     ) -> None:
@@ -205,20 +206,20 @@ class DependencyResolver:
         self.submitter = submitter
         self._actors = actors
         self._results = references.results
-        self.waiting: dict[Key, list[Waiting]] = {}
+        self.waiting: dict[RefKey, list[Waiting]] = {}
         self.tasks: dict[int, WaitingTask] = {}
         """The waiting tasks by number."""
         self.maps: dict[int, TaskBatch] = {}
         """The waiting batches of maps, by their first numbers."""
         self.clock: Callable[[], float] = float
         """Set by the I/O layer. It only tells the state API how long a call has waited."""
-        self._copies: dict[Key, tuple[set[bytes], int]] = {}
+        self._copies: dict[RefKey, tuple[set[bytes], int]] = {}
         """For each mid-sized value: the actors that got it, and the bytes of repeated copies."""
         self.soft: dict[int, WaitingTask] = {}
         """Tasks with soft dependencies, oldest first. While there are any, tick() must run."""
         self._oldest = (0, 0)
         """The number of the oldest of them, and the ticks that it has waited."""
-        self._late: set[Key] = set()
+        self._late: set[RefKey] = set()
         self._pause = self._next_pause = 0
         """Exponential backoff: the number of tasks that skip soft dependencies after a timeout."""
 
@@ -283,7 +284,7 @@ class DependencyResolver:
         self,
         route: ActorRoute,
         number: int,
-        method: str | bytes,
+        method: MethodField,
         record: ArgumentRecord,
         ref_args: RefArgs,
     ) -> None:
@@ -319,7 +320,7 @@ class DependencyResolver:
 
     # -- resolving -------------------------------------------------------------------------------
 
-    def arrived(self, keys: Iterable[Key]) -> None:
+    def arrived(self, keys: Iterable[RefKey]) -> None:
         """Resolve the references to outcomes that have just arrived."""
         waiting = self.waiting
         for key in keys:
@@ -328,7 +329,7 @@ class DependencyResolver:
                     self._resolve(call, key)
                 del waiting[key]
 
-    def _resolve(self, call: Waiting, key: Key) -> None:
+    def _resolve(self, call: Waiting, key: RefKey) -> None:
         positions, result = call.ref_args.get(key), self._results[key]
         if positions is None:
             return  # Another argument has failed, or a soft dependency has timed out.
@@ -354,7 +355,7 @@ class DependencyResolver:
             call.complete(call.record.pack())
         del call.ref_args[key]
 
-    def _entry(self, key: Key, actor: bytes) -> Entry:
+    def _entry(self, key: RefKey, actor: bytes) -> Entry:
         references, result = self.references, self._results[key]
         is_long = len(result) >= COPIED_VALUE_BYTES_MIN
         if is_long and outcome.is_medium(result):
@@ -367,7 +368,7 @@ class DependencyResolver:
             references.share(key)
         return references.id_of(key), result
 
-    def _is_copied_often(self, key: Key, nbytes: int, actor: bytes) -> bool:
+    def _is_copied_often(self, key: RefKey, nbytes: int, actor: bytes) -> bool:
         """Count a copy. The first for each actor is free: reading from the store costs more."""
         if key not in self._copies and len(self._copies) >= _TRACKED_MAX:
             knobs.reached("_TRACKED_MAX")
@@ -384,7 +385,7 @@ class DependencyResolver:
     def _soft_dependencies(self, record: ArgumentRecord) -> RefArgs:
         if len(record.nested) > _SOFT_REFS_MAX:
             return {}
-        nested = map(self.references.key_of, record.nested)
+        nested = map(self.references.ref_key_of, record.nested)
         results, adopted = self._results, self.references.adopted
         pending = [k for k in nested if type(k) is int and k not in results and k not in adopted]
         if not pending or not self._late.isdisjoint(pending):

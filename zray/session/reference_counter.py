@@ -57,7 +57,7 @@ from .eager_results import EagerResults
 from .outbox import Outbox
 from .unhandled_errors import UnhandledErrorTracker
 
-Key = int | bytes
+RefKey = int | bytes
 
 
 _REGISTERED = (outcome.STORED, outcome.WITH_REFS, outcome.REMOTE)
@@ -73,21 +73,21 @@ class ReferenceCounter:
     """The reference counts of one process. All methods need the session's lock."""
 
     def __init__(
-        self, process: ProcessId, node: ProcessId, results: dict[Key, bytes], outbox: Outbox
+        self, process: ProcessId, node: ProcessId, results: dict[RefKey, bytes], outbox: Outbox
     ) -> None:
         self.process = process
         self.node = node
         self.results = results
         self.outbox = outbox
         self.eager = EagerResults(results, outbox)
-        self.garbage: deque[Key] = deque()
-        self.extra: dict[Key, int] = {}
+        self.garbage: deque[RefKey] = deque()
+        self.extra: dict[RefKey, int] = {}
         """The number of local references beyond the first."""
-        self.units: dict[Key, int] = {}
+        self.units: dict[RefKey, int] = {}
         """The units that the node counts for this process. A private object has no entry."""
-        self.registered: set[Key] = set()
+        self.registered: set[RefKey] = set()
         """Results that the node holds for this process: stored ones, or ones that contain refs."""
-        self.task_arguments: set[Key] = set()
+        self.task_arguments: set[RefKey] = set()
         """Objects of other nodes that are held only as arguments. Their owner nodes may not count
         this process, so the first unpickled reference to one takes another unit."""
         self.orphaned: set[int] = set()
@@ -96,32 +96,32 @@ class ReferenceCounter:
         """Results to release that this process never kept: those of failed or repeated tasks."""
         self.released: dict[ObjectId, int] = {}
         """The units that the next REMOVE_REF returns."""
-        self.contained: dict[Key, list[object]] = {}
+        self.contained: dict[RefKey, list[object]] = {}
         """The references nested in each value that this process has put."""
-        self.views: dict[Key, int] = {}
+        self.views: dict[RefKey, int] = {}
         """Open views of each object. The counts change only under the session's lock."""
-        self._closed_views: deque[Key] = deque()
+        self._closed_views: deque[RefKey] = deque()
         """Views that any thread has closed, and that collect() has yet to subtract."""
-        self.dropped_pending: set[Key] = set()
+        self.dropped_pending: set[RefKey] = set()
         self.shared_pending: list[int] = []
         """The results that were shared since the last flush, before they had arrived."""
         self.unpublished: set[int] = set()
         """Objects that were shared while pending. The node gets their outcomes on arrival."""
-        self.locating: dict[Key, int] = {}
+        self.locating: dict[RefKey, int] = {}
         """Objects with an unanswered LOCATE, each with its most urgent purpose."""
-        self._tickets: dict[Key, int] = {}
+        self._tickets: dict[RefKey, int] = {}
         """The ticket of the first unanswered LOCATE for each of those objects."""
         self._last_ticket = 0
-        self.adopted: set[Key] = set()
+        self.adopted: set[RefKey] = set()
         """Own objects whose reference came back after a release. Only the node has their value."""
-        self.arrivals: list[Key] = []
+        self.arrivals: list[RefKey] = []
         """Keys whose outcomes have arrived since the session last notified its waiters."""
         self.unhandled_errors = UnhandledErrorTracker()
         self.recreated: dict[ObjectId, int] = {}
         """The local numbers of a dead process's objects that this process creates again."""
         self.restored = 0
         """The number of references that were unpickled here."""
-        self.actors: set[Key] = set()
+        self.actors: set[RefKey] = set()
         """Referenced actors that were created here, and whose death no call has reported."""
         self.waiting: tuple[Sized, ...] = ()
         """The session's tables of waiters. While all are empty, arrivals are not recorded."""
@@ -132,7 +132,7 @@ class ReferenceCounter:
         object to `registered`, in one atomic step."""
         self.store_private: Callable[[int], None] = lambda _number: None
         """Set by the store client. Moves an inline value into an extent, if one is idle."""
-        self.watches: Container[Key] = ()
+        self.watches: Container[RefKey] = ()
         self.watch_dropped: Callable[[Any], None] = lambda _number: None
         """Set by Watches. Called when the last local reference to one of `watches` is dropped."""
         self.trusts_node = False
@@ -142,17 +142,17 @@ class ReferenceCounter:
         self._repeated_medium: set[int] = set()
         """The medium results of such tasks. Only these are copied into messages."""
 
-    def id_of(self, key: Key) -> ObjectId:
+    def id_of(self, key: RefKey) -> ObjectId:
         return object_id(self.process, key) if isinstance(key, int) else key
 
-    def key_of(self, object_id: ObjectId) -> Key:
+    def ref_key_of(self, object_id: ObjectId) -> RefKey:
         if self.recreated and object_id in self.recreated:
             return self.recreated[object_id]
         return number_of(object_id) if owner_of(object_id) == self.process else object_id
 
     # -- local counting ------------------------------------------------------------------
 
-    def add(self, key: Key) -> None:
+    def add(self, key: RefKey) -> None:
         """Count another local reference to an object that already has one."""
         self.extra[key] = self.extra.get(key, 0) + 1
 
@@ -161,11 +161,11 @@ class ReferenceCounter:
         """Whether the node holds any object for this process."""
         return bool(self.units or self.registered)
 
-    def is_shared(self, key: Key) -> bool:
+    def is_shared(self, key: RefKey) -> bool:
         """Return whether the node counts this process among the holders."""
         return key in self.units or key in self.registered
 
-    def ref_granted(self, key: Key, location: bytes, *, for_task: bool = False) -> bytes:
+    def ref_granted(self, key: RefKey, location: bytes, *, for_task: bool = False) -> bytes:
         """Count a reference that the node has granted, and return the object's outcome."""
         if self.is_shared(key):
             self.add(key)
@@ -188,13 +188,13 @@ class ReferenceCounter:
 
     def actor_died(self, actor: ObjectId, cause: bytes, *, reported: bool) -> None:
         """Record the death of an actor created here as an error, unless a call has reported it."""
-        key = self.key_of(actor)
+        key = self.ref_key_of(actor)
         if key in self.actors:
             self.actors.discard(key)
             if not reported:
                 self.unhandled_errors.record(key, cause)
 
-    def piggyback_value(self, key: Key, nth: int) -> bytes | None:
+    def piggyback_value(self, key: RefKey, nth: int) -> bytes | None:
         """Return the value to send along with a reference, or None if the reader must fetch it.
 
         Args:
@@ -208,12 +208,12 @@ class ReferenceCounter:
         is_first = nth <= PIGGYBACK_FIRST_REFS_MAX and not self.is_shared(key)
         return result if is_first or len(result) <= PIGGYBACK_BYTES_MAX else None
 
-    def accept_piggybacked(self, key: Key, result: bytes) -> None:
+    def accept_piggybacked(self, key: RefKey, result: bytes) -> None:
         """Keep the value that was piggybacked on an unpickled reference."""
         if isinstance(key, bytes) and key not in self.locating:  # Otherwise the node will reply.
             self.results.setdefault(key, result)
 
-    def restore(self, key: Key) -> None:
+    def restore(self, key: RefKey) -> None:
         """Count an unpickled reference. The first one takes a unit at the node."""
         self.restored += 1
         if isinstance(key, int) and key in self.results and not self.is_shared(key):
@@ -339,7 +339,7 @@ class ReferenceCounter:
         self.outbox.call(messages.RemoveRef(releases, voided), then=clear)
 
     def transfer(
-        self, process: ProcessId, keys: Iterable[Key]
+        self, process: ProcessId, keys: Iterable[RefKey]
     ) -> tuple[list[tuple[ObjectId, bytes]], list[Callable[[], object]]]:
         """Take references to stored objects on behalf of a process that is about to receive them.
 
@@ -359,16 +359,16 @@ class ReferenceCounter:
         rpc = encode(messages.TransferRefs(process, list(stored)))
         return list(stored.items()), [partial(self.outbox.calls.append, rpc)]
 
-    def accept_transfer(self, transferred: Sequence[Sequence[bytes]]) -> list[Key]:
+    def accept_transfer(self, transferred: Sequence[Sequence[bytes]]) -> list[RefKey]:
         """Count the references that transfer() took for this process. The caller drops each key."""
-        keys = [self.key_of(object_id) for object_id, _result in transferred]
+        keys = [self.ref_key_of(object_id) for object_id, _result in transferred]
         for key, (_object_id, result) in zip(keys, transferred, strict=True):
             self.ref_granted(key, result)
         return keys
 
     # -- views ----------------------------------------------------------------------------
 
-    def view_opened(self, key: Key) -> Callable[[], None]:
+    def view_opened(self, key: RefKey) -> Callable[[], None]:
         """Count a view of an object, and return the function that closes it.
 
         That function is atomic and idempotent, and it takes no lock: any thread, the garbage
@@ -392,7 +392,7 @@ class ReferenceCounter:
         """Forget the locations of the objects that no array views, and return those objects."""
         forgotten = []
         for each in object_ids:
-            key = self.key_of(each)
+            key = self.ref_key_of(each)
             result = self.results.get(key)
             if result is None or key in self.locating or self.views.get(key):
                 continue  # In use, or a location is in flight and must stay valid.
@@ -403,7 +403,7 @@ class ReferenceCounter:
 
     # -- Registration with the node --------------------------------------------------------------
 
-    def share(self, key: Key) -> None:
+    def share(self, key: RefKey) -> None:
         """Register an object with the node, because a reference leaves the process. Idempotent."""
         if self.unhandled_errors.keys:
             self.unhandled_errors.dismiss(key)  # The new holder may retrieve the error.
@@ -425,7 +425,7 @@ class ReferenceCounter:
             return
         self._publish(key, result, first=True, then=counted)
 
-    def move_to_store(self, key: Key) -> bytes:
+    def move_to_store(self, key: RefKey) -> bytes:
         """Move a value into shared memory if possible, and return its outcome.
 
         A value that the node knows cannot move, because other processes already have its outcome.
@@ -439,14 +439,14 @@ class ReferenceCounter:
             self.store_private(key)
         return self.results[key]
 
-    def share_medium(self, key: Key) -> bytes:
+    def share_medium(self, key: RefKey) -> bytes:
         """Have the node store a medium value, and return the outcome for an argument record."""
         if key in self._repeated_medium:
             return self.results[key]  # The node may have the value of another execution.
         self.share(key)
         return outcome.AT_NODE
 
-    def is_at_node(self, key: Key) -> bool:
+    def is_at_node(self, key: RefKey) -> bool:
         """Return whether the local node has this inline value and serves it to new holders."""
         if (
             not self.trusts_node
@@ -491,7 +491,7 @@ class ReferenceCounter:
                 partial(self.garbage.append, number), partial(self.dropped_pending.discard, number)
             )
 
-    def record_arrivals(self, keys: Iterable[Key]) -> None:
+    def record_arrivals(self, keys: Iterable[RefKey]) -> None:
         """Record new outcomes, so that waiters check only these keys and not all of theirs."""
         if any(self.waiting):
             self.arrivals.extend(keys)
@@ -534,7 +534,7 @@ class ReferenceCounter:
         share = messages.Share(self.id_of(key), result, self._ids_in(key), first)
         self.outbox.call(share, then=(then,))
 
-    def locate(self, key: Key, purpose: int = Purpose.GET) -> bool:
+    def locate(self, key: RefKey, purpose: int = Purpose.GET) -> bool:
         """Ask the node for a value; return False if the value will arrive without a request."""
         if isinstance(key, int) and key not in self.adopted:
             result = self.results.get(key)
@@ -557,7 +557,7 @@ class ReferenceCounter:
         A reply may be in flight while this process releases or unpins the object and then asks for
         it again. The extent that such a reply names may hold another object by now.
         """
-        key = self.key_of(object_id)
+        key = self.ref_key_of(object_id)
         if key not in self.locating or ticket < self._tickets[key]:
             return
         if self.is_shared(key):

@@ -12,7 +12,7 @@ from zray.protocol.deadlines import Deadline
 from zray.protocol.end_reasons import EndReason
 from zray.protocol.ids import ActorId, ProcessId, is_external_process
 from zray.protocol.limits import ACTOR_BACKLOG_BYTES_MAX
-from zray.protocol.method_names import DELETE_KEY, KILL_KEY, key_of, name_of
+from zray.protocol.method_names import DELETE_KEY, KILL_KEY, MethodField, key_of, name_of
 from zray.protocol.rows import MethodCall
 from zray.protocol.specs import DurableSpec
 
@@ -82,7 +82,7 @@ class ActorCall:
     def __init__(
         self,
         number: int,
-        method: str | bytes,
+        method: MethodField,
         returns: int,
         arguments: bytes | None,
         keepalive: object,
@@ -233,7 +233,7 @@ class ActorRoute:
     def work_count(self) -> int:
         return len(self.pending) - len(self.watch_calls)
 
-    def _count_ahead(self, method: str | bytes, number: int) -> int:
+    def _count_ahead(self, method: MethodField, number: int) -> int:
         """Note a new call, and count the earlier ones that share its max_pending_calls."""
         key, pending = key_of(method), self.pending.keys()
         if key is None:
@@ -249,7 +249,7 @@ class ActorRoute:
             calls.add(number)
         return count
 
-    def check_limits(self, method: str | bytes = "", number: int = 0) -> None:
+    def check_limits(self, method: MethodField = "", number: int = 0) -> None:
         """Raise PendingCallsLimitError if another call would exceed a limit."""
         limit = self.pending_calls_max
         if limit >= 0 and (count := self._count_ahead(method, number)) >= limit:

@@ -34,7 +34,7 @@ from .batches import TaskBatch
 from .dependency_resolver import DependencyResolver, Origin, RefArgs, WaitingCall
 from .generators import Streams
 from .outbox import Outbox
-from .reference_counter import Key, ReferenceCounter
+from .reference_counter import ReferenceCounter, RefKey
 from .routes import DEAD, ActorRoute
 from .task_submitter import TaskSubmitter
 from .wait_set import WaitSet
@@ -56,7 +56,7 @@ class Session:
         self.node = node
         self._node_prefix = node[:NODE_PREFIX_BYTES]
         self.error_outcome = error_outcome
-        self.results: dict[Key, bytes] = {}
+        self.results: dict[RefKey, bytes] = {}
         self.outbox = Outbox()
         self.references = ReferenceCounter(process, node, self.results, self.outbox)
         self.tasks = TaskSubmitter(node, self.results, self.references, self.outbox)
@@ -64,7 +64,7 @@ class Session:
         self.watches = Watches(self.references, self.actors)
         self.streams = Streams(self.references, self.outbox)
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
-        self.callbacks: dict[Key, list[Callable[[], None]]] = {}
+        self.callbacks: dict[RefKey, list[Callable[[], None]]] = {}
         self.wait_sets: list[WaitSet] = []
         self.timers: dict[int, Any] = {}
         """The timers of zray/client/call_timers.py, by the numbers of their results."""
@@ -174,7 +174,7 @@ class Session:
                 that they unblock leave in one batch.
         """
         references = self.references
-        arrived: list[Key] = []
+        arrived: list[RefKey] = []
         while references.arrivals:  # A waiting call that fails may unblock another.
             keys = references.arrivals[:]
             arrived += keys
@@ -198,7 +198,7 @@ class Session:
             else:
                 self._notify_wait_set(wait_set, arrived)
 
-    def _is_local(self, key: Key) -> bool:
+    def _is_local(self, key: RefKey) -> bool:
         """Return whether the outcome is local. If it is remote, request it from the node."""
         result = self.results.get(key)
         if result is None:
@@ -208,7 +208,7 @@ class Session:
             return False
         return True
 
-    def add_to_wait_set(self, wait_set: WaitSet, keys: Collection[Key]) -> None:
+    def add_to_wait_set(self, wait_set: WaitSet, keys: Collection[RefKey]) -> None:
         """Add keys to a wait set. Those whose outcomes are present arrive in the given order."""
         awaited = keys if isinstance(keys, set) else set(keys)
         # Copy only once: there may be thousands of keys, and one call for each result.
@@ -223,7 +223,7 @@ class Session:
         for key in self.references.units.keys() & awaited & wait_set.keys:
             self.references.locate(key, wait_set.purpose)
 
-    def _notify_wait_set(self, wait_set: WaitSet, keys: Iterable[Key]) -> None:
+    def _notify_wait_set(self, wait_set: WaitSet, keys: Iterable[RefKey]) -> None:
         awaited = wait_set.keys
         present = [
             key
@@ -371,7 +371,7 @@ class Session:
                 "news untold"
             )
 
-    def _has_local_outcome(self, key: Key) -> bool:
+    def _has_local_outcome(self, key: RefKey) -> bool:
         return self.results.get(key, outcome.REMOTE_OUTCOME)[0] != outcome.REMOTE
 
     # -- messages ----------------------------------------------------------------------------------
@@ -487,7 +487,7 @@ class Session:
         # Any sender is accepted, because only results that were never reported are released.
         references = self.references
         for object_id in message.objects:
-            key = references.key_of(object_id)
+            key = references.ref_key_of(object_id)
             if isinstance(key, int) and key not in references.registered:
                 references.result_orphaned(key, is_awaited=self._is_awaited(key))
 

@@ -24,7 +24,7 @@ from zray.protocol.specs import TaskSpec
 from .batches import MODE_CALLS, TaskBatch, TaskClass
 from .outbox import Outbox
 from .ready_tasks import ReadyTasks, TaskNumberBlocks
-from .reference_counter import Key, ReferenceCounter
+from .reference_counter import ReferenceCounter, RefKey
 from .worker_leases import WorkerLeases
 
 
@@ -34,7 +34,7 @@ class TaskSubmitter:
     def __init__(
         self,
         node: ProcessId,
-        results: dict[Key, bytes],
+        results: dict[RefKey, bytes],
         references: ReferenceCounter,
         outbox: Outbox,
     ) -> None:

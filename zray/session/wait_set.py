@@ -4,7 +4,7 @@ from collections import deque
 
 from zray.protocol.purposes import Purpose
 
-from .reference_counter import Key
+from .reference_counter import RefKey
 
 
 class WaitSet:
@@ -19,8 +19,8 @@ class WaitSet:
 
     def __init__(self, purpose: int = Purpose.GET) -> None:
         self.purpose = purpose
-        self.keys: set[Key] = set()
-        self.arrived: deque[Key] = deque()
+        self.keys: set[RefKey] = set()
+        self.arrived: deque[RefKey] = deque()
         self.closed = False
         """The caller has stopped waiting. A generator's finalizer sets this without the lock."""
 

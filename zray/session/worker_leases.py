@@ -50,7 +50,7 @@ from zray.protocol.units import CPU, RESOURCE_UNITS
 if TYPE_CHECKING:
     from .batches import SchedulingKey, TaskBatch, TaskClass
     from .outbox import Outbox
-    from .reference_counter import Key, ReferenceCounter
+    from .reference_counter import ReferenceCounter, RefKey
 
 _BACKOFF_MIN = 2
 _BACKOFF_MAX = knobs.tunes(256)
@@ -75,7 +75,7 @@ class Lease:
         """The lease takes no more tasks and is returned after the last one."""
         self.was_used = True
         self.known_classes: set[int] = set()
-        self.transferred: set[Key] = set()
+        self.transferred: set[RefKey] = set()
         """The references of the last batch. The worker pins those that repeat."""
 
     @property

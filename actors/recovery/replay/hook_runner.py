@@ -38,7 +38,7 @@ class HookRunner:
         instance = self._instance
         for number in instance.start_numbers:  # Those of the hook's earlier run.
             timer = self._timers.timers.get(number)
-            if timer is not None and timer.owner is instance.place:
+            if timer is not None and timer.owner is instance.info:
                 self._timers.cancel(timer)
         with self._parts.outside_journal():
             has_hook = instance.run_start_hook()

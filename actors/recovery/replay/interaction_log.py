@@ -10,9 +10,10 @@ A replay does not repeat them. It returns what they returned before:
             old idempotency key (sent_calls.py).
     timer   its id and its due time (timer_table.py)
 
-Results are looked up by a key and not by their order, because code that runs once per process, such
-as the filling of a cache, may interact in a replay and not in the original run. An interaction
-without a record is executed. One that raises is not journaled, and forces a checkpoint.
+Results are looked up by a label and not by their order, because code that runs once per process,
+such as the filling of a cache, may interact in a replay and not in the original run. An
+interaction without a record is executed. One that raises is not journaled, and forces a
+checkpoint.
 
 An interrupted call that has already called a journaled actor runs again with the values that it got
 the first time, so that it repeats the same calls with the same arguments.
@@ -30,16 +31,16 @@ from zray.journal import journal_reader
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
-from zray.protocol.method_names import in_form_of_0_2, name_of
+from zray.protocol.method_names import MethodField, in_form_of_0_2, name_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute
 
 from ...execution_context import ExecutionContext
 from ..object_archive import Ref
 from ..outgoing_calls import OutgoingCalls
-from ..timer_table import TIMER_KEY, TimerTable
+from ..timer_table import TIMER_LABEL, TimerTable
 from .call_log import CallLog
 from .determinants import DeterminantLog
 
@@ -78,7 +79,7 @@ class InteractionLog:
         self._earlier: defaultdict[str, deque[Any]] = defaultdict(deque)
         self._outcomes: dict[ObjectId, bytes] = {}
         """The results of the running call's interactions in an earlier incarnation."""
-        self._earlier_ids: dict[Key, ObjectId] = {}
+        self._earlier_ids: dict[RefKey, ObjectId] = {}
         """The ids that its outgoing calls had then."""
 
     def load(self, call: JournaledCall | None) -> None:
@@ -89,17 +90,17 @@ class InteractionLog:
         self._outcomes = {}
         if not self._pins.is_replaying:
             self._earlier_ids = {}
-        for key, result in call.interactions if call else ():
-            if key == _GET:
+        for label, result in call.interactions if call else ():
+            if label == _GET:
                 self._outcomes.update(result)
             else:
-                self._earlier[key].append(result)
+                self._earlier[label].append(result)
 
     def pin_earlier(self, call: JournaledCall) -> None:
         """Pin the objects that an earlier attempt has read."""
         self._pins.pin_arguments(call.arguments)
-        for key, result in call.interactions:
-            if key == _GET:
+        for label, result in call.interactions:
+            if label == _GET:
                 self._pins.pin(each for each, stored in result.items() if stored == _IN_STORE)
 
     # -- The Recorder protocol -------------------------------------------------------------------
@@ -128,12 +129,12 @@ class InteractionLog:
             self._tracker.baseline += self._log.is_replayed
 
     def put(self, site: str, store: Callable[[], Ref]) -> Ref:
-        key = f"put in {site}"
-        if self._pins.is_replaying and self._earlier[key]:
-            return restore(self._earlier[key].popleft())
+        label = f"put in {site}"
+        if self._pins.is_replaying and self._earlier[label]:
+            return restore(self._earlier[label].popleft())
         ref: Ref = self._inside(store)
         self._pins.created.append(weakref.ref(ref))
-        self._record(key, ref.id)
+        self._record(label, ref.id)
         return ref
 
     def get(self, refs: Sequence[Ref], read: Callable[[], list[Any]], *, writable: bool) -> Any:
@@ -178,24 +179,24 @@ class InteractionLog:
         others = [ref for position, ref in enumerate(refs) if position not in chosen]
         return [refs[position] for position in positions], others
 
-    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+    def observe(self, label: str, read: Callable[[], Any]) -> Any:
         attempts = self._outgoing.attempts
         if not self._log.is_replayed:
-            return attempts.read(key, read)
-        if self._earlier[key]:
-            result = self._earlier[key].popleft()
-            attempts.read(key, lambda: result)
+            return attempts.read(label, read)
+        if self._earlier[label]:
+            result = self._earlier[label].popleft()
+            attempts.read(label, lambda: result)
         else:
-            result = attempts.read(key, lambda: self._inside(read))
-        self._record(key, result)
+            result = attempts.read(label, lambda: self._inside(read))
+        self._record(label, result)
         self._after_wait()
         return result
 
-    def call(self, route: ActorRoute, method: str | bytes, submit: Callable[[], int]) -> Ref:
+    def call(self, route: ActorRoute, method: MethodField, submit: Callable[[], int]) -> Ref:
         if self._outgoing.is_from_0_2:
             method, _leading = in_form_of_0_2(method)
-        key = f"call of {name_of(method)}"
-        earlier_id = self._earlier[key].popleft() if self._earlier[key] else None
+        label = f"call of {name_of(method)}"
+        earlier_id = self._earlier[label].popleft() if self._earlier[label] else None
         if not self._pins.is_replaying or earlier_id is None:
             number = self._inside(submit)
         elif route.is_journaled and earlier_id not in self.answered:
@@ -208,7 +209,7 @@ class InteractionLog:
         if earlier_id is not None:
             self._earlier_ids[number] = earlier_id
         self._pins.created.append(weakref.ref(ref))
-        self._record(key, ref.id)
+        self._record(label, ref.id)
         return ref
 
     def is_in_actor(self) -> bool:
@@ -219,11 +220,11 @@ class InteractionLog:
         if not self.is_recording():
             ref, _result = self._timers.add(payload, delay_s, period_s)
             return ref
-        is_repeated = self._pins.is_replaying and self._earlier[TIMER_KEY]
-        earlier = self._earlier[TIMER_KEY].popleft() if is_repeated else None
+        is_repeated = self._pins.is_replaying and self._earlier[TIMER_LABEL]
+        earlier = self._earlier[TIMER_LABEL].popleft() if is_repeated else None
         ref, result = self._inside(lambda: self._timers.add(payload, delay_s, period_s, earlier))
         self._pins.created.append(weakref.ref(ref))
-        self._record(TIMER_KEY, result)
+        self._record(TIMER_LABEL, result)
         return ref
 
     # -- Helpers ---------------------------------------------------------------------------------
@@ -248,9 +249,9 @@ class InteractionLog:
             self._tracker.resume()
             self.is_paused = self._determinants.is_paused = False
 
-    def _record(self, key: str, result: Any) -> None:
+    def _record(self, label: str, result: Any) -> None:
         if not self._pins.is_replaying:
             log = self._log
-            data = packb((log.running, key, result))
+            data = packb((log.running, label, result))
             log.nbytes += len(data)
             log.journal.append(journal_reader.INTERACTION, data)

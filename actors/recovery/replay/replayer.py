@@ -14,7 +14,7 @@ from zray import errors
 from zray.journal.journal import DIGESTS, DIGESTS_MAX, DONE, FATAL, FATAL_COUNT, RUNNING, SENT
 from zray.journal.journal_reader import JournalContents, JournaledCall
 from zray.protocol.limits import INLINE_BYTES_MAX
-from zray.protocol.method_names import name_of
+from zray.protocol.method_names import MethodField, name_of
 from zray.serialization import blob
 
 from ...actor_call import ActorCall
@@ -69,7 +69,7 @@ class Replayer:
         """Blame the last incarnation's death on its running call. Raise if a replay keeps dying."""
         cells, running, attempts = self._journal.cells, self._running, self._parts.attempts
         attempts.earlier.load(self._contents.attempt_records)
-        number, is_restarted = running & NUMBER_MASK, instance.place.is_restarted
+        number, is_restarted = running & NUMBER_MASK, instance.info.is_restarted
         # An actor that can always restart has ended with its program, which is no call's fault.
         if running & BLOCKED or not (is_restarted or instance.details["restarts"] >= 0):
             return
@@ -171,7 +171,7 @@ class Replayer:
         if self._keeps_reply:
             self.replies.append((client, number, result, special))
 
-    def _encode(self, value: Any, _client: bytes, _number: int, method: str | bytes) -> bytes:
+    def _encode(self, value: Any, _client: bytes, _number: int, method: MethodField) -> bytes:
         """Encode a result without storing or registering it, because it may never be needed."""
         encoded = encode_result(value, method)
         if encoded.nbytes > INLINE_BYTES_MAX or encoded.refs:

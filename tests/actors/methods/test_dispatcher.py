@@ -184,7 +184,7 @@ def test_a_method_is_resolved_again_after_it_has_left_the_cache(serial):
 def test_a_long_repr_is_truncated_in_the_prefix_of_output(serial):
     serial.instance.value = ["a long value"]
     serial.instance.set_printed_name()
-    assert serial.instance.place.printed_name == "['a …"
+    assert serial.instance.info.printed_name == "['a …"
 
 
 @pytest.mark.reaches("actors.recovery.reply_log._RECOVERED_S", -1.0)

@@ -19,7 +19,7 @@ class References:
     def __init__(self) -> None:
         self.held: list[bytes] = []
 
-    def key_of(self, identity: bytes) -> bytes:
+    def ref_key_of(self, identity: bytes) -> bytes:
         return identity
 
     def restore(self, key: bytes) -> None:

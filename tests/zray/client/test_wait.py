@@ -21,7 +21,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
-from zray.session.reference_counter import Key
+from zray.session.reference_counter import RefKey
 from zray.session.session import Session
 
 ME, NODE, WORKER = b"a-client", b"the-node", b"worker-1"
@@ -29,7 +29,7 @@ VALUE = b"\x80value"
 THEIRS = b"another!" + bytes(7) + b"\1"
 
 
-class Looks(dict[Key, bytes]):
+class Looks(dict[RefKey, bytes]):
     """A result table that counts its lookups."""
 
     count = 0
@@ -52,7 +52,7 @@ class Client(AllParts):
         for machine in (self.session, self.session.references, self.session.tasks):
             machine.results = self.results
         self.lock = contextlib.nullcontext()
-        self.garbage: deque[Key] = deque()
+        self.garbage: deque[RefKey] = deque()
         self.inbox: deque[list[int]] = deque()
         self.function = self.session.tasks.register_class(
             TaskSpec(b"f", "f", {}, 1, 1, None, 0, {}, 0)
@@ -68,7 +68,7 @@ class Client(AllParts):
         self.session.outbox.messages.clear()
         return refs
 
-    def is_ready(self, key: Key) -> bool:
+    def is_ready(self, key: RefKey) -> bool:
         found = self.results.get(key)
         return found is not None and found[0] != outcome.REMOTE
 
@@ -95,7 +95,7 @@ def client() -> Any:
     made.session.check()
 
 
-def _keys(refs: list[ObjectRef[Any]]) -> list[Key]:
+def _keys(refs: list[ObjectRef[Any]]) -> list[RefKey]:
     return [ref.key for ref in refs]
 
 

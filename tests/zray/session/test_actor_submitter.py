@@ -30,7 +30,7 @@ from zray.protocol.limits import CALLS_BYTES_MAX, CALLS_MAX
 from zray.protocol.packing import unpackb
 from zray.session.actor_submitter import ActorSubmitter
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, ReferenceCounter
+from zray.session.reference_counter import ReferenceCounter, RefKey
 from zray.session.routes import DEAD, ActorCall, ActorRoute
 
 ME, NODE, W1, W2 = b"a-client", b"the-node", b"worker-1", b"worker-2"
@@ -44,7 +44,7 @@ class Client:
 
     def __init__(self) -> None:
         self.outbox = Outbox()
-        self.results: dict[Key, bytes] = {}
+        self.results: dict[RefKey, bytes] = {}
         self.references = ReferenceCounter(ME, NODE, self.results, self.outbox)
         self.calls = ActorSubmitter(self.references, self.outbox)
         self.route: ActorRoute = self.calls.route(ACTOR)

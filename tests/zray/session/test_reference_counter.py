@@ -21,7 +21,7 @@ from zray.interrupts.locks import RepairingLock
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import Key, ReferenceCounter
+from zray.session.reference_counter import ReferenceCounter, RefKey
 
 ME, OTHER, NODE = b"a-client", b"somebody", b"the-node"
 PLAIN, ERROR = b"\x80plain", b"\x02boom"
@@ -34,14 +34,14 @@ class Client:
 
     def __init__(self) -> None:
         self.outbox = Outbox()
-        self.results: dict[Key, bytes] = {}
+        self.results: dict[RefKey, bytes] = {}
         self.references = ReferenceCounter(ME, NODE, self.results, self.outbox)
         self.freed: list[int] = []
         self.registered: list[int] = []
         self.references.free_private = self.freed.append
         self.references.register_private = lambda number, _held: self.registered.append(number)
 
-    def drop(self, *keys: Key) -> list[list[Any]]:
+    def drop(self, *keys: RefKey) -> list[list[Any]]:
         """Drop references, and return the messages for the node."""
         self.references.garbage.extend(keys)
         self.references.collect()
@@ -74,7 +74,7 @@ def test_a_private_object_causes_no_message_to_the_node(client: Client) -> None:
 def test_a_bulk_drop_behaves_like_individual_drops(client: Client, other: str) -> None:
     references, numbers = client.references, range(1, 601)
     client.results.update(dict.fromkeys(numbers, PLAIN))
-    left: set[Key] = set()
+    left: set[RefKey] = set()
     if other == "counted":
         references.add(300)
         left = {300}
