@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from tests.house.sources import PACKAGES, ROOT, Source, python_files, report, walk
 
-FUNCTION_LINES_MAX = 70
+BRANCHES_MAX = 25
 COLUMNS_MAX = 100
 UNFINISHED = re.compile(r"\b(?:TO" r"DO|FIX" r"ME|X" r"XX|HA" r"CK)\b|NotImpl" r"ementedError\b")
 PLACES = re.compile(r"/wo" r"rk/|/ro" r"ot/|/ho" r"me/\w")
@@ -19,17 +19,6 @@ def functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef
     for node in source.nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
-
-
-def test_no_function_but_a_constructor_is_longer_than_70_lines():
-    problems = [
-        f"{source.name}:{node.lineno}: {node.name} has {count} lines"
-        for source in python_files()
-        for node in functions(source)
-        if node.name != "__init__"
-        and (count := (node.end_lineno or node.lineno) - node.lineno + 1) > FUNCTION_LINES_MAX
-    ]
-    assert not problems, report(problems)
 
 
 def test_no_line_is_wider_than_100_columns():
@@ -155,5 +144,36 @@ def test_no_test_polls_the_output_that_pytest_captures():
         for node in ast.walk(test)
         if node is not test and isinstance(node, ast.Lambda | ast.FunctionDef | ast.While)
         if ".readouterr()" in ast.unparse(node)
+    ]
+    assert not problems, report(problems)
+
+
+_BRANCHES = (
+    *(ast.If, ast.IfExp, ast.match_case, ast.ExceptHandler),
+    *(ast.For, ast.AsyncFor, ast.While, ast.comprehension),
+)
+
+
+def branches(function: ast.AST) -> int:
+    """Return the cyclomatic complexity. Nested functions and lambdas count towards it."""
+    return 1 + sum(
+        len(node.values) - 1 if isinstance(node, ast.BoolOp) else isinstance(node, _BRANCHES)
+        for node in ast.walk(function)
+    )
+
+
+def test_boolean_operators_and_lambdas_count_as_branches():
+    assert branches(ast.parse("def f(): return 1")) == 1
+    assert branches(ast.parse("def f():\n if a and b or c: return [x for x in d]")) == 5
+    assert branches(ast.parse("def f(): return lambda: a if b else c")) == 2
+
+
+def test_no_function_has_more_than_25_branches():
+    problems = [
+        f"{source.name}:{node.lineno}: {node.name} has {count} branches, and the limit is "
+        f"{BRANCHES_MAX}; move a step into a function with a name"
+        for source in python_files()
+        for node in functions(source)
+        if (count := branches(node)) > BRANCHES_MAX
     ]
     assert not problems, report(problems)
