@@ -22,7 +22,7 @@ from zray.protocol.replicas import replica_namespace
 from zray.protocol.specs import ActorSpec
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception, report_of
-from zray.session.routes import DEAD, ActorRoute
+from zray.session.routes import DEAD, UNBOUND, ActorRoute
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -124,9 +124,9 @@ class NameResolver:
         self._wakeups.put(None)
 
     def _run(self) -> None:
-        client, connection, delay_s = self._client, self._client.connection, _POLL_MIN_S
-        while not (self._is_closed or connection.closed) and connection.node_died is None:
-            with client.lock:
+        delay_s = _POLL_MIN_S
+        while not self._has_ended():
+            with self._client.lock:
                 waiting = self._submitter.awaiting_lookup()
                 if not (waiting or self.keeps_thread):
                     self._thread = None
@@ -140,29 +140,49 @@ class NameResolver:
                 while True:
                     self._wakeups.get_nowait()
 
-    def _serve(self, route: ActorRoute) -> None:
-        with contextlib.suppress(errors.ZrayError, OSError):  # The session has ended.
-            (self._resolve if route.durable is None else self._serve_durable)(route)
-            self._client.sender.flush()
-            self._client.connection.wake_waiters()
+    def _has_ended(self) -> bool:
+        connection = self._client.connection
+        return self._is_closed or connection.closed or connection.node_died is not None
 
-    def _resolve(self, route: ActorRoute) -> None:
-        client, submitter = self._client, self._submitter
+    def _serve(self, route: ActorRoute) -> None:
+        """Bind a route or fail its calls. If the lookup itself fails, the calls get its error."""
+        client = self._client
         with client.lock:  # A later call gets a lookup of its own.
             numbers = [call.number for call in route.outgoing]
         try:
-            successor, cause = self._look_up(route), route.cause
-        except errors.ZrayError as error:
-            successor, cause = None, outcome.error(encode_exception(error, where="zray"))
-        with client.lock:
-            if successor is None:
-                death, route.cause = route.cause, cause
-                submitter.fail_calls(route, numbers, even_persistent=True)
-                route.cause = death
-            elif successor.state != DEAD:
+            if route.durable is None:
+                self._resolve(route, numbers)
+            else:
+                self._serve_durable(route)
+        except (errors.ZrayError, OSError) as error:
+            if route.state == UNBOUND and not self._has_ended():
+                self._fail(route, numbers, outcome.error(encode_exception(error, where="zray")))
+        try:
+            client.sender.flush()
+            client.connection.wake_waiters()
+        except (errors.ZrayError, OSError):
+            if not self._has_ended():
+                raise
+
+    def _resolve(self, route: ActorRoute, numbers: list[int]) -> None:
+        successor = self._look_up(route)
+        if successor is None:
+            self._fail(route, numbers, route.cause)
+            return
+        with self._client.lock:
+            if successor.state != DEAD:
                 route.successor = successor
-                submitter.pass_on_outgoing(route)
-            client.session.after_arrival()
+                self._submitter.pass_on_outgoing(route)
+            self._client.session.after_arrival()
+
+    def _fail(self, route: ActorRoute, numbers: list[int], cause: bytes) -> None:
+        with self._client.lock:
+            death = route.cause
+            route.cause = cause
+            # A journaled actor's call to a durable one must take effect, so it keeps waiting.
+            self._submitter.fail_calls(route, numbers, even_persistent=route.durable is None)
+            route.cause = death
+            self._client.session.after_arrival()
 
     def _look_up(self, route: ActorRoute) -> ActorRoute | None:
         assert route.name is not None

@@ -389,10 +389,13 @@ class ActorCalls:
             self._gateway.evict_dead(_is_dead)
 
     def _start_lookup(self, name: str) -> None:
-        """Start a thread, because a lookup may wait for a busy shard. An export has at most one."""
-        thread = threading.Thread(
-            target=self._look_up, args=(name,), name="zray-names", daemon=True
-        )
+        """Look an export up in a thread. Each export has at most one lookup at a time.
+
+        The lookup may wait for a call to a shard or to a group's coordinator. NameResolver cannot
+        run it, because that call may itself need NameResolver, and would delay all other names.
+        """
+        thread = threading.Thread(target=self._look_up, args=(name,), name="zray-export")
+        thread.daemon = True
         try:
             thread.start()
         except RuntimeError as error:
