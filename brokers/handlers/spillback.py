@@ -20,7 +20,6 @@ from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
 from zray.store.started_calls import StartedCalls
 
-from ..objects.types import RESTART_HOLDER
 from ..peers.members import Members
 from ..peers.validation import BreachError
 from ..processes.jobs import ends_with, is_actor_id, job_of
@@ -47,7 +46,6 @@ waiting for."""
 
 _CLOCK_DRIFT = 1e-3
 """A bound on the difference between the rates of two machines' clocks."""
-_RELOAD_PINS_S = 30.0
 WORK_MESSAGES = frozenset[type[Message]]((messages.ActorStarted,))
 WORK_RPCS = frozenset[type[Message]](
     (
@@ -451,25 +449,15 @@ class SpillbackHandlers:
                 lease.exit_messages += (message,)
         elif (
             isinstance(message, messages.ReloadActor)
-            and process.process_id in self._scheduler.remote_grants.leases
+            and message.pins
+            and self.runs_remote_actor(process.process_id)
         ):
-            self._pin_for_reload(message.pins)
+            self._node.restart_pins.pin_handover(message)
+            self._cluster.actor_subscriptions.watch(self._node.node_id, message.actor)
         kind = type(message)
         if kind in _SHARED_RPCS and self.runs_remote_actor(process.process_id):
             return False  # The requester has no tasks at this worker.
         return kind in WORK_RPCS and self._forward(process, packed) and kind not in _SHARED_RPCS
-
-    def _pin_for_reload(self, pins: list[bytes]) -> None:
-        """Hold a reloading actor's state, whose worker may die before the owner node pins it."""
-        node = self._cluster.node
-
-        async def release() -> None:
-            await node.loop.sleep(_RELOAD_PINS_S)
-            node.objects.release(RESTART_HOLDER, [(each, 1) for each in pins], [])
-
-        if pins:
-            node.objects.add_refs(RESTART_HOLDER, pins)
-            node.loop.spawn(release())
 
     def _forward(self, process: Process, packed: bytes) -> bool:
         lease = self._scheduler.remote_grants.leases.get(process.process_id)

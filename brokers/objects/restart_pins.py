@@ -6,6 +6,11 @@ been declared dead. The worker's pending objects fail at once, because the next 
 their tasks again.
 
 The arguments of an actor's constructor are pinned here too, so that they outlive its creator.
+
+An actor without a journal hands its state over to an upgrade as objects. If another node owns the
+actor, the worker's node pins them until the next incarnation has started here, or until the owner
+node acknowledges them: it reports the actor as dead, or as placed elsewhere. That report follows
+the owner node's own pins through the borrow barrier.
 """
 
 from __future__ import annotations
@@ -13,7 +18,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zray.protocol import knobs, messages
-from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, owner_of
+from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId, node_of, owner_of
+from zray.protocol.rows import ActorStatus
 from zray.protocol.specs import ActorSpec
 
 from .directory import ObjectDirectory
@@ -35,6 +41,7 @@ class RestartPins:
         self._pending_restarts: dict[ProcessId, int] = {}
         """For each dead worker, the number of its actors that have not restarted yet."""
         self._arguments: dict[ActorId, list[ObjectId]] = {}
+        self._handovers: dict[ActorId, messages.ReloadActor] = {}
         self.remote_durable: set[ActorId] = set()
         """The durable actors of other nodes that run here. Their journals may be anywhere."""
         self.remote_ended: dict[ActorId, None] = {}
@@ -83,10 +90,29 @@ class RestartPins:
         self._journal_objects.setdefault(actor, []).extend(objects)
         self._objects.add_refs(RESTART_HOLDER, objects)
 
+    def pin_handover(self, reload: messages.ReloadActor) -> None:
+        """Reference the state that a local worker hands over for an actor of another node."""
+        self._objects.add_refs(RESTART_HOLDER, reload.pins)
+        self._release_handover(reload.actor)
+        self._handovers[reload.actor] = reload
+
+    def _release_handover(self, actor: ActorId) -> None:
+        if (reload := self._handovers.pop(actor, None)) is not None:
+            self._objects.release(RESTART_HOLDER, [(each, 1) for each in reload.pins], [])
+
+    def on_states(self, states: list[ActorStatus]) -> None:
+        """Handle the ACTOR_STATE of actors that this node watches itself."""
+        for each in states:
+            has_moved = each.process is not None and node_of(each.process) != self._objects.node_id
+            if has_moved or each.state == "DEAD":
+                self._release_handover(each.actor)
+
     def on_actors_started(self, message: messages.ActorStarted) -> None:
         """Handle ACTOR_STARTED for actors that other nodes own."""
-        for actor, _incarnation, _error in message.started:
-            self.release(actor)
+        for actor, incarnation, _error in message.started:
+            reload = self._handovers.get(actor)
+            if reload is None or incarnation > reload.incarnation:  # RPCs overtake messages.
+                self.release(actor)
 
     def release_ownerless(self, owner_node_of: Callable[[ActorId], NodeId | None]) -> None:
         """Release the pins of the actors that have no owner node (b"") and so cannot restart."""
@@ -100,6 +126,7 @@ class RestartPins:
 
     def release(self, actor: ActorId) -> None:
         """Release the pins of an actor that has restarted or is dead."""
+        self._release_handover(actor)
         held = self._journal_objects.pop(actor, ())
         if held:
             self._objects.release(RESTART_HOLDER, [(object_id, 1) for object_id in held], [])

@@ -50,6 +50,7 @@ class ProcessSender:
         A message for a remote worker may wait for others until `send_by`.
         """
         if type(message) is messages.ActorState and peer == self._node.node_id:
+            self._node.restart_pins.on_states(message.states)
             self._node.handovers.on_states(message.states)
             return
         header = encode(message)

@@ -7,7 +7,10 @@ import pytest
 from zray.brokers.objects.directory import ObjectDirectory
 from zray.brokers.objects.restart_pins import RestartPins
 from zray.brokers.objects.types import Locate
-from zray.protocol.ids import object_id
+from zray.protocol import messages
+from zray.protocol.ids import node_of, object_id
+from zray.protocol.rows import ActorStatus
+from zray.protocol.specs import CodeChange
 
 LIFE, NEXT_LIFE, OTHER = b"nodelife", b"nodenext", b"nodeothr"
 ACTOR = object_id(OTHER, 1)
@@ -83,3 +86,35 @@ def test_pending_objects_of_a_dead_incarnation_fail_immediately(objects: ObjectD
     assert objects.commands == [Locate(OTHER, awaited, DIED)]
     estates.release(ACTOR)
     objects.check()
+
+
+def hand_over(objects: ObjectDirectory, pins: RestartPins, incarnation: int) -> bytes:
+    state = object_id(LIFE, 1 + incarnation)
+    objects.share(LIFE, state, VALUE, [], first=True)
+    pins.pin_handover(messages.ReloadActor(ACTOR, incarnation, CodeChange(), {}, [state], False))
+    objects.release(LIFE, [(state, 1)], [])
+    return state
+
+
+def test_a_handover_outlasts_the_late_start_message_of_its_own_incarnation(
+    objects: ObjectDirectory,
+) -> None:
+    pins = RestartPins(objects)
+    hand_over(objects, pins, 0)
+    state = hand_over(objects, pins, 1)
+    pins.on_actors_started(messages.ActorStarted([(ACTOR, 1, None)]))
+    assert [*objects.entries] == [state]
+    pins.on_actors_started(messages.ActorStarted([(ACTOR, 2, None)]))
+    assert not objects.entries
+
+
+def test_a_handover_ends_when_the_owner_node_places_the_actor_elsewhere() -> None:
+    objects = ObjectDirectory(node_of(LIFE))
+    objects.process_joined(LIFE)
+    pins = RestartPins(objects)
+    state = hand_over(objects, pins, 0)
+    for worker in (None, NEXT_LIFE):
+        pins.on_states([ActorStatus(ACTOR, "RESTARTING", worker, None, 1, b"")])
+    assert [*objects.entries] == [state]
+    pins.on_states([ActorStatus(ACTOR, "STARTING", b"elsewhr1", None, 1, b"")])
+    assert not objects.entries
