@@ -210,26 +210,12 @@ class ResultBatcher:
                     special_clients.add(client)
             elif len(row) == 6:
                 work, low, count, values, special, busy_us = row
-                fields = (work.first, low, count)
                 if node_of(work.client) == node:
                     local += count if work.direct or work.count < _LOCAL_STREAM_MIN else work.count
                 else:
                     remote += count
-                if work.reconstruct:
-                    assert not isinstance(values, bytes)
-                    rerun = messages.Reconstructed(work.client, *fields, values)
-                    yield RPC_STREAM, encode_unbounded(rerun), ()
-                elif isinstance(values, bytes):
-                    if values:
-                        yield work.client, encode_unbounded(messages.MapResults(*fields)), (values,)
-                else:
-                    # The tag of a single frame tells the caller that it is not a packed list.
-                    is_separate = (
-                        len(values) > 1 or values[0][0] == outcome.BLOB
-                    ) and _use_separate_frames(values, work.client, node)
-                    payloads = tuple(values) if is_separate else (pack_bytes(values),)
-                    results = messages.Results(*fields, special, busy_us)
-                    yield work.client, encode_unbounded(results), payloads
+                if values != b"":
+                    yield _results_message(row, node)
                 if not work.direct:
                     failed = failed_items(values, low, count) if special else ()
                     reports.append(
@@ -400,6 +386,22 @@ def _use_separate_frames(outcomes: list[bytes], client: bytes, node: bytes) -> b
         len(outcomes[0]) >= _SEPARATE_BYTES_MIN
         or (node_of(client) != node and max(map(len, outcomes)) > INLINE_BYTES_MAX)
     )
+
+
+def _results_message(row: _Results, node: bytes) -> QueuedMessage:
+    work, low, count, values, special, busy_us = row
+    fields = (work.first, low, count)
+    if isinstance(values, bytes):
+        assert not work.reconstruct
+        return work.client, encode_unbounded(messages.MapResults(*fields)), (values,)
+    if work.reconstruct:
+        rerun = messages.Reconstructed(work.client, *fields, values)
+        return RPC_STREAM, encode_unbounded(rerun), ()
+    # The tag of a single frame tells the caller that it is not a packed list.
+    may_separate = len(values) > 1 or values[0][0] == outcome.BLOB
+    is_separate = may_separate and _use_separate_frames(values, work.client, node)
+    payloads = tuple(values) if is_separate else (pack_bytes(values),)
+    return work.client, encode_unbounded(messages.Results(*fields, special, busy_us)), payloads
 
 
 def _replies_message(

@@ -41,9 +41,7 @@ if TYPE_CHECKING:
 def process_died(node: Node, process_id: bytes, reason: str) -> None:
     """Handle the death of a local driver or worker."""
     process = node.processes.by_id.get(process_id)
-    is_last = node.embedded and set(node.processes.drivers) == {process_id}
-    awaits_exit = node.cluster is not None and node.driver_exits.is_watched(process_id)
-    if process is not None and is_last and not awaits_exit:
+    if process is not None and _is_last_driver(node, process_id):
         # The whole node ends with its driver. That is faster than ending ten thousand actors one by
         # one.
         if node.loop.stopping is None:
@@ -52,40 +50,31 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
     # A stopping embedded node skips the cleanup of its workers too: no state survives it, and no
     # other node needs to know.
     skips_cleanup = node.embedded and node.cluster is None and node.loop.stopping is not None
-    if process is not None and process.rpc_stream is not None:
-        _handle_last_rpcs(node, process, process.rpc_stream)
+    if process is not None:
+        if process.rpc_stream is not None:
+            _handle_last_rpcs(node, process, process.rpc_stream)
+            if not skips_cleanup:
+                # An actor that exited by itself has its own cause, which must be announced first.
+                perform_all(node)
         if not skips_cleanup:
-            # An actor that exited by itself has its own cause, which must be announced before the
-            # death.
-            perform_all(node)
-    if process is not None and not skips_cleanup:
-        node.store.retain_mapped(process_id)
+            node.store.retain_mapped(process_id)
     worker = node.workers.forget(process_id)
     worker_state = node.scheduler.workers.get(process_id)
-    if worker is not None and worker_state is not None and worker_state.state == "STARTING":
-        # An external kill -9 does not show that workers fail to start.
-        status = worker.status
-        killed = status is not None and os.WIFSIGNALED(status)
-        worker_state.blameless = killed and os.WTERMSIG(status or 0) == signal.SIGKILL
-    if worker is not None and worker.fork_error:
-        reason = f"it could not be forked: {worker.fork_error}"
-    elif worker_state is not None and worker_state.oom_reason:
-        reason = worker_state.oom_reason
-    elif worker is not None and not reason:
-        reason = describe_exit(worker.status, worker.last_line)
-    elif process is not None and not reason:
-        reason = "it has closed its session" if process.sent_goodbye else "it has ended"
+    reason = _describe_death(reason, process, worker, worker_state)
     node.processes.leave(process_id)
     node.process_queries.process_died(process_id)
     node.processes.by_routing_id.pop(node.routing_id(process_id), None)
     if process is not None:
         node.loop.unwatch(process.control_channel.fileno())
         process.control_channel.close()
-    if process is not None and process.role == "observer":
-        return
+        if process.role == "observer":
+            return
     started_calls = None if worker is None else _read_started_calls(node, worker)
     task_log = None
     if worker is not None and worker_state is not None:
+        if worker_state.state == "STARTING":
+            # An external kill -9 does not show that workers fail to start.
+            worker_state.blameless = _died_of_sigkill(worker.status)
         if _had_at_most_once_tasks(node, worker_state):
             task_log = node.workers.task_log(worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
@@ -96,17 +85,41 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         announce_death(
             node, process_id, reason, process, started_calls=started_calls, task_log=task_log
         )
-    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not (
-        worker and worker.fork_error
-    ):
+    # A failed fork does not stop the node, because the resources may soon be available.
+    has_fork_error = worker is not None and worker.fork_error
+    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not has_fork_error:
         knobs.reached("WORKER_STARTS_FAILED_MAX")
-        # A failed fork does not stop the node, because the resources may soon be available.
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"
             f" last one: {reason}"
         )
     node.peers.drop(process_id)
     node_directory.remove_sockets(node.directory, process_id)
+
+
+def _is_last_driver(node: Node, process_id: bytes) -> bool:
+    """Return whether an embedded node ends with this process, without awaiting its exit code."""
+    awaits_exit = node.cluster is not None and node.driver_exits.is_watched(process_id)
+    return node.embedded and set(node.processes.drivers) == {process_id} and not awaits_exit
+
+
+def _describe_death(
+    reason: str, process: Process | None, worker: WorkerProcess | None, state: WorkerState | None
+) -> str:
+    """Return the most specific cause that the node knows. `reason` may be empty."""
+    if worker is not None and worker.fork_error:
+        return f"it could not be forked: {worker.fork_error}"
+    if state is not None and state.oom_reason:
+        return state.oom_reason
+    if worker is not None:
+        return reason or describe_exit(worker.status, worker.last_line)
+    if process is not None:
+        return reason or ("it has closed its session" if process.sent_goodbye else "it has ended")
+    return reason
+
+
+def _died_of_sigkill(status: int | None) -> bool:
+    return status is not None and os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL
 
 
 def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:
@@ -239,22 +252,28 @@ def announce_death(
     node.scheduler.client_died(process_id, is_done=process is not None and process.is_done)
     for each in node.restart_pins.remote_ended.keys() & set(started_calls or ()):
         node.revival.remove_journal(each)  # A last checkpoint may have written it again.
-    restarting = [each for each in hosted if each in actors and _keeps_references(actors[each])]
-    restarting = restarting or _journaled_remote_actors(node, started_calls)
-    if restarting:
-        if node.cluster is not None and node_of(process_id) != node.node_id:
-            for actor in restarting:
-                node.restart_pins.pin_journal_objects(
-                    actor, node.cluster.journals.objects_of(actor)
-                )
-        node.restart_pins.worker_died(process_id, restarting)
-    else:
-        node.objects.process_died(process_id)
+    _release_references(node, process_id, hosted, started_calls)
     node.store.process_died(process_id)
     node.processes.drop_function_waits(process_id)
     node.local_tables.metrics.process_died(process_id)
     if process is not None and process.role == "driver":
         _driver_ended(node, process)
+
+
+def _release_references(
+    node: Node, process_id: bytes, hosted: list[ActorId], started_calls: StartedCalls | None
+) -> None:
+    """Release a dead process's references, or pin them until its actors have restarted."""
+    actors = node.actor_manager.actors
+    restarting = [each for each in hosted if each in actors and _keeps_references(actors[each])]
+    restarting = restarting or _journaled_remote_actors(node, started_calls)
+    if not restarting:
+        node.objects.process_died(process_id)
+        return
+    if node.cluster is not None and node_of(process_id) != node.node_id:
+        for actor in restarting:
+            node.restart_pins.pin_journal_objects(actor, node.cluster.journals.objects_of(actor))
+    node.restart_pins.worker_died(process_id, restarting)
 
 
 def _end_reason(node: Node, process: Process | None, reason: str) -> EndReason:

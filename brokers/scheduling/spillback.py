@@ -119,6 +119,10 @@ class _Demand(Struct):
     """Waiting for a local worker is futile, so node selection skips this node."""
 
 
+def _must_leave(is_recovery: bool, cpu_frees_soon: bool, waited_s: float) -> bool:
+    return is_recovery or not cpu_frees_soon or waited_s > _STARVED_S
+
+
 class Spillback:
     """The remote workers of one node, and its outstanding requests for more.
 
@@ -472,8 +476,10 @@ class Spillback:
                 self._send_requests(demand, 1, now)
 
     def _demands(self, now: float) -> list[_Demand]:
+        """Return the demands of the waiting tasks and actors, with those of recoveries first."""
         state = self._state
-        before, self._waiting_since = self._waiting_since, {}
+        before = self._waiting_since
+        self._waiting_since = {}
         demands: list[_Demand] = []
         starved: list[SchedulingKey] = []
         dropped_preferences = False
@@ -484,54 +490,31 @@ class Spillback:
         )
         for key in state.queues.waiting_keys():
             since = self._waiting_since[key] = before.get(key, now)
+            waited_s = now - since
             may_run_here = self._feasibility.may_run_here(key.where, key.amounts)
-            if may_run_here and (now - since < SPILL_AFTER_S or self._feasibility.fits_here(key)):
-                continue  # A local worker will be free, or will have started, in a moment.
-            if key.throttle == TRIAL and state.has_running_trial(key):
+            if self._waits_here(key, may_run_here, waited_s, now):
                 continue
-            task_us = self._task_us(key, now)
-            if may_run_here and self.stays_local(key, now):
-                continue
-            if self._is_starved(key, now - since):
+            if self._is_starved(key, waited_s):
                 starved.append(key)
+            elif may_run_here or self._feasibility.is_feasible(key):  # Else a node must join first.
+                if key.is_recovery and waited_s > _RECOVERY_WAIT_S:
+                    may_run_here = False
+                demand = _Demand(key, key.amounts, self._useful_workers(key, now), may_run_here)
+                demand.must_leave = _must_leave(key.is_recovery, cpu_frees_soon, waited_s)
+                demands.append(demand)
+        for request in state.worker_requests:
+            if request.is_remote:
                 continue
-            if not may_run_here and not self._feasibility.is_feasible(key):
-                continue  # The work waits until a suitable node joins.
-            if key.is_recovery and now - since > _RECOVERY_WAIT_S:
-                may_run_here = False
-            count = state.queues.counts[key]
-            useful_count = -int(-count * task_us // _WORK_PER_WORKER_US)
-            if min(count, useful_count) > _REQUESTS_MAX:
-                knobs.reached("_REQUESTS_MAX")
-            count = max(1, min(count, useful_count, _REQUESTS_MAX))
-            must_leave = key.is_recovery or not cpu_frees_soon or now - since > _STARVED_S
-            demands.append(_Demand(key, key.amounts, count, may_run_here, must_leave=must_leave))
-        for worker_request in state.worker_requests:
-            if worker_request.is_remote:
+            since = self._waiting_since[request.actor] = before.get(request.actor, now)
+            waited_s = now - since
+            if waited_s < _BEST_FIT_S and self._awaits_bundle(request):
                 continue
-            since = self._waiting_since[worker_request.actor] = before.get(
-                worker_request.actor, now
-            )
-            if now - since < _BEST_FIT_S and self._awaits_bundle(worker_request):
-                continue
-            required = worker_request.where.without_preferences()
-            if (
-                now - since > _STARVED_S
-                and required is not worker_request.where
-                and not self._awaits_worker(worker_request.where, worker_request.env, now - since)
-            ):
-                worker_request.where, dropped_preferences = required, True
-            demand = self._demand_of(worker_request)
-            if demand is None or (demand.may_run_here and now - since < SPILL_AFTER_S):
-                continue
-            if not demand.may_run_here and not self._feasibility.is_feasible(
-                SchedulingKey(demand.placement, worker_request.env, worker_request.where)
-            ):
-                continue
-            demand.must_leave = (
-                worker_request.is_recovery or not cpu_frees_soon or now - since > _STARVED_S
-            )
-            demands.append(demand)
+            if self._is_actor_starved(request, waited_s):
+                request.where = request.where.without_preferences()
+                dropped_preferences = True
+            if (wanted := self._demand_of(request, waited_s)) is not None:
+                wanted.must_leave = _must_leave(request.is_recovery, cpu_frees_soon, waited_s)
+                demands.append(wanted)
         for key in starved:
             self._drop_preferences(key)
         demands.sort(key=lambda demand: not demand.key.is_recovery)
@@ -540,6 +523,24 @@ class Spillback:
             self._schedule()
         return demands
 
+    def _waits_here(
+        self, key: SchedulingKey, may_run_here: bool, waited_s: float, now: float
+    ) -> bool:
+        """Return whether the tasks with this key have no use for a remote worker yet."""
+        if may_run_here and (waited_s < SPILL_AFTER_S or self._feasibility.fits_here(key)):
+            return True  # A local worker will be free, or will have started, in a moment.
+        if key.throttle == TRIAL and self._state.has_running_trial(key):
+            return True
+        return may_run_here and self.stays_local(key, now)
+
+    def _useful_workers(self, key: SchedulingKey, now: float) -> int:
+        """Return the number of workers that the queued tasks with this key would keep busy."""
+        count = self._state.queues.counts[key]
+        useful = min(count, -int(-count * self._task_us(key, now) // _WORK_PER_WORKER_US))
+        if useful > _REQUESTS_MAX:
+            knobs.reached("_REQUESTS_MAX")
+        return max(1, min(useful, _REQUESTS_MAX))
+
     def _awaits_bundle(self, request: WorkerRequest) -> bool:
         """Return whether the node of an actor's best-fitting bundle has yet to report it open."""
         where = request.where
@@ -547,7 +548,7 @@ class Spillback:
         is_remote = row is not None and row.state == ALIVE and row.node != self.table.own
         return is_remote and not self.table.fits_ever(where.node, request.needs)
 
-    def _demand_of(self, request: WorkerRequest) -> _Demand | None:
+    def _demand_of(self, request: WorkerRequest, waited_s: float) -> _Demand | None:
         if self._feasibility.request_fits_here(request):
             return None
         placement = dict(request.placement)
@@ -555,7 +556,20 @@ class Spillback:
             placement[name] = max(units, placement.get(name, 0))
         key = SchedulingKey(request.resources, request.env, request.where)
         may_run_here = self._feasibility.may_run_here(request.where, placement)
+        if may_run_here and waited_s < SPILL_AFTER_S:
+            return None
+        if not may_run_here and not self._feasibility.is_feasible(
+            SchedulingKey(placement, request.env, request.where)
+        ):
+            return None
         return _Demand(key, placement, 1, may_run_here, request.actor)
+
+    def _is_actor_starved(self, request: WorkerRequest, waited_s: float) -> bool:
+        return (
+            waited_s > _STARVED_S
+            and request.where is not request.where.without_preferences()
+            and not self._awaits_worker(request.where, request.env, waited_s)
+        )
 
     def _is_starved(self, key: SchedulingKey, waited_s: float) -> bool:
         where = key.where

@@ -183,7 +183,7 @@ def _store(node: Node) -> Iterator[str]:
 # -- the cluster ---------------------------------------------------------------------------------
 
 
-def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
+def _admission(cluster: Cluster) -> Iterator[str]:
     if not cluster.members:
         for address in cluster.members.joining.values():
             refusal = cluster.rejections.by_address.get(address, "no node answers there")
@@ -195,6 +195,10 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
         yield f"key changes on this node have not reached the other nodes yet: {key_list.error}"
     for refused_node in cluster.rejections.rows():
         yield f"{refused_node['node']} is shut out: {refused_node['reason']}"
+
+
+def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
+    yield from _admission(cluster)
     now = time.time()
     for lost in cluster.lost_nodes:
         has_returned = lost.node in cluster.members

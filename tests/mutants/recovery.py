@@ -199,8 +199,8 @@ RECOVERY = (
     Fault(
         "a recoverable actor's references are released with its worker",
         "brokers/handlers/process_death.py",
-        "    if restarting:\n",
-        "    if False:\n",
+        "    if not restarting:\n",
+        "    if True:\n",
         _CALLERS + "test_the_refs_and_handles_of_an_actor_survive_its_worker",
     ),
     Fault(

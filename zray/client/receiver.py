@@ -94,10 +94,10 @@ class Receiver:
         if (
             connection.lock._is_owned()
             or connection.send_lock._is_owned()
-            or (connection.read_lock._is_owned() and self._transport.was_interrupted)
-            or (self._requests.refused_reentry and connection.rpc_lock._is_owned())
-        ) and connection.is_reentered():
-            raise errors.ReentrantWaitError(REENTRANT)
+            or connection.read_lock._is_owned()
+            or self._requests.refused_reentry
+        ):
+            self._refuse_reentry()
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         thread, keys = get_ident(), keys if keys or first is None else (first,)
         if hooks.turns is not None and hooks.turns.suspend(ready, timeout_s, keys):
@@ -117,6 +117,15 @@ class Receiver:
             raise
         finally:
             self.awaited.pop(thread, None)
+
+    def _refuse_reentry(self) -> None:
+        """Raise if a finalizer or signal handler would wait for the code that it interrupted."""
+        connection = self._connection
+        connection.refuse_reentry()
+        is_in_read = connection.read_lock._is_owned() and self._transport.was_interrupted
+        is_in_rpc = self._requests.refused_reentry and connection.rpc_lock._is_owned()
+        if (is_in_read or is_in_rpc) and connection.is_reentered():
+            raise errors.ReentrantWaitError(REENTRANT)
 
     def wait_for_work(self, ready: Callable[[], bool], timeout_s: float | None = None) -> bool:
         """Wait like wait_until() in an idle worker, which neither flushes nor counts as blocked."""

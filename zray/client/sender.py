@@ -81,10 +81,26 @@ class Sender:
         self.flush()
 
     def flush(self) -> None:
-        """Send everything that is queued."""
+        """Send everything that is queued, and wake the I/O thread if it must read the replies."""
         if self.dropped_maps or self.dropped_generators:
             self._close_dropped()
-        self._send_outbox()
+        session = self._session
+        timers = self._timers
+        if not self._send_outbox():
+            # A call may be waiting for its actor's location, which only a reader can learn.
+            is_asleep = timers.sleeps_forever and self._hooks.reader_loop is None
+            must_wake = is_asleep and session.expects_results
+        elif timers.sleeps_forever and (
+            session.references.has_refs_at_node or session.expects_results
+        ):
+            must_wake = True
+        else:
+            # A reader checks `needs_reader` when it leaves, so it needs no help.
+            lacks_reader = self._hooks.reader_loop is None and any(session.needs_reader)
+            must_wake = lacks_reader and not self._connection.read_lock.locked()
+        if must_wake:
+            timers.sleeps_forever = False
+            self._connection.wakeup.set()
         if self._unhandled:
             self.log_unhandled_errors()
 
@@ -161,19 +177,20 @@ class Sender:
                 self._session.outbox.call(message)
             self._timers.arm()
 
-    def _send_outbox(self) -> None:
+    def _send_outbox(self) -> bool:
+        """Send the outbox; return False if it was empty, or if the timer must send it later."""
         connection, session, timers = self._connection, self._session, self._timers
         send_lock, lock = connection.send_lock, connection.lock
         if send_lock._is_owned():
             timers.arm()  # A finalizer or signal handler has interrupted this thread's flush.
-            return
+            return False
         outbox, references = session.outbox, session.references
         # acquire() is cheaper than `with`, and every call comes through here.
         if not send_lock.acquire(False):
             if connection.transport.is_held:
                 # It has interrupted a read, whose lock the other sender may be waiting for.
                 timers.arm()
-                return
+                return False
             send_lock.acquire()
         began = time.monotonic()
         try:
@@ -196,12 +213,7 @@ class Sender:
             if calls or connections or connection.rpc_stream.unsent or self._requests.prefetches:
                 self._send_calls(calls, connections)
             elif not (count or self.forwarded or references.garbage or references.unwanted):
-                # A call may be waiting for its actor's location, which only a reader can learn.
-                is_asleep = timers.sleeps_forever and self._hooks.reader_loop is None
-                if is_asleep and session.expects_results:
-                    timers.sleeps_forever = False
-                    connection.wakeup.set()
-                return
+                return False
             if count and self._hooks.before_send is not None:
                 self._hooks.before_send()
             for _ in range(count):
@@ -220,14 +232,7 @@ class Sender:
             send_lock.release()
         timers.flush_began, timers.flush_ended = began, time.monotonic()
         timers.sent_full_batch = False
-        # A reader checks `needs_reader` when it leaves, so wake the I/O thread only if none reads.
-        if (
-            self._hooks.reader_loop is None
-            and any(session.needs_reader)
-            and not connection.read_lock.locked()
-        ) or (timers.sleeps_forever and (references.has_refs_at_node or session.expects_results)):
-            timers.sleeps_forever = False
-            connection.wakeup.set()
+        return True
 
     def _close_dropped(self) -> None:
         with self._connection.lock:

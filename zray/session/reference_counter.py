@@ -272,34 +272,38 @@ class ReferenceCounter:
                 and key not in self.registered
             ):
                 run_all(map(results.pop, map(called, (garbage.popleft,))))  # Small and unshared.
-                continue
-            units = self.units.get(key, 0)
-            if unhandled.keys and key in unhandled.keys:
-                is_shared = isinstance(key, int) and units > 0 and key not in self.adopted
-                unhandled.dropped(key, is_here=result is not None, is_shared=is_shared)
-            if isinstance(key, int):
-                self._drop_own(key, result, units)
-            if self.contained:
-                self.contained.pop(key, None)
-            if units:
-                self.locating.pop(key, None)
-                self._tickets.pop(key, None)
-                self.actors.discard(key)
-                atomically(
-                    partial(self.released.__setitem__, self.id_of(key), units),
-                    partial(self.units.pop, key),
-                    partial(self.adopted.discard, key),
-                    partial(self.task_arguments.discard, key),
-                    garbage.popleft,
-                )
             else:
-                garbage.popleft()
-            if result is not None:
-                results.pop(key, None)
-            elif key in self.watches:
-                self.watch_dropped(key)
+                self._drop_last(key, result)
         if self.released or self.unwanted:
             self._release()
+
+    def _drop_last(self, key: RefKey, result: bytes | None) -> None:
+        """Handle the last reference to an object, whose key is at the head of `garbage`."""
+        units = self.units.get(key, 0)
+        if key in self.unhandled_errors.keys:
+            is_shared = isinstance(key, int) and units > 0 and key not in self.adopted
+            self.unhandled_errors.dropped(key, is_here=result is not None, is_shared=is_shared)
+        if isinstance(key, int):
+            self._drop_own(key, result, units)
+        if self.contained:
+            self.contained.pop(key, None)
+        if units:
+            self.locating.pop(key, None)
+            self._tickets.pop(key, None)
+            self.actors.discard(key)
+            atomically(
+                partial(self.released.__setitem__, self.id_of(key), units),
+                partial(self.units.pop, key),
+                partial(self.adopted.discard, key),
+                partial(self.task_arguments.discard, key),
+                self.garbage.popleft,
+            )
+        else:
+            self.garbage.popleft()
+        if result is not None:
+            self.results.pop(key, None)
+        elif key in self.watches:
+            self.watch_dropped(key)
 
     def _drop_own(self, number: int, result: bytes | None, units: int) -> None:
         """Release the value of an object of this process, or mark it if that is still pending."""
@@ -360,7 +364,10 @@ class ReferenceCounter:
         return list(stored.items()), [partial(self.outbox.calls.append, rpc)]
 
     def accept_transfer(self, transferred: Sequence[Sequence[bytes]]) -> list[RefKey]:
-        """Count the references that transfer() took for this process. The caller drops each key."""
+        """Take over the references that a sender's transfer() has registered for this process.
+
+        Each returned key counts as one local reference, which the caller must put into `garbage`.
+        """
         keys = [self.ref_key_of(object_id) for object_id, _result in transferred]
         for key, (_object_id, result) in zip(keys, transferred, strict=True):
             self.ref_granted(key, result)
