@@ -17,11 +17,12 @@ MODES = {
     "replay": {"recovery": "replay"},
     "state": {"recovery": "state"},
     "replicated": {"recovery": "replay", "survives": "node"},
+    "replicated state": {"recovery": "state", "survives": "node"},
     "durable": {"recovery": "state", "durable": "DIRECTORY"},
 }
-JOURNALED = ("replay", "state", "replicated", "durable")
+JOURNALED = ("replay", "state", "replicated", "replicated state", "durable")
 _UNJOURNALED = ("none", "restart")
-_STATE = ("state", "durable")
+_STATE = ("state", "replicated state", "durable")
 _TWO, _SHARED = {"max_concurrency": 2}, {"isolation": "shared"}
 
 
@@ -42,8 +43,8 @@ KINDS = {
     "serial async": Kind('an async class with `recovery="state"`', _STATE, is_async=True),
     "shared serial async": Kind("the same, shared", _STATE, _SHARED, is_async=True),
     "member": Kind("a serial member of an `ActorGroup`"),
-    "keyed": Kind("one key of `KeyedActors`", ("state", "durable")),
-    "keyed async": Kind("a key with `async def`", ("state", "durable"), is_async=True),
+    "keyed": Kind("one key of `KeyedActors`", _STATE),
+    "keyed async": Kind("a key with `async def`", _STATE, is_async=True),
     "served": Kind("an object that `embed()` serves", ("none",)),
     "served async": Kind("a served object with `async def`", ("none",), is_async=True),
 }
