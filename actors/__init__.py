@@ -5,6 +5,20 @@ never imports zray.brokers and never decides where anything runs. It is also a c
 driver, so user code may call zray.get() and .remote() without a second code path. Start with
 worker_loop.py.
 
+Files:
+    __main__.py           the entry point of the zygote
+    worker_loop.py        the main loop: receives work, runs it and sends the results
+    work_queue.py         the queue of task ranges, actor calls, and actor starts and ends
+    execution_context.py  the interface between the executors and their process
+    current_task.py       the task or call that each thread and coroutine runs
+    actor_call.py         an actor call in the process that runs it
+    kept_calls.py         receives the calls that a node keeps for an exited caller
+    values.py             loads arguments and encodes results
+    multiple_returns.py   splits a result into its `num_returns` values
+    generators.py         runs generators and sends their items
+    result_batcher.py     coalesces results, progress reports and generator items
+    load_failures.py      explains why this node cannot load a task or an actor
+
 Packages:
     embedded/     serves actors inside the event loop of a program that embeds zray
     keyed/        the shards of zray.KeyedActors

@@ -353,7 +353,7 @@ class ValueIO:
         return list(object_ids)
 
     def accept_transfer(self, transferred: list[list[bytes]]) -> None:
-        """Accept the references that a caller has transferred for a call that is about to run."""
+        """Keep in `ahead` the references to arguments that a caller has taken for this worker."""
         runtime = self.runtime
         with runtime.lock:
             ref_keys = runtime.session.references.accept_transfer(transferred)

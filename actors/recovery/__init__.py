@@ -6,6 +6,7 @@ Files (P = pure state machine, S = does I/O):
     recovery.py            S  the interface of an actor's journal to its worker
     components.py          S  opens the journal and assembles the parts below
     restore.py             S  creates, restarts or resumes an actor
+    code_selection.py      S  selects the code with which an incarnation recovers
     journaled_executor.py  S  logs, executes and commits each call
     attempts.py            P  what the attempts of an unfinished call have read and sent
     attempt_log.py         S  journals those attempts, and fails poison calls

@@ -202,7 +202,11 @@ def _actor_register(state: State, command: commands.ActorRegister, _now: float) 
 
 
 def _rival_claim(state: State, namespace: str, name: str) -> Entry | None:
-    """Return a claim of the other kind: a name has either one holder or replicas."""
+    """Return the entry of the table "names" that forbids this registration, if there is one.
+
+    A name belongs either to one actor or to replicas. A replica thus conflicts with the actor that
+    has its public name, and an ordinary actor with any replica of its name.
+    """
     public = public_name(namespace, name)
     if public != (namespace, name):
         return state.get("names", name_key(*public))

@@ -8,6 +8,7 @@ Files (P = pure state machine, S = does I/O):
     futures.py         P  the futures that those coroutines await
     requests.py        S  matches replies to requests
     worker_pool.py     S  the zygote and the worker processes: fork, output, signals, exit
+    zygote_process.py  S  starts the zygote
     hash_seed.py       S  one PYTHONHASHSEED for all workers of a cluster
     jobs.py            P  the job and the owner in a worker's environment
     registry.py        S  the table of connected processes

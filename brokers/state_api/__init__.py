@@ -20,9 +20,11 @@ Files (P = pure state machine, S = does I/O):
     demand.py            S  This node's report for the autoscaler.
     autoscaler_status.py P  The autoscaler's last status.
     lineage_rows.py      S  Handlers for queries about lineage.
+    journal_backup.py    S  The queries with which a backup reads journals.
     usage.py             S  The CPU time and memory of processes and of the host.
     node_status.py       S  The status of a node, and other local INSPECT queries.
     health.py            S  Health checks of a node and its cluster.
+    stalled_actors.py    S  Finds the actors whose waiting calls do not advance.
     explain.py           S  Explains one step of why something is waiting.
     pending_reasons.py   S  Explains why a task or an actor has no worker.
     wait_graph.py        P  Walks the wait-for graph and detects cycles.

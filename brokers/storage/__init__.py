@@ -1,7 +1,7 @@
 """On-disk storage: the GCS tables in LMDB, their write-ahead log, and the lineage logs.
 
-This package handles durability, corruption, full disks and file formats, and is the only one that
-imports lmdb. It treats values as opaque bytes. A forked child must not use it.
+This package handles durability, corruption, full disks and file formats, and is the only one in
+brokers/ that imports lmdb. It treats values as opaque bytes. A forked child must not use it.
 
 Files (P = pure state machine, S = does I/O):
     store.py          P  the interface of a store: entries, writes, changes and watches

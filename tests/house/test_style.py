@@ -46,6 +46,20 @@ def test_every_module_begins_with_a_sentence():
     assert not problems, report(problems)
 
 
+def test_every_package_lists_its_files_and_no_others():
+    problems = []
+    for source in python_files(*PACKAGES):
+        if source.path.name == "__init__.py":
+            folder = source.path.parent
+            files = {path.name for path in folder.glob("*.py")} - {"__init__.py"}
+            files |= {f"{path.parent.name}/" for path in folder.glob("*/__init__.py")}
+            named = set(re.findall(r"\w+(?:\.py|/)", source.docstring))
+            rows = set(re.findall(r"^ *(\w+\.py)  ", source.docstring, re.MULTILINE))
+            problems += [f"{source.name}: add {name}" for name in sorted(files - named)]
+            problems += [f"{source.name}: remove {name}" for name in sorted(rows - files)]
+    assert not problems, report(problems)
+
+
 def test_nothing_is_marked_as_unfinished():
     problems = [
         f"{source.name}:{number}: {line.strip()}"

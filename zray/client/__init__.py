@@ -53,6 +53,7 @@ Used by those parts, or built on them:
     task_context.py        the task or call that a thread is running
     driver_logs.py         prints the output of workers in the driver
     progress.py            shows their progress bars
+    console.py             writes to stdout and stderr from zray's own threads
     unhandled_errors.py    prints errors that were never retrieved
     debug_state.py         describes this process for the state API
 """

@@ -102,7 +102,12 @@ class Membership:
         return view
 
     def fetch(self, dead: list[bytes]) -> View:
-        """Fetch and cache a view. See Coordinator.view()."""
+        """Ask the coordinator for the current members, and cache its reply.
+
+        Args:
+            dead: the ids of members that have died. The coordinator first waits briefly for their
+                replacements.
+        """
         runtime = self.runtime
         view: View = self.request("view", dead)
         self.methods = tuple(view.members[-1]._specs)  # An upgrade reaches that member last.

@@ -186,7 +186,10 @@ class DurableJournal(Journal):
                     self._report_commit()
 
     def _report_commit(self) -> None:
-        """Tell the witness of the last seal. The file must have the journal's name on the disk."""
+        """Record the last commit's number in the manifest, which can then detect a stale journal.
+
+        A new file must be durably renamed first, or the manifest could lead after a power cut.
+        """
         if self._witness is not None:
             self._witness.record(self._sequence)
 
