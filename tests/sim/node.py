@@ -518,7 +518,7 @@ class SimNode(Node):
         if os.path.isdir(world.directory):
             os.makedirs(directory, exist_ok=True)
             outside.journal_store = store = JournalStore(directory)
-            store.holder = store.holder._replace(boot_id=bytes(16), location=folder)
+            store.holder = store.holder._replace(boot_id=world.boot_id, location=folder)
         super().__init__(directory, settings or {}, outside)
         self.store.allocator = SimAllocator(self.memory, capacity_bytes)
         self.scheduler.state.now = self.loop.now

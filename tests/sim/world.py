@@ -63,6 +63,8 @@ class World:
         self.seed = seed
         self.rng = random.Random(seed)
         self.now = 0.0
+        self.boot_id = bytes(16)
+        """The boot id of each node that starts. A new one stands for a reboot."""
         self.had_faults = False
         self.loss_oracle: LossOracle | None = None
         """The oracle for object loss, in runs with several nodes."""
