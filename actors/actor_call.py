@@ -7,15 +7,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
 
-from zray.protocol.method_names import STAMP, MethodField, group_of, name_of, options_of
-from zray.protocol.packing import packb
+from zray.protocol.method_names import CallTarget, MethodField, split_stamp, target_of
 from zray.protocol.rows import MethodCall
 
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
-
-
-_STAMP = STAMP.encode()
 
 
 class Stamp(NamedTuple):
@@ -51,6 +47,15 @@ class ActorCall(Struct, eq=False):
     retries: int = 0
     """The number of retries for retry_exceptions so far."""
     stamp: Stamp | None = None
+    decoded: CallTarget | None = None
+
+    @property
+    def target(self) -> CallTarget:
+        """The decoded method field. A plain call never needs it."""
+        target = self.decoded
+        if target is None:
+            target = self.decoded = target_of(self.method)
+        return target
 
     def row(self) -> tuple[Any, ...]:
         """Return the call as a journal has it."""
@@ -87,19 +92,14 @@ def deliveries_of(
             row.deadline,
             now,
         )
-        if type(row.method) is bytes and _STAMP in row.method:
-            _detach_stamp(call)
+        if type(row.method) is bytes:
+            # The field is the key of caches and part of journals, so it must not have the stamp.
+            call.method, stamp = split_stamp(row.method)
+            if stamp is not None:
+                call.stamp = Stamp(*stamp)
         if row.actor == actor:
             delivery.append(call)
         else:
             actor, delivery = row.actor, [call]
             deliveries.append(delivery)
     return deliveries
-
-
-def _detach_stamp(call: ActorCall) -> None:
-    """Move the stamp out of the method field, which is the key of caches and part of journals."""
-    options = options_of(call.method)
-    if STAMP in options:
-        call.stamp = Stamp(*options.pop(STAMP))
-        call.method = packb((name_of(call.method), group_of(call.method), options))

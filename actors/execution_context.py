@@ -34,6 +34,8 @@ from .work_queue import WorkQueue
 
 RESULT_DELAY_S = RESULT_DELAY_US / 1e6
 """The time for which a result waits to be batched with others."""
+CallForm = Callable[[MethodField], tuple[MethodField, tuple[Any, ...]]]
+"""Returns the method field and the leading arguments with which a call to a key is sent."""
 
 
 class Journaled(Protocol):
@@ -47,8 +49,8 @@ class Journaled(Protocol):
         """The id of the running call in idempotency keys. It is the same after a restart."""
 
     @property
-    def is_from_0_2(self) -> bool:
-        """Whether release 0.2 has begun the running call, whose calls to keys keep that form."""
+    def call_form(self) -> CallForm | None:
+        """Set if an earlier attempt of the running call has encoded its calls differently."""
         ...
 
     @property

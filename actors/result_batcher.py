@@ -6,7 +6,7 @@ Results are batched into one message for each range or caller, but never while t
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Any
@@ -118,6 +118,12 @@ class ResultBatcher:
         if not unsent:
             self.since = time.monotonic()
         unsent.append((client, number, outcome, special))
+
+    def add_replies(self, replies: Sequence[_Reply]) -> None:
+        """Do as reply() does for each of them."""
+        if not self.unsent:
+            self.since = time.monotonic()
+        self.unsent.extend(replies)
 
     def actor_started(self) -> None:
         """Have the ACTOR_STARTED in the outbox flushed like a result."""

@@ -26,7 +26,6 @@ from zray.client.hooks import Worker
 from zray.client.task_context import Execution
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.packing import unpackb
 from zray.protocol.rows import ActorStart
 from zray.store.started_calls import StartedCallsWriter
 
@@ -262,10 +261,7 @@ class Service(ExecutionContext, Worker):
 
     def _reject_if_pickled(self, call: ActorCall) -> bool:
         """Reject a call that is not plain data without unpickling it; return whether it was."""
-        overrides: dict[str, Any] = {}
-        if isinstance(call.method, bytes):
-            _name, _group, overrides, *_key = unpackb(call.method)
-        if outcome.is_data(call.arguments) and "retry" not in overrides:
+        if outcome.is_data(call.arguments) and "retry" not in call.target.options:
             return False
         error = errors.SecurityError(
             "this actor takes data only, and the call has pickles in it, which are code: call it by"
@@ -312,7 +308,7 @@ class Service(ExecutionContext, Worker):
         instance, calls = self.actors.instances.get(call.actor), self.actors.calls
         if instance is None:
             return
-        if use_retry(instance.method(call.method), call, running, error):
+        if use_retry(instance.method(call.target), call, running, error):
             calls.execute(instance, call, running)
         else:
             calls.handle_error(instance, call, running, running.name, error)

@@ -8,13 +8,13 @@ Files (P = pure state machine, S = does I/O):
     turn_random.py     S  gives a turn that runs again the same random numbers
     key_methods.py     S  resolves the methods of the user's class
     activations.py     S  loads, saves and evicts the instances of keys
-    group_commit.py    S  writes the checkpoint that releases replies and calls
     open_calls.py      S  the rows of unfinished calls
     timers.py          S  the rows of timers
     stored_refs.py     S  keeps alive the objects that rows refer to
     wait_graph.py      P  finds cycles of keys that wait for each other
     fibers.py          S  suspends a turn that waits
     hub.py             S  callbacks in the worker's main loop
-    shard.py           S  the state of a shard: a table of rows
+    shard.py           S  the actor class of a shard
+    shard_store.py     S  its state: a table of rows
     database.py        S  the LMDB file with the older rows
 """

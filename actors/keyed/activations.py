@@ -17,12 +17,11 @@ from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import run_start_hook
 
 from ..methods.mailbox import Mailbox
-from .database import STATE, slot_of, state_in, state_row
+from .database import slot_of, state_in, state_row
 from .timers import KeyTimer
 from .turn import ActiveKey, Turn
 
 if TYPE_CHECKING:
-    from .shard import Shard
     from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
@@ -33,27 +32,14 @@ _ACTIVE_BYTES_MAX = knobs.rebuilds(32 << 20, tiny=256)
 """The same limit for the size of their stored states."""
 _EVICTION_STEPS = knobs.tunes(4)
 """The keys that one activation tries to evict."""
-_CHECKED_MAX = knobs.raises(1000)
-"""The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
-code cannot load the state of another key, the calls to that key raise the error."""
 _SERIAL = {"": 1}
-
-
-def check_states(shard: Shard) -> None:
-    """Raise if the new code of an upgrade cannot load a sample of the states."""
-    for count, (key, state) in enumerate(shard.scan(STATE)):
-        if count == _CHECKED_MAX:
-            knobs.reached("_CHECKED_MAX")
-            return
-        with shard.refs.loading(STATE + key):
-            shard.codec.decode(state)
 
 
 class Activations:
     """The active keys of one incarnation, least recently used first."""
 
     def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._shard, self._context = executor, executor.shard, executor.context
+        self._executor, self._store, self._context = executor, executor.store, executor.context
         self._session = executor.context.runtime.session
         self.keys: OrderedDict[bytes, ActiveKey] = OrderedDict()
         self._nbytes = 0
@@ -95,26 +81,26 @@ class Activations:
             shown = unpack_key(key)
         except (ValueError, TypeError):  # A gateway may send any bytes, and only that call fails.
             shown = key
-        return f"{self._shard.instance_class.__name__}({shown!r})"
+        return f"{self._store.instance_class.__name__}({shown!r})"
 
     def exists(self, key: ActiveKey) -> bool:
-        return key.state is not None or self._shard.read(key.slot) is not None
+        return key.state is not None or self._store.read(key.slot) is not None
 
     # -- In a turn -------------------------------------------------------------------------------
 
     @calls_user_code
     def activate(self, turn: Turn) -> Any:
         """Return the instance of a turn's key, which is loaded or created if necessary."""
-        key, shard = turn.key, self._shard
+        key, store = turn.key, self._store
         if key.transient is not None:
             return key.value
-        if (row := shard.read(key.slot)) is None:
-            key.value = self._construct(shard.instance_class, unpack_key(key.packed))
+        if (row := store.read(key.slot)) is None:
+            key.value = self._construct(store.instance_class, unpack_key(key.packed))
         else:
             timers, turn.may_park = self._executor.timers, False
             self._set_state(key, state := state_in(key.packed, row))
-            with shard.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
-                key.value, key.stored = shard.codec.decode(state), {**refs}
+            with store.refs.loading(key.slot, lambda each: timers.reference(key, each).ref) as refs:
+                key.value, key.stored = store.codec.decode(state), {**refs}
             turn.may_park = True
         turn.is_journaled, first = False, self._session.tasks.next_number
         try:
@@ -137,7 +123,7 @@ class Activations:
 
     def encode(self, key: ActiveKey) -> EncodedState:
         try:
-            return self._shard.codec.encode(key.value, key.transient)
+            return self._store.codec.encode(key.value, key.transient)
         except errors.SerializationError as error:
             raise errors.SerializationError(
                 f"{self.label(key.packed)} keeps its earlier state, because the new one can't be"
@@ -146,20 +132,20 @@ class Activations:
 
     def save(self, key: ActiveKey, encoded: EncodedState) -> None:
         """Write the rows of a key's state. Its timers have been committed."""
-        shard, state = self._shard, b"".join(encoded.parts)
+        store, state = self._store, b"".join(encoded.parts)
         if encoded.refs or key.stored:
             self._save_references(key, encoded)
         if state != key.state:
             if key.state is None:
-                shard.anchor.key_count = (shard.anchor.key_count or 0) + 1
-            shard.put(key.slot, state_row(key.packed, state))
+                store.anchor.key_count = (store.anchor.key_count or 0) + 1
+            store.put(key.slot, state_row(key.packed, state))
             self._set_state(key, state)
             if self._nbytes > _ACTIVE_BYTES_MAX:
                 self.evict()
 
     def _save_references(self, key: ActiveKey, encoded: EncodedState) -> None:
         earlier, key.stored, stored = key.stored, {}, dict[bytes, "Ref | bytes"]()
-        for ref in filter(self._shard.refs.needs, encoded.refs):
+        for ref in filter(self._store.refs.needs, encoded.refs):
             timer = self._session.timers.get(ref.key) or earlier.get(ref.id)
             key.stored[ref.id] = stored[ref.id] = ref
             if isinstance(timer, KeyTimer) and timer.key == key.packed:
@@ -169,7 +155,7 @@ class Activations:
                 elif timer.number in self._session.timers:
                     stored[ref.id] = timer.id
         if stored or earlier:
-            self._shard.refs.store(key.slot, stored)
+            self._store.refs.store(key.slot, stored)
 
     def _set_state(self, key: ActiveKey, state: bytes | None) -> None:
         self._nbytes += len(state or b"") - len(key.state or b"")
@@ -177,9 +163,9 @@ class Activations:
 
     def delete(self, key: ActiveKey) -> None:
         if self.exists(key):
-            self._shard.anchor.key_count = (self._shard.anchor.key_count or 0) - 1
-            self._shard.put(key.slot, None)
-            self._shard.refs.store(key.slot, {})
+            self._store.anchor.key_count = (self._store.anchor.key_count or 0) - 1
+            self._store.put(key.slot, None)
+            self._store.refs.store(key.slot, {})
             self._executor.timers.delete_all(key)
 
     @calls_user_code

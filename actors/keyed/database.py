@@ -40,9 +40,9 @@ import lmdb
 
 from zray import errors
 from zray.host.fsync import sync_directory
+from zray.journal.checkpoints import DatabaseAnchor, DatabaseVersion
 from zray.journal.durable_directory import damage_advice
 from zray.journal.journal import DamagedFileError
-from zray.journal.journal_reader import DatabaseAnchor, DatabaseVersion
 from zray.journal.lmdb_pages import PageFile, Row
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb

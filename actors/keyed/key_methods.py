@@ -13,17 +13,20 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 from zray.actor import METHOD_OPTIONS
+from zray.compat.legacy_calls import CALL_BY_NAME
 from zray.interrupts.reentrancy import calls_user_code
-from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.method_names import DELETE_KEY, IF_EXISTS, KILL_KEY, MethodField, options_of
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.method_names import (
+    DELETE_KEY,
+    IF_EXISTS,
+    KILL_KEY,
+    CallTarget,
+)
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import MethodSpec
 
 from ..actor_call import ActorCall
 from ..methods.instance import TERMINATE, Instance, Method
-from ..recovery.idempotency_keys import split_key
 from .database import SUBSCRIPTIONS
 from .timers import END, FIRE
 from .turn import RESTARTS, Turn
@@ -32,20 +35,6 @@ if TYPE_CHECKING:
     from .shard_executor import ShardExecutor
 
 UNLOAD = "__zray_unload__"
-_CALL_0_2 = "__zray_call__"
-
-
-@functools.lru_cache(maxsize=knobs.memoized(8192))
-def split_address(method: MethodField) -> tuple[bytes | None, MethodField]:
-    """Split a wire name without an idempotency key into its key and the name that keys share."""
-    if isinstance(method, bytes):
-        name, group, options = unpackb(method)
-    else:
-        name, group, options = method, "", {}
-    key = options.pop("key", None)
-    if key is None:  # Release 0.2 passed the key as the first argument.
-        name = {"call": _CALL_0_2, "delete": DELETE_KEY}.get(name, name)
-    return key, packb((name, group, options)) if group or options else name
 
 
 class KeyMethods(Instance):
@@ -54,13 +43,12 @@ class KeyMethods(Instance):
     __slots__ = ("_cls", "_executor")
 
     def __init__(self, executor: ShardExecutor) -> None:
-        shard, self._cls = executor.instance, executor.shard.instance_class
+        shard, self._cls = executor.instance, executor.store.instance_class
         details: Any = {**shard.details, "class": self._cls.__name__}
         start = ActorStart(shard.actor, shard.incarnation, b"", details, b"", (b"", ""))
         super().__init__(start, executor.dispatcher.callers)
         self._executor, self.info = executor, shard.info.for_key(b"")
         self.info.class_name = self.info.printed_name = self._cls.__name__
-        self.crashes = self if shard.crashes is not None else None
         self.set_policies(self._cls)
 
     @property
@@ -76,26 +64,18 @@ class KeyMethods(Instance):
     def is_crash(self, error: BaseException) -> bool:
         return self._executor.instance.is_crash(error)
 
-    def on_call_failed(self, _instance: Any, _call: Any, _label: str, error: BaseException) -> bool:
+    def on_call_failed(self, call: ActorCall, label: str, error: BaseException) -> bool:
         """Let an exception that the RestartPolicy lists crash the key, and not its shard."""
         self._turn.has_crashed = self.is_crash(error)
         return False
 
-    def retries_of(self, name: str, wire_name: MethodField) -> int:
-        spec = self.details["methods"].get(name)
-        return int(
-            options_of(wire_name).get("retries", MethodSpec(*spec).max_retries if spec else 0)
-        )
+    def retries_of(self, target: CallTarget) -> int:
+        spec = self.details["methods"].get(target.name)
+        return int(target.options.get("retries", MethodSpec(*spec).max_retries if spec else 0))
 
-    def find_method(self, call: ActorCall) -> Method | None:
-        try:
-            return self.method(split_address(split_key(call.method)[0])[1])
-        except Exception:  # The call raises it again when it runs.
-            return None
-
-    def _resolve(self, wire_name: MethodField) -> Method:
-        method = super()._resolve(wire_name)
-        if options_of(wire_name).get(IF_EXISTS) and not method.batch_size:
+    def _resolve(self, target: CallTarget) -> Method:
+        method = super()._resolve(target)
+        if target.options.get(IF_EXISTS) and not method.batch_size:
             function = method.function
             method.function = lambda *args, **kwargs: (
                 function(*args, **kwargs) if self._is_known() else None
@@ -104,14 +84,14 @@ class KeyMethods(Instance):
 
     def _is_known(self) -> bool:
         executor, key = self._executor, self._turn.key
-        return bool(executor.activations.exists(key) or executor.shard.subscriptions_of(key.packed))
+        return bool(executor.activations.exists(key) or executor.store.subscriptions_of(key.packed))
 
     def _function(self, name: str) -> Callable[..., Any]:
         timers = self._executor.timers
         system: dict[str, Callable[..., Any]] = {
             "__ray_ready__": lambda: self._invoke(lambda _value: True, (), {}),
             "__ray_call__": lambda function, /, *args, **named: self._invoke(function, args, named),
-            _CALL_0_2: lambda _key, method, /, *args, **named: self._invoke(method, args, named),
+            CALL_BY_NAME: lambda _key, method, /, *args, **named: self._invoke(method, args, named),
             FIRE: lambda *args: timers.fire(self._turn, *args),
             END: lambda *args: timers.end(self._turn, *args),
             DELETE_KEY: self._delete,
@@ -170,12 +150,12 @@ class KeyMethods(Instance):
 
     def _delete(self, *_key: bytes) -> bool:
         executor, key = self._executor, self._turn.key
-        if stems := executor.shard.subscriptions_of(key.packed):
+        if stems := executor.store.subscriptions_of(key.packed):
             from zray.topics.subscriptions import delete_rows  # Few programs need it.
 
             delete_rows(executor.context.runtime, stems)
-            executor.shard.put(SUBSCRIPTIONS + key.slot, None)
-        with executor.shard.refs.loading(key.slot) as refs:
+            executor.store.put(SUBSCRIPTIONS + key.slot, None)
+        with executor.store.refs.loading(key.slot) as refs:
             executor.parts.timers.end_for_key(key.packed, {ref.key for ref in refs.values()})
         self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")
         return self._executor.activations.exists(self._turn.key)

@@ -13,11 +13,9 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from msgspec.structs import replace
-
-from zray.journal.journal_reader import AttemptRecord
+from zray.compat.legacy_calls import old_form
+from zray.journal.checkpoints import AttemptRecord
 from zray.protocol.arguments import stored_inputs
-from zray.protocol.method_names import name_of
 from zray.protocol.packing import packb, unpackb
 from zray.refs import restore
 
@@ -30,7 +28,7 @@ from .database import ATTEMPT, HOLE, OPEN_CALL
 from .turn import ActiveKey, LocalCall, Turn
 
 if TYPE_CHECKING:
-    from .shard import Shard
+    from .shard_store import ShardStore
     from .stored_refs import Ref
 
 
@@ -39,8 +37,8 @@ class _OpenRow(NamedTuple):
     """ActorCall.row()."""
     actor: bytes
     """The id under which the caller knows the shard. A resumed shard has another one."""
-    order_in_0_2: int
-    """The call's place among those that release 0.2 has begun, from 1, or else 0."""
+    migrated_order: int
+    """From 1, the call's place among those that the migrator has taken over, or else 0."""
 
 
 def open_row(call_id: int) -> bytes:
@@ -55,45 +53,35 @@ def _hole_row(client: bytes, number: int) -> bytes:
     return HOLE + client + number.to_bytes(8, "big")
 
 
-def _write_open(
-    shard: Shard, call: ActorCall, actor: bytes, order: int, inputs: Iterable[tuple[bytes, Ref]]
+def write_open(
+    store: ShardStore,
+    call: ActorCall,
+    actor: bytes,
+    order: int,
+    inputs: Iterable[tuple[bytes, Ref]],
 ) -> None:
-    row = open_row(call_id_of(call.client, call.number, call.method))
-    shard.put(row, packb(_OpenRow(call.row(), actor, order)))
-    shard.refs.store(
+    row = open_row(call_id_of(call))
+    store.put(row, packb(_OpenRow(call.row(), actor, order)))
+    store.refs.store(
         row, {each: restore(each) for each in stored_inputs(call.arguments)} | dict(inputs)
     )
-
-
-def adopt_interrupted(shard: Shard, instance: Instance, *, is_resumed: bool) -> None:
-    """Turn the calls that release 0.2 has left unfinished in a journal into open calls."""
-    interrupted = instance.recovery.log.interrupted
-    for order, each in enumerate([*interrupted], 1):
-        if is_resumed and legacy_name(each.call) is not None:
-            _write_open(shard, each.call, b"", order, ())
-            interrupted.remove(each)
-
-
-def legacy_name(call: ActorCall) -> str | None:
-    """Return the method of a call without a key in its name, if its first argument is the key."""
-    return name if (name := name_of(call.method)) in ("call", "delete") else None
 
 
 class OpenCalls:
     """The unfinished calls of one incarnation."""
 
-    def __init__(self, shard: Shard, instance: Instance) -> None:
-        self._shard, self._instance = shard, instance
+    def __init__(self, store: ShardStore, instance: Instance) -> None:
+        self._store, self._instance = store, instance
         self.unfinished: dict[CallId, ActiveKey | None] = {}
         """The admitted calls, each with the key in whose mailbox it is."""
         self._unrecorded: set[CallId] = set()
         self._expected: set[CallId] = set()
         """The holes of earlier incarnations whose calls have not arrived again."""
-        for row, actor in [*shard.scan(HOLE)]:
+        for row, actor in [*store.scan(HOLE)]:
             if actor == instance.actor:
                 self._expected.add((row[:-8], int.from_bytes(row[-8:], "big")))
             else:
-                shard.put(HOLE + row, None)
+                store.put(HOLE + row, None)
 
     # -- Holes -----------------------------------------------------------------------------------
 
@@ -114,36 +102,36 @@ class OpenCalls:
         if identity in self._unrecorded:
             self._unrecorded.remove(identity)
         else:
-            self._shard.put(_hole_row(client, number), None)
+            self._store.put(_hole_row(client, number), None)
 
     def record_holes(self) -> None:
         while self._unrecorded:
-            self._shard.add(_hole_row(*self._unrecorded.pop()), self._instance.actor)
+            self._store.add(_hole_row(*self._unrecorded.pop()), self._instance.actor)
 
     # -- Turns -----------------------------------------------------------------------------------
 
     def open(self, turn: Turn) -> None:
         if not turn.is_open:
-            turn.is_open, call = True, replace(turn.call, method=turn.wire_name)
-            _write_open(self._shard, call, self._instance.actor, 0, turn.inputs)
+            turn.is_open = True
+            write_open(self._store, turn.call, self._instance.actor, 0, turn.inputs)
 
     def add_record(self, turn: Turn, record: AttemptRecord) -> None:
-        self._shard.add(_attempt_row(turn.call_id, turn.record_count), packb(record))
+        self._store.add(_attempt_row(turn.call_id, turn.record_count), packb(record))
         turn.record_count += 1
 
     def close(self, turn: Turn) -> None:
         for index in range(turn.record_count):
-            self._shard.put(_attempt_row(turn.call_id, index), None)
+            self._store.put(_attempt_row(turn.call_id, index), None)
         if turn.is_open:
-            self._shard.put(open_row(turn.call_id), None)
-            self._shard.refs.store(open_row(turn.call_id), {})
+            self._store.put(open_row(turn.call_id), None)
+            self._store.refs.store(open_row(turn.call_id), {})
 
     def recover_attempts(self, earlier: AttemptTable) -> None:
         """Move the attempts of the last incarnation's turns to the journal's table."""
         stored = AttemptTable()
-        for row, value in [*self._shard.scan(ATTEMPT)]:
+        for row, value in [*self._store.scan(ATTEMPT)]:
             stored.load([AttemptRecord(*unpackb(value, strict_map_key=False))])
-            self._shard.put(ATTEMPT + row, None)
+            self._store.put(ATTEMPT + row, None)
         for call_id, attempts in stored.items():
             attempts.crashes += earlier[call_id].crashes  # The journal has counted the last one.
             attempts.written_at, earlier[call_id] = time.time(), attempts
@@ -151,11 +139,13 @@ class OpenCalls:
     def interrupted(self) -> Iterator[LocalCall]:
         """Yield the open calls of earlier incarnations, and admit them."""
         instance = self._instance
-        rows = [_OpenRow(*unpackb(value)) for _row, value in self._shard.scan(OPEN_CALL)]
-        for row in sorted(rows, key=lambda each: each.order_in_0_2):
+        rows = [_OpenRow(*unpackb(value)) for _row, value in self._store.scan(OPEN_CALL)]
+        for row in sorted(rows, key=lambda each: each.migrated_order):
             client, *fields = row.call
             call = ActorCall(client, instance.incarnation, instance.actor, *fields)
             has_caller = row.actor == instance.actor
             for each in members_of(call) if has_caller else ():
                 self.admit(each, None)
-            yield LocalCall(call, has_caller, is_open=True, is_from_0_2=bool(row.order_in_0_2))
+            yield LocalCall(
+                call, has_caller, is_open=True, call_form=old_form if row.migrated_order else None
+            )

@@ -1,12 +1,12 @@
 """Runs the keys of one shard as actors of their own, in one thread and with one journal.
 
-The key of a call is a part of its wire name. The shard's mailbox only drops duplicates. Each call
-then goes to the Mailbox of its key, which runs one *turn* at a time (turn_runner.py). A turn that
-waits lets those of other keys run (fibers.py).
+The shard's mailbox only drops duplicates. _route() then puts each call into the Mailbox of its key,
+which runs one *turn* at a time (turn_runner.py). A turn that waits lets those of other keys run.
 
 A turn changes the shard's rows only at its end, and in one step. A checkpoint therefore has each
-key's state from between two of its calls, whichever turns are waiting. Replies and outgoing calls
-wait for that checkpoint (group_commit.py), which also lists the unfinished calls (open_calls.py).
+key's state from between two of its calls, whichever turns are waiting, and it lists the unfinished
+calls. The shard commits when it has nothing left to start, and before a turn that Commits
+(recovery/commits.py) will not wait for.
 
 A call without a key is one of zray's own, and runs as in any journaled actor.
 """
@@ -21,9 +21,10 @@ from typing import TYPE_CHECKING, Any
 from zray.actor import ActorExit, ClassInfo
 from zray.client.actor_client import STREAMING
 from zray.client.task_context import Execution
+from zray.compat.legacy_calls import current_target, is_old_form
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.method_names import KILL_KEY, WATCH_KEY
+from zray.protocol.method_names import KILL_KEY, WATCH_KEY, CallTarget
 from zray.supervision import ActorEnd
 
 from ..actor_call import ActorCall
@@ -33,14 +34,12 @@ from ..methods.mailbox import Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
 from ..recovery.components import Components
-from ..recovery.idempotency_keys import key_bytes_of, split_key
 from ..recovery.recorded_clocks import monotonic as _now
 from .activations import Activations
 from .fibers import Fibers
-from .group_commit import GroupCommit
 from .hub import Hub
-from .key_methods import UNLOAD, KeyMethods, split_address
-from .open_calls import OpenCalls, legacy_name, open_row
+from .key_methods import UNLOAD, KeyMethods
+from .open_calls import OpenCalls, open_row
 from .timers import KeyTimers
 from .turn import ActiveKey, LocalCall, Turn
 from .turn_hooks import TurnHooks
@@ -49,29 +48,33 @@ from .turn_runner import TurnRunner
 
 if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
-    from .shard import Shard
+    from .shard_store import ShardStore
 
 _SLICE_S = 0.01
 _STARTING_MAX = knobs.waits(128, tiny=1)
 """The number of async turns that start before the event loop gets to run them."""
 _CONGESTED_S = 0.01
+_IDLE_S = 0.05
 
 
 class ShardExecutor:
     """The Executor of one incarnation of a shard, which also connects its parts."""
 
-    def __init__(self, actors: ActorExecutor, instance: Instance, shard: Shard) -> None:
+    def __init__(self, actors: ActorExecutor, instance: Instance, store: ShardStore) -> None:
         self.context, self.dispatcher = actors.context, actors.dispatcher
-        self.instance, self.shard = instance, shard
+        self.instance, self.store = instance, store
+        assert instance.recovery is not None
+        self.recovery = instance.recovery
         self.parts: Components = instance.recovery.parts
-        loop = actors.make_loop().loop if ClassInfo(shard.instance_class).asynchronous else None
+        self.commits = self.parts.commits
+        loop = actors.make_loop().loop if ClassInfo(store.instance_class).asynchronous else None
         self.hub = Hub(self.context, loop)
         self.methods, self.runner = KeyMethods(self), TurnRunner(self)
         followers = self.context.runtime.connection.followers
         self.fibers = Fibers(self.hub, followers, self.runner.enter, self.runner.leave)
         self.activations, self.timers = Activations(self), KeyTimers(self)
-        self.commits, self.hooks = GroupCommit(self), TurnHooks(self)
-        self.open_calls = OpenCalls(shard, instance)
+        self.hooks = TurnHooks(self)
+        self.open_calls = OpenCalls(store, instance)
         self.open_calls.recover_attempts(self.parts.attempts.earlier)
         if self.parts.attempts.earlier:
             rng_state.reseed_rngs()  # A repeated turn may draw the checkpoint's numbers.
@@ -98,8 +101,8 @@ class ShardExecutor:
         call = local.call
         for each in members_of(call) if local.has_caller else ():
             self.dispatcher.add_caller(self.instance, each)
-        with self.shard.refs.loading(open_row(call_id_of(call.client, call.number, call.method))):
-            packed, _name = self._address_of(members_of(call)[0])
+        with self.store.refs.loading(open_row(call_id_of(call))):
+            packed = self._target_of(members_of(call)[0]).key
         assert packed is not None
         self.add_local(packed, local)
 
@@ -129,10 +132,6 @@ class ShardExecutor:
             if hasattr(key.value, "__ray_shutdown__"):
                 with self.dispatcher.calls.entered(Execution(b"", 0, "__ray_shutdown__", key.info)):
                     self.activations.shut_down(key, wait)
-
-    def before_checkpoint(self) -> None:
-        self.open_calls.record_holes()
-        self.shard.refs.move_results()
 
     def busy_keys(self) -> list[bytes]:
         return [
@@ -184,7 +183,11 @@ class ShardExecutor:
         self.is_running = False
         if mailbox.is_closed or self.starting or ((ready or mailbox.inbox) and not self._upgrades):
             return
-        self.commits.commit()
+        self._on_nothing_to_start()
+
+    def _on_nothing_to_start(self) -> None:
+        context, mailbox = self.context, self.instance.mailbox
+        self.commit()
         self.runner.blame(None)
         if self.turns or self.hub.loop is not None or context.runtime.session.actors.dirty:
             context.runtime.sender.flush()
@@ -195,19 +198,37 @@ class ShardExecutor:
         elif mailbox.is_drained and not any(self.open_calls.unfinished.values()) and not self.turns:
             self.dispatcher.on_stopped(self.instance)
 
-    def _address_of(self, call: ActorCall) -> tuple[bytes | None, str | bytes]:
-        packed, name = split_address(split_key(call.method)[0])
-        if packed is None and legacy_name(call) is not None:
-            try:
-                packed = self.context.values.load_arguments(call.arguments)[0][0]
-            except Exception:  # The call raises it again when it runs.
-                packed = b"\xc0"
-        return packed if isinstance(packed, bytes) else None, name
+    def commit(self, *, has_output: bool = False) -> None:
+        """Commit the finished turns. With `has_output`, the running one sends something next."""
+        if not self.commits.is_dirty:
+            return
+        self.parts.replies.trim()
+        has_sent = self.parts.checkpointer.commit(has_output=has_output)
+        self.random.on_checkpoint(self.parts.checkpointer.rng.last)
+        if has_sent:
+            self.fibers.poll_soon()  # A call to a dead actor has failed.
+            self.hooks.idempotent_calls.has_unreported = True
+            if self.hub.loop is not None:  # The worker's other loop does this itself.
+                self.hub.at(_now() + _IDLE_S, self._report_finished)
+
+    def _report_finished(self) -> None:
+        calls = self.hooks.idempotent_calls
+        calls.report_finished()
+        if calls.has_unreported:
+            self.hub.at(_now() + _IDLE_S, self._report_finished)
+
+    def _target_of(self, call: ActorCall) -> CallTarget:
+        target = call.target
+        if target.key is None and is_old_form(target):
+            load = self.context.values.load_arguments
+            target = call.decoded = current_target(target, lambda: load(call.arguments)[0])
+        return target
 
     def _route(self) -> None:
         instance = self.instance
         call = instance.mailbox.inbox[0]
-        packed, name = self._address_of(call)
+        target = self._target_of(call)
+        packed, name = target.key, target.name
         key = None if packed is None or name == WATCH_KEY else self.activations.find(packed)
         with instance.lock:
             instance.mailbox.inbox.popleft()
@@ -236,8 +257,8 @@ class ShardExecutor:
                 or (call.client, call.number) in self.dispatcher.callers.early_cancels
             ):
                 self._cancel_watch(call.client, call.number)
-        elif self.parts.log.replies.recovered:
-            self.parts.log.replies.on_new_call(call)
+        elif self.parts.replies.recovered:
+            self.parts.replies.on_new_call(call)
 
     def _start(self, key: ActiveKey, now: float) -> None:
         mailbox = key.mailbox
@@ -254,7 +275,7 @@ class ShardExecutor:
             with self.instance.lock:
                 local, taken = None, mailbox.advance(now)
         if isinstance(taken, ActorCall):
-            turn = key.turn = Turn(key, taken, split_address(split_key(taken.method)[0])[1], local)
+            turn = key.turn = Turn(key, taken, local)
             self.turns[turn] = None
             self.starting += self.hub.loop is not None
             self.fibers.start(turn, partial(self.runner.run, turn))
@@ -333,25 +354,23 @@ class ShardExecutor:
 
     def _run_unkeyed(self, taken: ActorCall | Skip) -> None:
         instance = self.instance
-        self.commits.commit()
+        self.commit()
         if isinstance(taken, ActorCall):
             self.open_calls.finish(taken.client, taken.number)
-        instance.recovery.install_hooks()
+        self.recovery.install_hooks()
         with self.dispatcher.calls.entered(instance.running):
             self.dispatcher.run_journaled(instance, taken, None)
-        self.hooks.idempotent_calls.keys.end()
+        self.hooks.idempotent_calls.idempotency_keys.end()
         self.hooks.install()
         if instance.ended:
             self.hub.is_closed = True
             self.dispatcher.on_stopped(instance)
-        elif self.parts.log.replies.withheld:
-            self.commits.add([])
 
     def _precedes_upgrade(self, key: ActiveKey) -> bool:
         if any(each.call.method == UNLOAD for each in key.local):
             return True
         # A running turn may need a call with an idempotency key, and those ahead of it.
-        is_needed = any(key_bytes_of(each.method) for each in key.mailbox.inbox)
+        is_needed = any(each.target.idempotency_key for each in key.mailbox.inbox)
         return is_needed and bool(self.turns) and _now() < self._upgrade_at
 
     def _upgrade(self) -> None:

@@ -24,7 +24,7 @@ from zray.refs import ObjectRef
 from .database import REFERENCES, RESULT
 
 if TYPE_CHECKING:
-    from .shard import Shard
+    from .shard_store import ShardStore
 
 Ref = ObjectRef[Any]
 _LIVE_MAX = knobs.tunes(64, tiny=1)
@@ -36,16 +36,16 @@ class StoredRefs:
     """The references in one shard's rows. `live` has [reference, number of rows] by stored id."""
 
     def __init__(
-        self, runtime: CoreWorker, shard: Shard, live: dict[ObjectId, list[Any]], actor: bytes
+        self, runtime: CoreWorker, store: ShardStore, live: dict[ObjectId, list[Any]], actor: bytes
     ) -> None:
-        self._runtime, self._shard, self._live, self._actor = runtime, shard, live, actor
+        self._runtime, self._store, self._live, self._actor = runtime, store, live, actor
 
     def needs(self, ref: Ref) -> bool:
         """Return False for the handle of an actor that is found without a reference."""
         return ref.id != self._actor and not self._runtime.actors.is_durable(ref)
 
     def _listed(self, row: bytes) -> dict[ObjectId, bytes | None]:
-        data = self._shard.read(REFERENCES + row)
+        data = self._store.read(REFERENCES + row)
         return {} if data is None else dict(unpackb(data))
 
     def store(self, row: bytes, refs: Mapping[ObjectId, Ref | bytes]) -> None:
@@ -62,12 +62,12 @@ class StoredRefs:
             if timer is None and new.get(name, b"") is not None:
                 self._count(name, -1, None)
         if new != old:
-            self._shard.put(REFERENCES + row, packb([*new.items()]) if new else None)
+            self._store.put(REFERENCES + row, packb([*new.items()]) if new else None)
 
     def _count(self, name: ObjectId, added: int, ref: Ref | None) -> None:
-        if name not in self._live and (data := self._shard.read(RESULT + name)) is not None:
+        if name not in self._live and (data := self._store.read(RESULT + name)) is not None:
             result, count = unpackb(data)
-            self._shard.put(
+            self._store.put(
                 RESULT + name, packb((result, count + added)) if count + added else None
             )
             return
@@ -83,7 +83,7 @@ class StoredRefs:
             for name, (ref, count) in [*self._live.items()]:
                 result = results.get(ref.key) if type(ref.key) is int else None
                 if result and result[0] in _SELF_CONTAINED and ref.key not in contained:
-                    self._shard.add(RESULT + name, packb((result, count)))
+                    self._store.add(RESULT + name, packb((result, count)))
                     del self._live[name]
 
     @contextmanager
@@ -97,7 +97,7 @@ class StoredRefs:
                 refs[name] = timer_ref(timer)
             elif name in self._live:
                 refs[name] = self._live[name][0]
-            elif (data := self._shard.read(RESULT + name)) is not None:
+            elif (data := self._store.read(RESULT + name)) is not None:
                 refs[name] = self._new_object(unpackb(data)[0])
         own = {name: ref.key for name, ref in refs.items() if isinstance(ref.key, int)}
         # A restart gives a borrowed object no number, but the row may know it by an older id.

@@ -10,7 +10,7 @@ import hashlib
 import pickle
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
@@ -20,18 +20,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zray import errors
 from zray.client.call_timers import Timer
 from zray.protocol import knobs, outcome
+from zray.protocol.ids import number_of
 from zray.protocol.method_names import IF_EXISTS, key_of, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.exceptions import encode_exception
-from zray.session.routes import DEAD, ActorRoute, from_timer
+from zray.session.routes import DEAD, ActorRoute
 from zray.supervision import watch_route
 
 from ..actor_call import ActorCall
+from ..recovery.timer_table import TimerCall
 from .database import DUE, TIMER
 from .turn import ActiveKey, LocalCall, Turn
 
 if TYPE_CHECKING:
-    from ..recovery.timer_table import Payload
     from .shard_executor import ShardExecutor
     from .stored_refs import Ref
 
@@ -79,7 +80,7 @@ class KeyTimers:
     """The timers of one incarnation of a shard."""
 
     def __init__(self, executor: ShardExecutor) -> None:
-        self._executor, self._shard, self._hub = executor, executor.shard, executor.hub
+        self._executor, self._store, self._hub = executor, executor.store, executor.hub
         self._runtime = executor.context.runtime
         self.own_route: ActorRoute = executor.parts.timers.own_route()
         self._live: dict[bytes, KeyTimer] = {}
@@ -88,7 +89,7 @@ class KeyTimers:
         self._horizon = b""
 
     def start(self) -> None:
-        for timer_id, key in [*self._shard.scan(DUE + _NEVER)]:
+        for timer_id, key in [*self._store.scan(DUE + _NEVER)]:
             self.request(key, FIRE, timer_id, inf)  # That turn watches the actor again.
         self._hub.soon(self._fire_due)
 
@@ -122,12 +123,14 @@ class KeyTimers:
 
     # -- In a turn -------------------------------------------------------------------------------
 
-    def add(self, turn: Turn, payload: Payload, delay_s: float, period_s: float | None) -> Ref:
-        method, _args, _kwargs, watched = payload
-        encoded, timer = self._shard.codec.dumps(payload), self.reference(turn.key)
+    def add(
+        self, turn: Turn, payload: Sequence[Any], delay_s: float, period_s: float | None
+    ) -> Ref:
+        method, _args, _kwargs, watched = TimerCall(*payload)
+        encoded, timer = self._store.codec.dumps(payload), self.reference(turn.key)
         timer.method_name, timer.inputs = (
             method._name,
-            [*filter(self._shard.refs.needs, encoded.refs)],
+            [*filter(self._store.refs.needs, encoded.refs)],
         )
         due = time.time() + delay_s if watched is None else inf
         turn.own_effects().timers[timer] = TimerRow(due, period_s, b"".join(encoded.parts))
@@ -144,7 +147,7 @@ class KeyTimers:
             turn.is_journaled = True
 
     def _read(self, key: ActiveKey, timer_id: bytes) -> TimerRow | None:
-        data = self._shard.read(TIMER + key.slot + timer_id)
+        data = self._store.read(TIMER + key.slot + timer_id)
         return None if data is None else TimerRow(*unpackb(data))
 
     def fire(self, turn: Turn, timer_id: bytes, due: float) -> None:
@@ -153,8 +156,9 @@ class KeyTimers:
         if row is None or row.due != due:
             return
         self._executor.activations.activate(turn)
-        with self._shard.refs.loading(TIMER + key.slot + timer_id):
-            method, args, kwargs, watched = self._shard.codec.loads(row.payload)
+        with self._store.refs.loading(TIMER + key.slot + timer_id):
+            call = TimerCall(*self._store.codec.loads(row.payload))
+        method, watched = call.method, call.watched
         timer, changes, now = self.reference(key, timer_id), turn.own_effects().timers, time.time()
         if watched is not None and timer.trigger is None:
             self._watch(turn, timer, watched)
@@ -168,16 +172,11 @@ class KeyTimers:
                 return
         if method._route is self.own_route and key_of(method._call_name) == key.packed:
             method._call_name = with_options(method._call_name, {IF_EXISTS: True})
-        try:
-            with from_timer():
-                result = method._call_now(
-                    args if watched is None else (timer.trigger, *args), kwargs
-                )
-        except errors.PendingCallsLimitError:
+        if (result := call.fire(*(() if watched is None else (timer.trigger,)))) is None:
             if row.period_s is None:
                 self.retry(turn, _FULL_RETRY_S)
             return
-        timer.tick = result.key
+        timer.tick = number_of(result.id)
         if row.period_s is None:
             changes[timer] = result
 
@@ -195,7 +194,7 @@ class KeyTimers:
                 self._write(key, timer.id, change)
                 if timer.inputs:
                     refs, timer.inputs = {each.id: each for each in timer.inputs}, []
-                    self._shard.refs.store(TIMER + key.slot + timer.id, refs)
+                    self._store.refs.store(TIMER + key.slot + timer.id, refs)
                 timer.period_s = change.period_s
                 if change.due < inf:  # For the state API.
                     timer.due_at = time.monotonic() + change.due - time.time()
@@ -210,23 +209,23 @@ class KeyTimers:
 
     def delete_all(self, key: ActiveKey) -> None:
         for timer_id, _row in (
-            [*self._shard.scan(TIMER + key.slot)] if self._shard.anchor.timer_count else ()
+            [*self._store.scan(TIMER + key.slot)] if self._store.anchor.timer_count else ()
         ):
             self._write(key, timer_id, None)
             if (timer := self._live.get(timer_id)) is not None:
                 self._finish(key, timer, self._runtime.call_timers.cancelled_outcome(timer))
 
     def _write(self, key: ActiveKey, timer_id: bytes, new: TimerRow | None) -> None:
-        shard, row, old = self._shard, TIMER + key.slot + timer_id, self._read(key, timer_id)
-        shard.anchor.timer_count += (new is not None) - (old is not None)
+        store, row, old = self._store, TIMER + key.slot + timer_id, self._read(key, timer_id)
+        store.anchor.timer_count += (new is not None) - (old is not None)
         if old is not None:
-            shard.put(DUE + _TIME.pack(old.due) + timer_id, None)
-            shard.put(row, None)
+            store.put(DUE + _TIME.pack(old.due) + timer_id, None)
+            store.put(row, None)
         if new is None:
-            shard.refs.store(row, {})
+            store.refs.store(row, {})
             return
-        shard.add(row, packb(new))
-        shard.add(DUE + (index := _TIME.pack(new.due) + timer_id), key.packed)
+        store.add(row, packb(new))
+        store.add(DUE + (index := _TIME.pack(new.due) + timer_id), key.packed)
         if index < self._horizon:
             heappush(self._window, index)
             if len(self._window) > 2 * _WINDOW:
@@ -252,7 +251,7 @@ class KeyTimers:
             return
         for _ in range(_FIRED_PER_RUN):
             if not self._window and self._horizon < _NEVER:
-                rows = [row for row, _key in islice(self._shard.scan(DUE, self._horizon), _WINDOW)]
+                rows = [row for row, _key in islice(self._store.scan(DUE, self._horizon), _WINDOW)]
                 self._window = [row for row in rows if row < _NEVER]
                 self._horizon = self._window.pop() if len(self._window) == _WINDOW else _NEVER
             if not self._window:
@@ -262,7 +261,7 @@ class KeyTimers:
                 self._wake_at(due)
                 return
             index = heappop(self._window)
-            if (key := self._shard.read(DUE + index)) is not None:
+            if (key := self._store.read(DUE + index)) is not None:
                 self._queue(key, FIRE, index[_TIME.size :], due)
         knobs.reached("_FIRED_PER_RUN")
         self._wake_at(0.0)

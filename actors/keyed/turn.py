@@ -14,10 +14,11 @@ from ..recovery.attempts import call_id_of
 if TYPE_CHECKING:
     from greenlet import greenlet
 
+    from zray.journal.checkpoints import Reply
     from zray.serialization.start_hook import Transient
     from zray.session.routes import HeldCall
 
-    from ..recovery.deduplication import Entered, Reply
+    from ..execution_context import CallForm
     from ..recovery.idempotent_calls import IdempotentCalls
     from ..recovery.object_archive import Ref
     from .timers import KeyTimer, TimerRow
@@ -35,8 +36,8 @@ class LocalCall(NamedTuple):
     has_caller: bool = False
     is_open: bool = False
     """Whether a row has it, because an earlier incarnation has begun it."""
-    is_from_0_2: bool = False
-    """Whether that incarnation ran release 0.2, whose calls to keys had another form."""
+    call_form: CallForm | None = None
+    """Set if that incarnation has encoded its calls differently."""
 
 
 class ActiveKey:
@@ -81,7 +82,7 @@ class Effects:
         self.numbers: list[tuple[bytes, int]] = []
         """The target and number of each call with an idempotency key."""
         self.positions: Any = None
-        """While the turn waits, the result of KeyGenerator.suspend()."""
+        """While the turn waits, the result of IdempotencyKeys.suspend()."""
         self.thread_calls: IdempotentCalls | None = None
         """Submits the calls of its threads, which go on while other turns run."""
         self.timers: dict[KeyTimer, TimerRow | Ref | bytes] = {}
@@ -97,8 +98,8 @@ class Turn:
     """The greenlet of its method, which has its stack while it waits."""
     effects: Effects | None = None
     attempts: TurnAttempts | None = None
-    entered: Entered | None = None
-    """The Deduplicator's view of a call with an idempotency key."""
+    is_deduplicated = False
+    """Whether the Deduplicator holds its results, because it has an idempotency key."""
     inputs: tuple[tuple[bytes, Ref], ...] = ()
     """The references in its arguments, each with the id that those have for it."""
     held: object = None
@@ -117,14 +118,13 @@ class Turn:
     end: tuple[str, str] | None = None
     """The EndReason and a message, if the turn ends the key's activation."""
 
-    def __init__(
-        self, key: ActiveKey, call: ActorCall, name: str | bytes, local: LocalCall | None
-    ) -> None:
-        self.key, self.call, self.local = key, call, local
-        self.wire_name, self.name = call.method, name
-        """The call's wire name as it has arrived, and without its key and its idempotency key."""
+    def __init__(self, key: ActiveKey, call: ActorCall, local: LocalCall | None) -> None:
+        self.key = key
+        self.call = call
+        self.local = local
+        self.target = call.target
         self.members = [*members_of(call)]
-        self.call_id = call_id_of(call.client, call.number, call.method)
+        self.call_id = call_id_of(call)
         self.running = Execution(call.client, call.number, "", key.info)
         self.replies: list[Reply] = []
 

@@ -25,10 +25,11 @@ from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute, HeldCall
 
 from .. import current_task
+from ..execution_context import CallForm
 from ..recovery.attempt_log import AttemptLog
 from ..recovery.attempts import Attempts
 from ..recovery.checksums import checksum_of_output
-from ..recovery.idempotency_keys import parent_id_of, split_key
+from ..recovery.idempotency_keys import parent_id_of
 from ..recovery.idempotent_calls import IdempotentCalls
 from .timers import KeyTimer
 from .turn import Effects, Turn
@@ -46,7 +47,7 @@ class TurnAttempts(AttemptLog):
     def __init__(self, executor: ShardExecutor, turn: Turn) -> None:
         super().__init__(executor.context, executor.methods, executor.parts.log, None)
         self._hooks, self.earlier = executor.hooks, executor.parts.attempts.earlier
-        self._call = turn.call.client, turn.call.number, turn.wire_name
+        self._call = turn.call
         self._first_number = turn.first_number
 
     def before_output(self, *, has_record: bool = False) -> None:
@@ -62,6 +63,7 @@ class TurnHooks:
         self._executor, self._fibers, self._parts = executor, executor.fibers, executor.parts
         self._runtime, self._thread = executor.context.runtime, executor.context.main_thread
         self._session = self._runtime.session
+        self._commits = executor.commits
         worker: Any = self._runtime.hooks.worker
         self.idempotent_calls: IdempotentCalls = worker.idempotent_calls
         self.idempotent_calls.of_thread = self._calls_of_thread
@@ -71,7 +73,7 @@ class TurnHooks:
         hooks: Any = self._runtime.hooks
         hooks.recorder = hooks.turns = self._executor.context.journaled = self
         hooks.check_wait, hooks.check_await = self.check_wait, self.check_await
-        self._executor.instance.recovery.read_for_keys = self.observe
+        self._executor.recovery.read_for_keys = self.observe
 
     def turn(self) -> Turn | None:
         """Return the turn whose effects the calling code is a part of."""
@@ -125,9 +127,9 @@ class TurnHooks:
         assert self._fibers.turn is not None
         return self._executor.timers.add(self._fibers.turn, payload, delay_s, period_s)
 
-    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+    def observe(self, label: str, read: Callable[[], Any]) -> Any:
         turn = self.turn()
-        return read() if turn is None else self.running_attempts(turn).read(key, read)
+        return read() if turn is None else self.running_attempts(turn).read(label, read)
 
     def hold_call(self) -> dict[int, HeldCall] | None:
         turn = self.turn()
@@ -142,12 +144,12 @@ class TurnHooks:
         self._executor.random.claim(turn)
         if turn.attempts is not None and turn.attempts.running.unlogged:
             self._executor.open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
-            self._executor.commits.add([])
+            self._commits.add()
 
     def _commit_now(self, turn: Turn) -> None:
         self._fibers.turn = None  # The checkpoint is no part of the turn.
         try:
-            self._executor.commits.commit(has_output=True)
+            self._executor.commit(has_output=True)
         finally:
             self._fibers.turn = turn
         self._executor.runner.blame(turn)
@@ -160,14 +162,14 @@ class TurnHooks:
         if turn is None or not turn.is_journaled:
             return b""
         turn.own_effects()
-        call, (_method, key) = turn.call, split_key(turn.wire_name)
-        parent = parent_id_of(self._parts.deduplicator.identity, call.client, call.number, key)
+        call, identity = turn.call, self._parts.deduplicator.identity
+        parent = parent_id_of(identity, call.client, call.number, turn.target.idempotency_key)
         return parent if get_ident() == self._thread else blake2b(parent, digest_size=16).digest()
 
     @property
-    def is_from_0_2(self) -> bool:
+    def call_form(self) -> CallForm | None:
         turn = self._fibers.turn
-        return turn is not None and turn.local is not None and turn.local.is_from_0_2
+        return None if turn is None or turn.local is None else turn.local.call_form
 
     @property
     def has_pending(self) -> bool:
@@ -189,7 +191,7 @@ class TurnHooks:
         return self._parts.outgoing.is_unsettled(number)
 
     def on_idle(self) -> None:
-        self._executor.commits.commit()
+        self._executor.commit()
         self._parts.outgoing.on_idle()
 
     # -- Held calls ------------------------------------------------------------------------------
@@ -202,9 +204,11 @@ class TurnHooks:
                 self.attempts_of(turn).add_call(route, call.method, checksums.pop(call.number))
         return len(checksums) < count
 
-    def _take_needed(self, effects: Effects, keys: Collection[RefKey]) -> list[HeldCall]:
+    def _take_needed(self, effects: Effects, ref_keys: Collection[RefKey]) -> list[HeldCall]:
         references, passed = self._session.references, self._session.resolver.waiting
-        awaited = {task_number_of(each) for each in (*keys, *passed.copy()) if type(each) is int}
+        awaited = {
+            task_number_of(each) for each in (*ref_keys, *passed.copy()) if type(each) is int
+        }
         needed, targets = list[HeldCall](), set[tuple[ActorRoute, bytes | None]]()
         for number, each in reversed([*effects.held.items()]):
             target = each.route, key_of(each.call.method)
@@ -213,21 +217,20 @@ class TurnHooks:
                 needed.append(effects.held.pop(number, each))
         return needed[::-1]
 
-    def _release(self, turn: Turn, keys: Collection[RefKey]) -> None:
+    def _release(self, turn: Turn, ref_keys: Collection[RefKey]) -> None:
         effects, executor = turn.effects, self._executor
         if effects is None or not effects.held:
             return
-        if needed := self._take_needed(effects, keys):
+        if needed := self._take_needed(effects, ref_keys):
             if self.compare(turn, needed):
                 executor.open_calls.open(turn)
             self._log_attempt(turn)
-            if executor.commits.count and not all(each.route.is_journaled for each in needed):
+            if self._commits.is_dirty and not all(each.route.is_journaled for each in needed):
                 self._commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
-            executor.commits.add([], needed)
-            executor.commits.awaited.update(each.call.number for each in needed)
+            self._commits.add_awaited(needed)
 
     def on_suspended(self, effects: Effects) -> None:
-        effects.positions = self.idempotent_calls.keys.suspend()
+        effects.positions = self.idempotent_calls.idempotency_keys.suspend()
         if effects.held:
             self._executor.hub.at(time.monotonic() + _HELD_WARNING_S, self._warn_of_held)
 
@@ -257,25 +260,26 @@ class TurnHooks:
 
     # -- The Turns protocol ----------------------------------------------------------------------
 
-    def before_await(self, keys: Collection[RefKey]) -> None:
+    def before_await(self, ref_keys: Collection[RefKey]) -> None:
         turn = self._caller()
         if get_ident() != self._thread:
             # The turn may be blocking the main thread, and no other one may write to the journal.
             if turn is not None and (effects := turn.effects) is not None:
-                self._executor.commits.release(self._take_needed(effects, keys))
+                self._parts.checkpointer.release(self._take_needed(effects, ref_keys))
+                self._fibers.poll_soon()  # A call to a dead actor has failed.
         elif turn is not None:
-            self._release(turn, keys)
+            self._release(turn, ref_keys)
             if self._executor.hub.loop is None:
                 self._commit_now(turn)  # The method may block on a future next.
 
     def suspend(
-        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[RefKey]
+        self, is_ready: Callable[[], bool], timeout_s: float | None, ref_keys: Collection[RefKey]
     ) -> bool:
         turn, worker = self._fibers.turn, self._runtime.hooks.worker
         if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
-            self.before_await(keys)
+            self.before_await(ref_keys)
             return False
-        self._release(turn, keys)
+        self._release(turn, ref_keys)
         assert worker is not None
         frees_cpu = worker.blocked_after_s(False) is not None
         if frees_cpu:
@@ -291,15 +295,15 @@ class TurnHooks:
 
     # -- Deadlocks -------------------------------------------------------------------------------
 
-    def check_await(self, key: RefKey) -> None:
-        self.check_wait((key,), None)
+    def check_await(self, ref_key: RefKey) -> None:
+        self.check_wait((ref_key,), None)
         own = (
-            self._executor.timers.own_route.pending.get(task_number_of(key))
-            if type(key) is int
+            self._executor.timers.own_route.pending.get(task_number_of(ref_key))
+            if type(ref_key) is int
             else None
         )
         if own and own.returns >= 0 and self._executor.hub.loop is None and self.turn():
-            self._runtime.waiter.await_keys([key], None)  # The method's own loop would block.
+            self._runtime.waiter.await_keys([ref_key], None)  # The method's own loop would block.
 
     def check_wait(
         self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
@@ -336,16 +340,18 @@ class TurnHooks:
         with self._runtime.lock:
             arguments = {each.origin.first: each.ref_args for each in resolver.calls()}
             while stack:
-                key = stack.pop()
-                if type(key) is int and key not in found:
-                    found.add(key)
-                    needs = arguments.get(task_number_of(key), {})
+                ref_key = stack.pop()
+                if type(ref_key) is int and ref_key not in found:
+                    found.add(ref_key)
+                    needs = arguments.get(task_number_of(ref_key), {})
                     stack += [each for each, positions in needs.items() if positions]
         return found
 
-    def _calls_to_keys(self, turn: Turn, keys: Collection[RefKey]) -> Iterator[tuple[int, bytes]]:
+    def _calls_to_keys(
+        self, turn: Turn, ref_keys: Collection[RefKey]
+    ) -> Iterator[tuple[int, bytes]]:
         pending = self._executor.timers.own_route.pending
-        for each in keys:
+        for each in ref_keys:
             number = task_number_of(each) if type(each) is int else 0
             timer = self._session.timers.get(number)
             if isinstance(timer, KeyTimer) and timer.result is None:

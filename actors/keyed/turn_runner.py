@@ -1,6 +1,7 @@
 """Runs one turn in its fiber, and commits or undoes its effects.
 
-A turn commits its state, its timers and its held calls together, also after an exception. It is
+A turn changes its rows in one step, at its end, and then reports its replies and its held calls to
+Commits. So its state, its timers and those calls commit together, also after an exception. It is
 undone if its state cannot be pickled, if its key was killed or has failed to start, or after an
 exception that the RestartPolicy lists. The next turn then loads the stored state again.
 """
@@ -15,10 +16,9 @@ from greenlet import getcurrent
 
 from zray import errors
 from zray.client.actor_client import STREAMING
-from zray.journal.journal import FATAL, RUNNING
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
-from zray.protocol.method_names import MethodField, name_of
+from zray.protocol.method_names import MethodField
 from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.serialization.instance_state import EncodedState
@@ -28,7 +28,6 @@ from .. import current_task
 from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
-from ..recovery.idempotency_keys import key_bytes_of
 from ..recovery.recorded_clocks import monotonic as _now
 from .open_calls import open_row
 from .timers import END, FIRE
@@ -47,7 +46,8 @@ class TurnRunner:
     def __init__(self, executor: ShardExecutor) -> None:
         self._executor, self._context, self._parts = executor, executor.context, executor.parts
         self._values, self._session = executor.context.values, executor.context.runtime.session
-        self._log, self._deduplicator = executor.parts.log, executor.parts.deduplicator
+        self._commits = executor.commits
+        self._deduplicator = executor.parts.deduplicator
         self.make_error = self._values.make_error
         self._calls = CallExecutor(executor.context, self._on_exit, values=self, reply=self._reply)
         self._calls.filter_items = self._checked_items
@@ -65,27 +65,29 @@ class TurnRunner:
 
     def enter(self, turn: Turn) -> None:
         executor, fibers = self._executor, self._executor.fibers
-        if executor.commits.count:
-            fibers.turn = None
-            executor.commits.before_run(turn.name)
+        commits = self._commits
+        if commits.is_dirty and not commits.may_wait_for(turn.target.method, is_interruptible=True):
+            fibers.turn = None  # The checkpoint is no part of the turn.
+            executor.commit()
+            self._context.runtime.sender.flush()
             fibers.turn = turn
         self._turn, current_task.main = turn, turn.running
         self.blame(turn)
-        if turn.entered is not None:
-            self._deduplicator.resume(turn.entered)
+        if turn.is_deduplicated:
+            self._deduplicator.hold_results()
         if turn.effects is not None:
             turn.effects.waits.pop(fibers.running, None)
-            executor.hooks.idempotent_calls.keys.resume(turn.effects.positions)
+            executor.hooks.idempotent_calls.idempotency_keys.resume(turn.effects.positions)
         if executor.random.is_used:
             executor.random.enter(turn)
         self.entered_at = _now()
 
     def leave(self, turn: Turn) -> None:
         executor = self._executor
-        executor.commits.after_run(turn.name, _now() - self.entered_at)
+        self._commits.record_run(turn.target.method, _now() - self.entered_at)
         current_task.main = None
-        if turn.entered is not None:
-            self._deduplicator.stop_holding()
+        if turn.is_deduplicated:
+            self._deduplicator.hold_results(is_holding=False)
         if not turn.is_finished:
             executor.random.suspend(turn)
             if turn.effects is not None:
@@ -97,12 +99,9 @@ class TurnRunner:
 
     def blame(self, turn: Turn | None) -> None:
         """Record the turn whose attempts count a crash of the worker from now on."""
-        log = self._log
         if turn is None and self.in_thread:
             turn = next(reversed(self.in_thread))
-        if turn is not None:
-            log.journal.cells[FATAL] = turn.call_id
-        log.journal.cells[RUNNING] = 0 if turn is None else log.completed + 1
+        self._commits.blame(None if turn is None else turn.call_id)
 
     # -- For the CallExecutor --------------------------------------------------------------------
 
@@ -112,7 +111,7 @@ class TurnRunner:
         try:
             if not turn.is_open:
                 return self._values.load_arguments(data, writable)
-            with self._executor.shard.refs.loading(open_row(turn.call_id)):
+            with self._executor.store.refs.loading(open_row(turn.call_id)):
                 arguments = self._values.load_arguments(data, writable)
                 self._values.evict_pins(idle=True)  # The pins know the objects by the stored ids.
                 return arguments
@@ -142,7 +141,7 @@ class TurnRunner:
 
     def _reply(self, client: bytes, number: int, result: bytes, special: bool) -> None:
         self._turn.replies.append((client, number, result, special))
-        if self._turn.entered is not None:
+        if self._turn.is_deduplicated:
             self._deduplicator.hold_nested(result)
 
     def _on_exit(self, _instance: object, label: str, error: SystemExit) -> None:
@@ -179,23 +178,19 @@ class TurnRunner:
             executor.starting -= 1
             turn.running.task = asyncio.current_task()
             current_task.local.set(turn.running)
-        is_plain = turn.local is None and call.returns != BATCHED and not key_bytes_of(call.method)
+        is_plain = (
+            turn.local is None and call.returns != BATCHED and not turn.target.idempotency_key
+        )
         if (is_plain and not self._parts.attempts.earlier) or self._admit(turn):
-            addressed, call.method = call.method, turn.name
             encoded = self._execute(turn)
             if turn.end is not None or encoded is None:
                 self._shut_down(turn)
             if executor.hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
             self._apply(turn, encoded)  # From here on, no checkpoint may come in between.
-            call.method, turn.may_park = addressed, False
-            if turn.entered is not None:
-                record = (
-                    self._deduplicator.record_batch
-                    if call.returns == BATCHED
-                    else self._deduplicator.record
-                )
-                record(call, turn.replies, self._log.completed + 1)
+            turn.may_park = False
+            if turn.is_deduplicated:
+                self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
         self._finish(turn)
         executor.on_finished(key, turn)
 
@@ -218,13 +213,10 @@ class TurnRunner:
                 return False
             executor.open_calls.add_record(turn, attempts.running.snapshot())
             executor.random.repeat(turn)
-        if (duplicate := deduplicator.enter(call)) is not True:
-            turn.replies += deduplicator.replies(call, duplicate)
+        if (earlier := deduplicator.admit(call)) is not None:
+            turn.replies += earlier
             return False
-        if call.returns == BATCHED:
-            deduplicator.enter_batch(call)
-        turn.entered = deduplicator.entered
-        deduplicator.hold_results()
+        turn.is_deduplicated = deduplicator.is_holding
         return True
 
     def _execute(self, turn: Turn) -> EncodedState | None:
@@ -248,11 +240,12 @@ class TurnRunner:
     def _prepare_retry(self, turn: Turn) -> bool:
         executor, attempts = self._executor, self._executor.hooks.attempts_of(turn)
         failures = attempts.running.failures
-        if turn.is_killed or failures == executor.methods.retries_of(name_of(turn.name), turn.name):
+        if turn.is_killed or failures == executor.methods.retries_of(turn.target):
             return False
         self._shut_down(turn)
         self._apply(turn, None)
-        executor.hooks.idempotent_calls.keys.suspend()  # The next attempt has the same positions.
+        # The next attempt has the same positions.
+        executor.hooks.idempotent_calls.idempotency_keys.suspend()
         turn.own_effects().thread_calls = None
         policy = RestartSpec(*executor.instance.details.get("restart_policy", ()))
         backoff_s = min(policy.backoff_max_s, policy.backoff_min_s * 2 ** min(failures, 30))
@@ -306,15 +299,15 @@ class TurnRunner:
             self._report_errors(turn)
             replies = []
         if effects is None:
-            executor.commits.add(replies)
+            self._commits.add(replies)
             return
         for target, number in effects.numbers:
             self._parts.outgoing.on_sent(target, number)
-        keys = executor.hooks.idempotent_calls.keys
+        idempotency_keys = executor.hooks.idempotent_calls.idempotency_keys
         if effects.thread_calls is not None:
-            keys.resume(effects.thread_calls.keys.suspend())
-        keys.end()
-        executor.commits.add(replies, effects.held.values())
+            idempotency_keys.resume(effects.thread_calls.idempotency_keys.suspend())
+        idempotency_keys.end()
+        self._commits.add(replies, effects.held.values())
         turn.effects = None
 
     def _note_answered(self, number: int) -> None:
@@ -326,7 +319,7 @@ class TurnRunner:
     def _report_errors(self, turn: Turn) -> None:
         for _client, _number, result, _special in turn.replies[:1]:
             if result[0] == outcome.ERROR:
-                is_timer = turn.name in (FIRE, END)
+                is_timer = turn.target.name in (FIRE, END)
                 what = (
                     "will try its timer again"
                     if is_timer

@@ -34,6 +34,7 @@ from zray.serialization.start_hook import START_HOOK
 from .. import current_task
 from ..execution_context import ExecutionContext
 from ..recovery.recovery import Recovery
+from ..recovery.state_store import store_of
 from ..telemetry.events import CALL, CoalescedSpan
 from ..work_queue import ActorEnd, captured_group_of
 from . import exit_requests
@@ -94,11 +95,11 @@ class ActorExecutor:
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
         self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
-            "__zray_checkpoint__": lambda instance: instance.recovery.request_checkpoint(),
+            "__zray_checkpoint__": lambda instance: _recovery_of(instance).request_checkpoint(),
             "__zray_upgrade__": self._upgrades.begin,
             "__zray_upgrade_failure__": self._upgrades.failure,
-            "__zray_timer__": lambda instance, *args: instance.recovery.timers.fire(*args),
-            "__zray_end_timer__": lambda instance, *args: instance.recovery.timers.end(*args),
+            "__zray_timer__": lambda instance, *args: _recovery_of(instance).timers.fire(*args),
+            "__zray_end_timer__": lambda instance, *args: _recovery_of(instance).timers.end(*args),
         }
 
     def make_loop(self, external: asyncio.AbstractEventLoop | None = None) -> EventLoop:
@@ -260,7 +261,7 @@ class ActorExecutor:
             instance.end()
             self._close_journal(instance)
             return
-        if is_crash:
+        if is_crash and instance.crashes and raised is not None and instance.error:
             label = f"{instance.class_name}.__init__"
             instance.crashes.crash(instance, label, raised, instance.error)
             return
@@ -364,8 +365,7 @@ class ActorExecutor:
 
         if instance.recovery is not None:
             instance.recovery.restore(construct, start)
-            if (schedule := getattr(type(instance.value), "_zray_schedule", None)) is not None:
-                instance.executor = instance.shard = schedule(instance.value, self, instance)
+            instance.executor = instance.shard = store_of(instance.value).start(self, instance)
             return
         if instance.code_changes.current.handover:
             starting = restore_handover(self.context, instance, start)
@@ -544,7 +544,7 @@ class ActorExecutor:
 
     def _crash_for_task(self, failure: TaskFailure) -> None:
         instance = self._instance_of(failure)
-        if instance is None or instance.is_stopping:
+        if instance is None or instance.crashes is None or instance.is_stopping:
             return
         if (error := next(filter(instance.is_crash, failure.leaves), None)) is None:
             return
@@ -679,6 +679,12 @@ class ActorExecutor:
                         instance.actor, self.incarnations.cause(instance.actor), EXITED
                     )
                 )
+
+
+def _recovery_of(instance: Instance) -> Recovery:
+    if instance.recovery is None:
+        raise errors.UserError(f"{instance.description} has no journal: set its option recovery")
+    return instance.recovery
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import return_number
-from zray.protocol.method_names import MethodField, name_of
+from zray.protocol.method_names import MethodField
 
 from .. import current_task
 from ..actor_call import ActorCall
@@ -103,7 +103,7 @@ class CallExecutor:
             running.deadline = self.context.local_deadline(call.deadline, call.since)
         label, yielded = "", _NO_VALUES
         try:
-            method = instance.methods.get(call.method) or instance.method(call.method)
+            method = instance.methods.get(call.method) or instance.method(call.target)
             running.name = label = method.label
             if span is None:
                 running.started_at = _now()
@@ -291,8 +291,8 @@ class CallExecutor:
         yielded: list[Any] = _NO_VALUES,
     ) -> None:
         """Send an exception from user code to the caller, or end the actor."""
-        may_crash = instance.crashes is not None and bool(label) and not running.is_cancelled
-        label = label or f"{instance.class_name}.{name_of(call.method)}"
+        may_crash = bool(label) and not running.is_cancelled
+        label = label or f"{instance.class_name}.{call.target.name}"
         if running.exit_request is not None:
             # The method may have replaced it. Clear it, because its traceback holds the instance.
             error, running.exit_request = running.exit_request, None
@@ -310,7 +310,7 @@ class CallExecutor:
             self.reply_all(call, result)
         elif yielded and isinstance(error, Exception) and not instance.is_crash(error):
             self._reply_yielded(call, yielded, error, label)
-        elif not (may_crash and instance.crashes.on_call_failed(instance, call, label, error)):
+        elif not (may_crash and instance.on_call_failed(call, label, error)):
             result = self.values.make_error(error, label)
             self.context.outbound.kept_callers.record_error(call.client, call.number, result)
             self.reply_all(call, result)
@@ -326,7 +326,7 @@ class CallExecutor:
 
     def reply_cancelled(self, call: ActorCall) -> None:
         """Reply to a call that was cancelled before it started."""
-        result = self.cancelled_outcome(call.client, call.number, name_of(call.method))
+        result = self.cancelled_outcome(call.client, call.number, call.target.name)
         self.reply_all(call, result)
 
 

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 from zray import errors
 from zray.protocol import knobs, messages, outcome
 from zray.protocol.limits import INLINE_BYTES_MAX
-from zray.protocol.method_names import name_of
 from zray.protocol.sizes import truncated
 from zray.serialization.exception_fields import one_line, user_traceback
 from zray.serialization.exceptions import encode_exception
@@ -69,7 +68,7 @@ class CrashHandler:
         self, instance: Instance, call: ActorCall, label: str, error: BaseException
     ) -> bool:
         """Crash the incarnation if the error is listed. Return False if the call needs a reply."""
-        if not self.is_crash(error) or name_of(call.method).startswith("__zray_"):
+        if not self.is_crash(error) or call.target.name.startswith("__zray_"):
             return False
         recovery = instance.recovery
         if recovery is not None and recovery.log.pins.is_replaying:

@@ -20,7 +20,6 @@ from zray.client.deadlines import deadline_exceeded
 from zray.client.task_context import Execution
 from zray.net.retry import start_thread
 from zray.protocol import outcome
-from zray.protocol.method_names import name_of
 from zray.serialization.exceptions import encode_exception
 
 from .. import current_task
@@ -187,18 +186,19 @@ class Dispatcher:
     def run_journaled(
         self, instance: Instance, taken: ActorCall | Skip, span: CoalescedSpan | None
     ) -> None:
-        switcher = self.switcher
+        switcher, recovery = self.switcher, instance.recovery
+        assert recovery is not None
         if switcher is not None:
-            switcher.activate(instance.recovery)
+            switcher.activate(recovery)
         try:
             if instance.mailbox.is_closed:
                 return  # A kill has arrived while another actor was active.
             if isinstance(taken, ActorCall):
-                instance.recovery.executor.run(taken, span)
+                recovery.executor.run(taken, span)
             else:
                 self._skip(instance, taken)
             if instance.code_changes.next is not None:
-                instance.recovery.end_for_reload()
+                recovery.end_for_reload()
         finally:
             if switcher is not None:
                 switcher.deactivate()
@@ -296,7 +296,7 @@ class Dispatcher:
         if call.is_answered:
             return
         if skip.reason is Reason.EXPIRED:
-            self.calls.reply_all(call, deadline_exceeded(name_of(call.method)))
+            self.calls.reply_all(call, deadline_exceeded(call.target.name))
         else:
             self.calls.reply_cancelled(call)
 
@@ -320,7 +320,7 @@ class Dispatcher:
         is_local = client not in self._reply_cache.running
         if is_local and number <= instance.handed_over.get(client, 0):
             self.calls.reply_all(call, lost("an upgrade has overtaken the result"))
-        elif is_local and recovery and number <= recovery.log.replies.expired.get(client, -1):
+        elif is_local and recovery and number <= recovery.parts.replies.expired.get(client, -1):
             self.calls.reply_all(call, lost("its caller has not asked for the result in time"))
         for each, result in self._reply_cache.replies_for_duplicate(
             client, number, call.returns, lost=lost
@@ -328,7 +328,7 @@ class Dispatcher:
             if recovery is None:
                 outbound.reply(client, each, result, True)
             else:  # The answer must not overtake the call's own reply, which may be withheld.
-                recovery.log.replies.release([(client, each, result, True)], recovery.log.completed)
+                recovery.commits.answer([(client, each, result, True)])
         if call.returns == STREAMING:
             outbound.consumed(client, number, -1)
 
@@ -346,8 +346,7 @@ class Dispatcher:
         elif recovery is None:
             context.outbound.reply(call.client, call.number, ANSWERED, False)
         else:
-            reply = (call.client, call.number, ANSWERED, False)
-            recovery.log.replies.release([reply], recovery.log.completed)
+            recovery.commits.answer([(call.client, call.number, ANSWERED, False)])
 
     def _recheck_kept(self) -> None:
         for _ in range(len(self._unfinished_kept)):

@@ -9,8 +9,6 @@ import pickle
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
-from zray.protocol.method_names import name_of
-
 from ..actor_call import ActorCall
 from ..result_batcher import ResultBatcher
 
@@ -45,7 +43,7 @@ class EarlyReady:
         for call in self.undelivered():
             if call.actor not in self.actors or call.is_answered:
                 continue
-            if name_of(call.method) != "__ray_ready__" or call.returns != 1:
+            if call.target.name != "__ray_ready__" or call.returns != 1:
                 blocked.add((call.actor, call.client))
             elif (call.actor, call.client) not in blocked:
                 call.is_cancelled = call.is_answered = True

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from zray import errors
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.interrupts.reentrancy import calls_user_code
+from zray.journal.checkpoints import Submission
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart
@@ -28,7 +29,7 @@ from zray.serialization.start_hook import Transient, has_start_hook
 from ..execution_context import ExecutionContext
 from ..recovery import rng_state
 from ..recovery.object_archive import Ref
-from ..recovery.pending_refs import PendingSubmissions, Row, load_arguments, refs_in
+from ..recovery.pending_refs import PendingSubmissions, load_arguments, refs_in
 from ..recovery.sent_calls import SentCalls
 from .background_work import ConstructionRecorder, keeping_attributes
 from .instance import Instance
@@ -156,7 +157,7 @@ async def restore_handover(
         class_id = upgrade.class_id
     instance.adopt(version := ClassVersion(context.load_code(class_id), class_id), None)
     pending, sent = PendingSubmissions(runtime), SentCalls(has_replica=False)
-    held = pending.resubmit([*map(Row._make, rows)], context.values, sent)
+    held = pending.resubmit([*map(Submission.from_row, rows)], context.values, sent)
     timers = [(row, _add_timer(context, row)) for row in map(_TimerRow._make, timer_rows)]
     instance.mailbox.set_admitted(snapshot.last_numbers, snapshot.late_numbers)
     instance.handed_over = instance.mailbox.highest_admitted()

@@ -10,9 +10,7 @@ import pickle
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from functools import lru_cache, partial
-from typing import Any, Protocol, cast
-
-import msgpack
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from zray import errors
 from zray.actor import ActorExit, ClassInfo
@@ -22,7 +20,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
 from zray.protocol import knobs
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
-from zray.protocol.method_names import UPGRADE, MethodField, client_of, without_client
+from zray.protocol.method_names import UPGRADE, CallTarget, MethodField
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
 from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
@@ -38,13 +36,17 @@ from zray.serialization.start_hook import (
 )
 
 from ..actor_call import ActorCall
-from ..recovery.idempotency_keys import split_key
 from ..work_queue import group_of
 from .background_work import Construction
 from .code_changes import CodeChanges
 from .mailbox import Callers, Mailbox
 from .serial_loop import SerialLoop
 from .versions import ClassVersion
+
+if TYPE_CHECKING:
+    from ..keyed.shard_executor import ShardExecutor
+    from ..recovery.recovery import Recovery
+    from .crashes import CrashHandler
 
 _PRINTED_NAME_LEN_MAX = knobs.counts(100)
 """The longest name that prefixes the actor's output lines."""
@@ -177,18 +179,18 @@ class Instance:
         """The coroutine of an async __init__, which the loop runs before any call."""
         self.error: bytes | None = None
         """The outcome of every call, if __init__ has failed."""
-        self.recovery: Any = None
-        """The actor's Recovery (recovery/recovery.py), if it has a journal."""
-        self.crashes: Any = None
-        """The actor's CrashHandler (crashes.py), if its restart_policy lists exceptions."""
+        self.recovery: Recovery | None = None
+        """Set if the actor has a journal."""
+        self.crashes: CrashHandler | None = None
+        """Set if its restart_policy lists exceptions."""
         self.executor: Executor | None = None
         """The executor of its methods, or None if they run in the dequeuing thread."""
         self.loop: SerialLoop | None = None
         """The event loop of a serial actor whose class has async methods."""
         self.make_loop: Callable[[Instance], SerialLoop] | None = None
         """Creates that loop. It is None unless the actor has recovery="state"."""
-        self.shard: Any = None
-        """The ShardExecutor of a shard, whose keys have their own mailboxes."""
+        self.shard: ShardExecutor | None = None
+        """The executor of a shard, whose keys have their own mailboxes."""
         self.methods: dict[MethodField, Method] = {}
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""
@@ -300,6 +302,10 @@ class Instance:
         """Return whether the actor's restart_policy lists this exception."""
         return self.crashes is not None and self.crashes.is_crash(error)
 
+    def on_call_failed(self, call: ActorCall, label: str, error: BaseException) -> bool:
+        """Crash the incarnation if the error is listed. Return False if the call needs a reply."""
+        return self.crashes is not None and self.crashes.on_call_failed(self, call, label, error)
+
     def set_printed_name(self) -> None:
         """Prefix the actor's output with its repr(), if its class defines one."""
         cls: Any = type(self.value)
@@ -333,41 +339,34 @@ class Instance:
             return "zray.get_actor() finds it when a program serves it again"
         return "make a new one"
 
-    def method(self, wire_name: MethodField) -> Method:
+    def method(self, target: CallTarget) -> Method:
         """Return the method that a call names.
 
         Raises AttributeError if there is none, and OptionError for an unknown group.
         """
-        method = self.methods.get(wire_name)
+        method = self.methods.get(target.method)
         if method is None:
-            if isinstance(wire_name, bytes) and client_of(wire_name) is not None:
-                method = self.method(without_client(wire_name))  # All callers share its batches.
-            else:
-                method = self._resolve(wire_name)
-                method.writable = self.writable
+            method = self._resolve(target)
+            method.writable = self.writable
             if len(self.methods) >= METHOD_CACHE_MAX:
                 knobs.reached("METHOD_CACHE_MAX")
                 self.methods.clear()
-            self.methods[wire_name] = method
+            self.methods[target.method] = method
         return method
 
     def find_method(self, call: ActorCall) -> Method | None:
-        """Return the method of a call, which may have an idempotency key, or None."""
+        """Return the method of a call, or None."""
         try:
-            return self.methods.get(call.method) or self.method(split_key(call.method)[0])
+            return self.methods.get(call.method) or self.method(call.target)
         except Exception:  # The call raises it again when it runs.
             return None
 
-    def _resolve(self, wire_name: MethodField) -> Method:
-        """Resolve "name", "name@group", or a packed [name, group, options of this call]."""
-        overrides: dict[str, Any] = {}
-        if isinstance(wire_name, bytes):
-            name, group, overrides = msgpack.unpackb(wire_name)
-        else:
-            name, _at, group = wire_name.partition("@")
+    def _resolve(self, target: CallTarget) -> Method:
+        name = target.name
+        overrides = target.options
         function = self._function(name)
         options = getattr(function, _METHOD_OPTIONS, None)
-        group = group or (options and options.concurrency_group) or ""
+        group = target.group or (options and options.concurrency_group) or ""
         if group not in self.mailbox.groups:
             known = ", ".join(repr(each) for each in self.mailbox.groups if each) or "none"
             raise errors.OptionError(
@@ -384,7 +383,7 @@ class Instance:
         spec = self.details["methods"].get(name)
         retries = overrides.get("retries", MethodSpec(*spec).max_retries if spec else 0)
         method = Method(
-            wire_name,
+            target.method,
             function,
             label,
             group,

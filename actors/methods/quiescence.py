@@ -26,7 +26,6 @@ from zray.client.task_context import Execution
 from zray.interrupts.reentrancy import calls_user_code
 from zray.net.retry import start_thread
 from zray.protocol import knobs
-from zray.protocol.method_names import name_of
 from zray.protocol.sizes import listed
 from zray.serialization.exception_fields import one_line
 from zray.serialization.start_hook import UNSET, Transient, attributes_of, has_start_hook
@@ -112,7 +111,7 @@ class Quiescence:
 
         while left:
             if not self._wait(has_advanced, self._timeout_s):
-                counts = Counter(name_of(call.method) for call in instance.running_calls())
+                counts = Counter(call.target.name for call in instance.running_calls())
                 names = _listed([name for name, _count in counts.most_common()])
                 raise NotUpgradableError(
                     f"its running calls ({names}) have not finished within {self._timeout_s:g} s."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from zray.journal.journal_reader import Origin
+from zray.journal.checkpoints import Origin
 from zray.serialization.bindings import Bindings
 from zray.serialization.instance_state import StateCodec
 from zray.serialization.module_sources import SCRIPT, Source, imported

@@ -1,24 +1,27 @@
 """Recovers an actor from its journal. Start with recovery.py.
 
-replay/ has the parts that log calls and replay them.
+replay/ has the parts that only deterministic replay needs.
 
 Files (P = pure state machine, S = does I/O):
     recovery.py            S  the interface of an actor's journal to its worker
     components.py          S  opens the journal and assembles the parts below
+    commits.py             P  the commit protocol: nothing leaves before its commit
+    state_store.py         P  the steps of a commit that differ between an instance and a shard
+    migrator.py            S  converts a journal of release 0.2
+    call_log.py            S  writes calls to the journal before they run
     restore.py             S  creates, restarts or resumes an actor
     code_selection.py      S  selects the code with which an incarnation recovers
-    journaled_executor.py  S  logs, executes and commits each call
+    journaled_executor.py  S  logs and executes each call of a single actor
     attempts.py            P  what the attempts of an unfinished call have read and sent
     attempt_log.py         S  journals those attempts, and fails poison calls
-    running_cell.py        P  the flags in the journal's cell for the running call
     checksums.py           P  the checksums of results, which detect divergence
-    checkpointer.py        S  decides when to checkpoint, and writes checkpoints
+    checkpointer.py        S  writes checkpoints: the I/O layer of commits.py
     rng_state.py           S  saves, loads and switches the global random generators
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log
     interactions.py        S  detects calls that replay cannot repeat
     reply_log.py           S  retains replies until a crash can no longer lose them
-    output_commit.py       S  withholds replies until another node has the journal
-    durability.py          S  withholds all messages until the journal is on the disk
+    output_commit.py       S  delays outputs until the disk and the replica have the journal
+    durability.py          S  opens, locks and syncs the journal of a durable actor
     fencing.py             S  keeps the fencing token growing across resumes
     reference_pins.py      S  pins the objects that the journal refers to
     object_archive.py      S  copies code and objects into the journal
@@ -27,9 +30,9 @@ Files (P = pure state machine, S = does I/O):
     sent_calls.py          P  the outgoing calls that must take effect exactly once
     orphan_calls.py        S  refuses the calls whose arguments have died with their sender
     outgoing_calls.py      S  journals those calls and their answers
-    idempotency_keys.py    P  assigns keys that stay the same when a caller is retried
-    idempotent_calls.py    S  attaches those keys to this worker's outgoing calls
-    dedup_table.py         P  the outcomes of keyed calls, for call deduplication
+    idempotency_keys.py    P  assigns idempotency keys, which outlast a caller's retry
+    idempotent_calls.py    S  attaches those to this worker's outgoing calls
+    dedup_table.py         P  the outcomes of calls with idempotency keys
     deduplication.py       S  answers repeated calls from that table
     context_switch.py      S  switches between the journaled actors of a shared worker
 """

@@ -10,8 +10,8 @@ from typing import Any
 
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
-from zray.journal.journal import FATAL
-from zray.journal.journal_reader import ATTEMPT, AttemptRecord
+from zray.journal.checkpoints import AttemptRecord
+from zray.journal.journal_reader import ATTEMPT
 from zray.protocol.ids import number_of, owner_of
 from zray.protocol.method_names import MethodField, key_of, name_of
 from zray.protocol.packing import packb
@@ -22,9 +22,9 @@ from ..execution_context import ExecutionContext
 from ..generators import iterator_of
 from ..methods.instance import Instance
 from .attempts import POISON_CRASHES, REFUSED, Attempts, AttemptTable, call_id_of
+from .call_log import CallLog
 from .checksums import checksum_of_output
 from .output_commit import OutputCommit
-from .replay.call_log import CallLog
 
 
 class AttemptLog:
@@ -40,7 +40,7 @@ class AttemptLog:
         self._instance, self._log, self._output_commit = instance, log, output_commit
         self._tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
         self.earlier = AttemptTable()
-        self._call: tuple[bytes, int, str | bytes] = (b"", 0, "")
+        self._call = ActorCall(b"", 0, b"", 0, "", 0, b"")
         self._first_number = 0
         """This process's first number for something that the running call has created."""
         self._running: Attempts | None = None
@@ -50,16 +50,14 @@ class AttemptLog:
         self.is_repeat = False
 
     def begin(self, call: ActorCall) -> errors.CallRecoveryError | None:
-        """Start an attempt of a call that still has its key, or return why it must not run."""
-        self._call = identity = call.client, call.number, call.method
-        self._first_number, log = self._tasks.next_number, self._log
+        """Start an attempt of a call, or return why it must not run."""
+        self._call = call
+        self._first_number = self._tasks.next_number
         if self._running is not None:
-            if log.replies.withheld:
+            if self._log.commits.is_dirty:
                 self._uncommitted.append(self._running)
             self._running, self.is_repeat = None, False
-        if not log.is_replayed:  # Otherwise a record of the journal has the running call.
-            log.journal.cells[FATAL] = call_id_of(*identity)
-        if self.earlier and (attempts := self.earlier.get(call_id_of(*identity))) is not None:
+        if self.earlier and (attempts := self.earlier.get(call_id_of(call))) is not None:
             if attempts.crashes >= POISON_CRASHES:
                 attempts.crashes = REFUSED
                 return self._poison_error()
@@ -69,13 +67,12 @@ class AttemptLog:
     @property
     def running(self) -> Attempts:
         if self._running is None:
-            self._running = Attempts(call_id_of(*self._call))
+            self._running = Attempts(call_id_of(self._call))
         return self._running
 
     def read(self, name: str, source: Callable[[], Any]) -> Any:
         """Return a value of the running call, which is that of an earlier attempt if it had one."""
-        is_running = self._log.running > self._log.completed
-        return self.running.read(name, source) if is_running else source()
+        return self.running.read(name, source) if self._log.commits.is_in_call else source()
 
     # -- Outputs ---------------------------------------------------------------------------------
 
@@ -91,7 +88,7 @@ class AttemptLog:
                 has_record = True
         self._uncommitted.clear()
         if has_record and self._output_commit is not None:
-            self._output_commit.await_journal(self._log.journal)
+            self._output_commit.await_journal()
 
     def add_call(self, route: ActorRoute, method: MethodField, checksum: int) -> None:
         """Compare a call to a journaled actor with that of an earlier attempt."""
@@ -155,14 +152,14 @@ class AttemptLog:
 
     def _poison_error(self) -> errors.CallRecoveryError:
         return self._error(
-            f"its call {self._log.completed + 1}, of {self._label()}, has killed {POISON_CRASHES}"
-            " incarnations",
+            f"its call {self._log.commits.completed + 1}, of {self._label()}, has killed"
+            f" {POISON_CRASHES} incarnations",
             "The state is that from before the call, but what the call has sent stands."
             " The worker's log may say why it has died",
         )
 
     def _label(self) -> str:
-        return f"{self._instance.class_name}.{name_of(self._call[2])}"
+        return f"{self._instance.class_name}.{self._call.target.name}"
 
     def _error(self, reason: str, advice: str) -> errors.CallRecoveryError:
         text = f"{self._instance.description} fails one call and goes on: {reason}. {advice}"

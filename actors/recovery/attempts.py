@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from zray.journal.journal_reader import AttemptRecord
+from zray.journal.checkpoints import AttemptRecord
 from zray.protocol import knobs
-from zray.protocol.method_names import MethodField
+from zray.protocol.method_names import idempotency_bytes_of
 
-from .idempotency_keys import key_bytes_of
+from ..actor_call import ActorCall
 
 POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
@@ -35,11 +35,11 @@ _ID_MODULUS = 0x9E3779B97F4A7C15
 _ITEMS = b""
 
 
-def call_id_of(client: bytes, number: int, wire_name: MethodField) -> int:
+def call_id_of(call: ActorCall) -> int:
     """Return a 64-bit hash that all attempts of a call share, even if its caller is retried."""
-    if type(wire_name) is bytes and (key := key_bytes_of(wire_name)):
-        return int.from_bytes(key, "big") % _ID_MODULUS
-    return (int.from_bytes(client, "big") << 64 | number) % _ID_MODULUS
+    if type(call.method) is bytes and (packed := idempotency_bytes_of(call.method)):
+        return int.from_bytes(packed, "big") % _ID_MODULUS
+    return (int.from_bytes(call.client, "big") << 64 | call.number) % _ID_MODULUS
 
 
 class Attempts:

@@ -1,4 +1,7 @@
-"""Decides when a journaled actor takes a checkpoint, and writes checkpoints.
+"""Writes the checkpoints of a journaled actor or a shard: the I/O layer of commits.py.
+
+commit() writes the checkpoint that withheld replies and calls wait for, and then releases them.
+Other checkpoints only shorten the log of an actor with recovery="replay".
 
 A checkpoint depends on earlier records: the deduplication table, code and archived objects. Writing
 this *preamble* each time would be wasteful for an actor that checkpoints on every call. So the
@@ -9,35 +12,33 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.journal import journal_reader
-from zray.journal.journal import DONE
-from zray.journal.journal_reader import Checkpoint, Origin
+from zray.journal.checkpoints import Checkpoint, Origin, Submission, TimerRecord
 from zray.protocol import knobs
-from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
 from zray.refs import restore
 from zray.serialization import stored_code
 from zray.serialization.inspect import culprits
 from zray.serialization.instance_state import EncodedState
 from zray.serialization.module_sources import imported
+from zray.session.routes import HeldCall
 
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
-from .deduplication import Deduplicator
-from .durability import Durability, abort_actor
+from .durability import abort_actor
 from .fencing import FencingToken
 from .object_archive import Ref
-from .outgoing_calls import OutgoingCalls
-from .output_commit import OutputCommit
-from .pending_refs import PendingSubmissions, Row
-from .replay.call_log import BATCH_MAX, CallLog
+from .pending_refs import PendingSubmissions
 from .rng_state import RngChanges
-from .timer_table import TimerTable
+from .state_store import store_of
+
+if TYPE_CHECKING:
+    from .components import Components
 
 REPLAY_S_MAX = knobs.tunes(0.2)
 """A checkpoint is due when the logged calls exceed this run time."""
@@ -46,8 +47,6 @@ LOG_BYTES_MAX = knobs.tunes(64 << 20, tiny=1024)
 _CALLS_MAX = knobs.raises((1 << 44) - (1 << 36))
 """The calls in the life of one journaled actor, because its journal numbers them with 44 bits. The
 actor then ends, and its calls raise ActorDiedError."""
-AFTER_CHECKPOINT = "_zray_after_checkpoint"
-"""The name of a method that zray's own actors may have. It takes a function that syncs."""
 _OVERHEAD_RATIO = 50
 """Checkpoints that bound the run time take at most 1/50 of the actor's time."""
 _GRAPH_S_MAX = knobs.tunes(60.0)
@@ -56,80 +55,32 @@ _SMALL_STATE_BYTES = 1 << 20
 _STALE_BYTES = knobs.tunes(64 << 10, tiny=2 << 10)
 _STALE_RATIO = 3
 """The start moves if the live records exceed this size, and this multiple of the preamble."""
-_QUICK_CALL_S = 0.0002
-_PEAK_DECAY = 0.9
-"""Without decay, one slow run of a method would disable group commit for it permanently."""
 _now = time.monotonic
-
-
-class CheckpointPolicy:
-    """The checkpoint interval, the overhead budget and the rule for group commit."""
-
-    def __init__(self, instance: Instance, log: CallLog) -> None:
-        self._instance, self._log = instance, log
-        self.interval: int = instance.details.get("checkpoint_every") or int(not log.is_replayed)
-        """The number of calls between checkpoints, or 0 for no fixed interval."""
-        self.last_call = 0
-        """The sequence number of the last call in the latest checkpoint."""
-        self.log_bytes_max = LOG_BYTES_MAX
-        self._last_time, self._last_duration_s = _now(), 0.0
-        self._last_method: MethodField = ""
-        self._last_label = ""
-        self._peak_s: dict[str, float] = {}
-
-    def is_log_full(self) -> bool:
-        return self._log.nbytes + self._log.pins.nbytes > self.log_bytes_max
-
-    def is_within_budget(self) -> bool:
-        """Return whether enough time has passed to amortize the latest checkpoint."""
-        return _now() - self._last_time > self._last_duration_s * _OVERHEAD_RATIO
-
-    def may_defer(self, withheld: int) -> bool:
-        """Time the finished call, and return whether it may share the next call's checkpoint."""
-        now, log, method = _now(), self._log, self._instance.running.name
-        took_s, log.started_at = now - log.started_at, now
-        peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
-        self._peak_s[method] = took_s if took_s > peak_s else peak_s
-        if not log.queue:
-            return False
-        following, policy_of = log.queue[0], self._instance.mailbox.policy_of
-        if policy_of and (policy := policy_of(following)) and policy.batch_size:
-            return False  # That call may wait for its batch to fill.
-        if following.method != self._last_method:
-            self._last_method = following.method
-            self._last_label = f"{self._instance.class_name}.{name_of(following.method)}"
-        return self._peak_s.get(self._last_label, 1.0) < _QUICK_CALL_S and withheld < BATCH_MAX
-
-    def record_cost(self, started_at: float) -> None:
-        """Account for the time of a checkpoint, whether or not it was written."""
-        self._last_time = _now()
-        self._last_duration_s = self._last_time - started_at
 
 
 class Checkpointer:
     """Saves the state, the RNG state and the unconfirmed replies and calls of one actor."""
 
-    def __init__(
-        self,
-        runtime: CoreWorker,
-        instance: Instance,
-        log: CallLog,
-        deduplicator: Deduplicator,
-        outgoing: OutgoingCalls,
-        timers: TimerTable,
-        durability: Durability | None,
-        output_commit: OutputCommit | None,
-    ) -> None:
-        self._runtime, self._instance, self._log = runtime, instance, log
-        self._deduplicator, self._outgoing, self._durability = deduplicator, outgoing, durability
-        self._timers, self._output_commit = timers, output_commit
-        self.fencing = FencingToken(instance, log.journal, durability)
+    def __init__(self, runtime: CoreWorker, instance: Instance, parts: Components) -> None:
+        self._runtime = runtime
+        self._instance = instance
+        self._commits = parts.commits
+        self._log = parts.log
+        self._replies = parts.replies
+        self._deduplicator = parts.deduplicator
+        self._outgoing = parts.outgoing
+        self._timers = parts.timers
+        self._durability = parts.durability
+        self._output_commit = parts.output_commit
+        self.fencing = FencingToken(instance, parts.log.journal, parts.durability)
         self.pending = PendingSubmissions(runtime)
-        self.policy = CheckpointPolicy(instance, log)
+        self._log_bytes_max = LOG_BYTES_MAX
+        self._next_optional_at = 0.0
+        """The time by which the latest checkpoint is amortized."""
         self.failure = ""
         """The reason why the state could not be pickled, if that has happened."""
         self.rng = RngChanges()
-        self._has_hook_failed = False
+        self._has_store_failed = False
         self._preamble_bytes: int | None = None
         """None until this incarnation has written a preamble."""
         self._origin_key: tuple[object, ...] = ()
@@ -138,6 +89,72 @@ class Checkpointer:
     def _version(self) -> ClassVersion:
         assert self._instance.version is not None
         return self._instance.version
+
+    # -- Commits ---------------------------------------------------------------------------------
+
+    def commit(self, *, has_output: bool = False) -> bool:
+        """Commit the dirty calls, if there are any. Return whether they have sent calls.
+
+        Args:
+            has_output: the caller will send something itself that depends on this commit.
+        """
+        commits = self._commits
+        if not commits.is_dirty or self._log.interrupted:
+            return False  # The last of the interrupted calls commits.
+        if ahead := commits.calls_ahead():
+            self._send_ahead(ahead)
+        started_at = _now()
+        self.write()
+        commits.commit_s = _now() - started_at
+        calls = commits.take_outbox()
+        if self._output_commit is not None and (calls or has_output):
+            self._output_commit.await_journal()
+        if calls:
+            self.release(calls)
+        return bool(calls)
+
+    def _send_ahead(self, calls: list[HeldCall]) -> None:
+        self.release(calls)
+        with self._runtime.lock:
+            delayed = [each for each in calls if self._runtime.session.actors.is_delayed(*each)]
+        self._runtime.sender.flush()
+        for route, call in delayed:  # The checkpoint must have those that could not leave yet.
+            if call.number not in self._commits.awaited:  # A repeated turn makes that call itself.
+                self._outgoing.on_sent(route.identity, call.number)
+
+    def release(self, calls: Iterable[HeldCall]) -> None:
+        """Let held calls leave (any thread)."""
+        with self._runtime.lock:
+            for each in calls:
+                self._runtime.session.actors.release(*each)
+            self._runtime.session.after_arrival()
+
+    def write(self) -> None:
+        """Write a checkpoint on which the last call or __init__ depends."""
+        started_at, encoded = _now(), self.encode()
+        if encoded is not None:
+            self._write(encoded, started_at)
+            return
+        if self._durability is not None:
+            advice = (
+                "set such attributes in __zray_start__ or list them in __zray_transient__, and"
+                " create the actor again"
+            )
+            self._durability.abort(self.failure, advice)
+        # A later incarnation cannot recover the call that has just finished.
+        self._log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
+        self._log.interactions.reset()
+        self._commits.release()
+
+    # -- Checkpoints that only shorten the log ---------------------------------------------------
+
+    def write_if_due(self) -> None:
+        is_slow = self._log.busy_s > REPLAY_S_MAX and _now() > self._next_optional_at
+        if (is_slow or self._is_log_full()) and not (self.failure or self._commits.is_in_call):
+            self.write_optional()
+
+    def _is_log_full(self) -> bool:
+        return self._log.nbytes + self._log.pins.nbytes > self._log_bytes_max
 
     def write_if_small(self) -> None:
         """Write a checkpoint after __init__ if that is cheap. A restart then skips __init__."""
@@ -152,34 +169,24 @@ class Checkpointer:
         started_at, encoded = _now(), self.encode()
         if encoded is None:
             return False
-        is_urgent = self._log.busy_s > _GRAPH_S_MAX or self.policy.is_log_full()
+        is_urgent = self._log.busy_s > _GRAPH_S_MAX or self._is_log_full()
         if encoded.has_graph and may_postpone and not is_urgent:
-            self.policy.record_cost(started_at)
+            self._record_cost(started_at)
             return False
         self._write(encoded, started_at)
         return True
 
-    def write(self) -> None:
-        """Write a checkpoint on which the last call depends, and release the withheld replies."""
-        if self._log.interrupted:
-            return  # The last of the interrupted calls writes it.
-        started_at, encoded = _now(), self.encode()
-        if encoded is not None:
-            self._write(encoded, started_at)
-            return
-        if self._durability is not None:
-            advice = (
-                "set such attributes in __zray_start__ or list them in __zray_transient__, and"
-                " create the actor again"
-            )
-            self._durability.abort(self.failure, advice)
-        # A later incarnation cannot recover the call that has just finished.
-        self._log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
-        self._commit()
+    def _record_cost(self, started_at: float) -> None:
+        now = _now()
+        self._next_optional_at = now + (now - started_at) * _OVERHEAD_RATIO
+
+    # -- One checkpoint --------------------------------------------------------------------------
 
     def _write(self, encoded: EncodedState, started_at: float) -> None:
         log = self._log
-        if log.completed > _CALLS_MAX:  # No journal holds 2**36 calls without a checkpoint.
+        if (
+            self._commits.completed > _CALLS_MAX
+        ):  # No journal holds 2**36 calls without a checkpoint.
             self._end_at_last_number()
         timers, timer_refs = self._timers.records()
         state_refs = [*encoded.refs, *timer_refs]
@@ -191,14 +198,17 @@ class Checkpointer:
             self._durability.abort(f"{log.journal.path} could not be written ({error})")
         log.pins.commit_checkpoint(state_refs)
         log.truncate()
-        self.policy.last_call = log.completed
-        self.policy.record_cost(started_at)
-        self._commit()
-        after: Callable[..., None] | None = getattr(
-            type(self._instance.value), AFTER_CHECKPOINT, None
-        )
-        if after is not None:
-            self._run_hook(after)
+        self._record_cost(started_at)
+        log.interactions.reset()
+        self._commits.on_checkpoint()
+        try:
+            store_of(self._instance.value).after_checkpoint(self._sync_copies)
+        except errors.DurabilityError as error:
+            if self._durability is not None:
+                self._durability.abort(str(error))
+            if not self._has_store_failed:  # The state is still in the checkpoint.
+                print(f"{self._instance.description}: {error}", file=sys.stderr)
+            self._has_store_failed = True
 
     def _end_at_last_number(self) -> None:
         knobs.reached("_CALLS_MAX")
@@ -212,27 +222,11 @@ class Checkpointer:
         if self._durability is not None:
             self._durability.sync()
         if self._output_commit is not None:
-            self._output_commit.await_journal(self._log.journal)
+            self._output_commit.await_journal()
 
-    def _run_hook(self, after: Callable[..., None]) -> None:
-        durability = self._durability
-        try:
-            after(self._instance.value, self._sync_copies)
-        except errors.DurabilityError as error:
-            if durability is not None:
-                durability.abort(str(error))
-            if not self._has_hook_failed:  # The state is still in the checkpoint.
-                print(f"{self._instance.description}: {error}", file=sys.stderr)
-            self._has_hook_failed = True
-
-    def _commit(self) -> None:
-        log, replies = self._log, self._log.replies
-        log.interactions.reset()
-        log.journal.cells[DONE] = log.completed
-        withheld, replies.withheld = replies.withheld, []
-        replies.release(withheld, log.completed)
-
-    def _append(self, encoded: EncodedState, state_refs: list[Ref], timers: list[Any]) -> None:
+    def _append(
+        self, encoded: EncodedState, state_refs: list[Ref], timers: list[TimerRecord]
+    ) -> None:
         log, journal, archive = self._log, self._log.journal, self._log.archive
         table, is_large = self._deduplicator.table, encoded.nbytes > _SMALL_STATE_BYTES
         pending, refs = self._references(state_refs)
@@ -261,21 +255,19 @@ class Checkpointer:
         if self._runtime.session.outbox.calls:
             self._runtime.sender.flush()  # The node must know every object that the journal names.
         header = Checkpoint(
-            log.completed,
+            self._commits.completed,
             self._instance.mailbox.last_numbers,
-            log.replies.unconfirmed,
+            self._commits.unconfirmed,
             self.rng.dump(always=moves_start),
             log.interactions.has_interacted(),
             origin,
             pending,
             timers,
-            database=self._instance.info.database.version,
-            timer_count=self._instance.info.database.timer_count,
-            key_count=self._instance.info.database.key_count,
             late=self._instance.mailbox.late_numbers(),
             attempts=self._outgoing.attempts.checkpoint(),
             transient=[*self._instance.transient.substitutes],
-            expired=log.replies.expired,
+            expired=self._replies.expired,
+            shard=store_of(self._instance.value).record(),
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])
@@ -285,7 +277,7 @@ class Checkpointer:
             self._preamble_bytes = offset - begin
             journal.start_at(begin)
 
-    def _references(self, state_refs: list[Ref]) -> tuple[list[Row], list[Ref]]:
+    def _references(self, state_refs: list[Ref]) -> tuple[list[Submission], list[Ref]]:
         """Return the submissions without an outcome, and all objects that a restart needs."""
         sent = self._outgoing.calls
         refs = [*state_refs, *self._deduplicator.refs()]
@@ -315,12 +307,13 @@ class Checkpointer:
     def encode(self) -> EncodedState | None:
         """Encode the state, or set `failure` and return None."""
         instance = self._instance
+        store_of(instance.value).before_checkpoint()
         try:
             encoded = self._version.codec.encode(instance.value, instance.transient)
         except errors.SerializationError as error:
             self._report_failure(error)
             return None
-        self.policy.log_bytes_max = max(LOG_BYTES_MAX, encoded.nbytes)
+        self._log_bytes_max = max(LOG_BYTES_MAX, encoded.nbytes)
         return encoded
 
     def _report_failure(self, error: errors.SerializationError) -> None:

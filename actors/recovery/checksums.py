@@ -4,8 +4,6 @@ A checksum covers a result's content and ignores the identity of its parts, on w
 depend. Plain data, arrays, tensors and values such as dates count in full. So do the public
 attributes of records and of the user's own classes. Other objects of libraries do not count,
 because their parts may differ without harm.
-
-Release 0.2 counted only the arrays and tensors of a record, and nothing else of any object.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from zray.errors import ClusterError
-from zray.protocol import knobs, outcome
+from zray.protocol import knobs
 from zray.protocol.method_names import MethodField
 from zray.serialization import blob
 from zray.serialization.module_sources import is_users_class
@@ -60,8 +58,6 @@ class ChecksummedValues:
         attempts: AttemptLog | None = None,
     ) -> None:
         self._attempts = attempts
-        self.digest_0_2 = 0
-        """In a replay, the checksum that release 0.2 would have written."""
         self.load_arguments = values.load_arguments
         self._make_error, self._encode = values.make_error, encode
         self.digest = 0
@@ -72,9 +68,7 @@ class ChecksummedValues:
     def make_outcome(
         self, value: Any, client: bytes, number: int, method: MethodField = ""
     ) -> bytes:
-        if self._attempts is None:
-            self.digest_0_2 = checksum_of(value, self.digest_0_2, has_objects=False)
-        elif self._attempts.is_repeat:
+        if self._attempts is not None and self._attempts.is_repeat:
             self._attempts.check_result()
         if type(value) in ATOMS:  # Inlines the fast path of ValueIO.
             result = _dumps(value, 5)
@@ -86,14 +80,21 @@ class ChecksummedValues:
     def make_error(self, error: BaseException, where: str) -> bytes:
         # A result that could not be stored counts as that result, because a replay stores none.
         self.digest = self.digest or checksum_of_error(error)
-        self.digest_0_2 = self.digest_0_2 or self.digest
         if isinstance(error, ClusterError):
             self.cluster_error = f"{type(error).__name__}: {error}"
         return self._make_error(error, where)
 
+    def take_match(self, digest: int) -> bool:
+        """Return whether the results since the last call have had this checksum."""
+        is_match, self.digest = self.digest == digest, 0
+        return is_match
+
 
 def checksum_of(value: Any, initial: int = 0, *, has_objects: bool = True) -> int:
-    """Return the checksum of a result. `initial` is that of the call's earlier results."""
+    """Return the checksum of a result. `initial` is that of the call's earlier results.
+
+    Without `has_objects`, only the arrays and tensors of an object count, as in older journals.
+    """
     if type(value) in ATOMS:
         return crc32(_dumps(value, 5), initial)
     if type(value) is blob.EncodedSnapshot:
@@ -266,13 +267,3 @@ def _public_values(value: Any) -> list[Any]:
         attributes = sorted({*getattr(value, "__dict__", ()), *slots})
         names = [name for name in attributes if not name.startswith("_")]
     return [getattr(value, name, None) for name in names]
-
-
-def checksum_of_release_0_1(value: Any, result: bytes) -> int:
-    """Return the checksum that release 0.1 wrote, which covered only small, plain results."""
-    if result[0] != outcome.PICKLE:
-        return 0
-    try:
-        return crc32(result if type(value) in ATOMS else marshal.dumps(value, 0))
-    except ValueError:
-        return 0

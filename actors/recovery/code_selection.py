@@ -8,11 +8,11 @@ pickle of its class has that run's globals, and the logged arguments have that r
 
 from __future__ import annotations
 
-import sys
 from contextlib import nullcontext
+from typing import TYPE_CHECKING
 
-from zray.compat.fingerprint import changed_class
-from zray.journal.journal_reader import JournalContents, Origin
+from zray.journal.checkpoints import Origin
+from zray.journal.journal_reader import JournalContents
 from zray.protocol.method_names import name_of
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import NEW, REPLAY
@@ -24,6 +24,9 @@ from ..methods.code_changes import Reload
 from ..methods.instance import SYSTEM_METHODS, TIMER_METHODS, Instance
 from ..methods.versions import ClassVersion
 from .replay.replayer import ErrorFactory, Replayer
+
+if TYPE_CHECKING:
+    from .migrator import Migrator
 
 
 def load_requested(context: ExecutionContext, class_id: bytes, revision: int = 0) -> ClassVersion:
@@ -44,7 +47,9 @@ class CodeSelection:
         contents: JournalContents,
         replayer: Replayer,
         error: ErrorFactory,
+        migrator: Migrator | None,
     ) -> None:
+        self._migrator = migrator
         assert contents.origin is not None
         self._context, self._instance, self._error = context, instance, error
         self._contents, self._replayer = contents, replayer
@@ -111,8 +116,9 @@ class CodeSelection:
 
     def _stored_version(self, cls: type) -> ClassVersion:
         origin = self._origin
-        if origin.fingerprints and self._has_calls():
-            self._check_without_sources(cls)
+        has_no_checkpoint = self._contents.checkpoint is None
+        if self._migrator and (has_no_checkpoint or self._finished_methods() - SYSTEM_METHODS):
+            self._migrator.check_code(cls, self._error)
         version = ClassVersion(cls, origin.class_id)
         version.script, version.revision = self._script, origin.revision
         return version
@@ -129,19 +135,3 @@ class CodeSelection:
             or self._contents.sending_calls()
             or (not self.is_resumed and self._replayer.running_call())
         )
-
-    def _check_without_sources(self, cls: type) -> None:
-        """Check the modules against a journal of release 0.2, which has only their hashes."""
-        if self._contents.checkpoint is not None and self._finished_methods() <= SYSTEM_METHODS:
-            return
-        if changed := changed_class(cls, self._origin.fingerprints):
-            reason = f"the code of {changed} has changed, and zray 0.2 has not stored the old code"
-            advice = "Nothing is lost. Run the old code once, which replays the logged calls"
-            raise self._error(f"can't be recovered: {reason}. {advice}", reason)
-        if names := ", ".join(sorted(imported.known)):
-            print(
-                f"{self._instance.description} replays calls that zray 0.2 has logged without the"
-                f" source of {names}. The methods are unchanged, but zray cannot check tables and"
-                " private constants there. If you have edited any since then, check the state",
-                file=sys.stderr,
-            )

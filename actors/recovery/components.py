@@ -10,8 +10,8 @@ from collections.abc import Callable, Generator
 from threading import get_ident
 
 from zray import errors
+from zray.journal.checkpoints import DatabaseAnchor
 from zray.journal.journal import DATABASE_SUFFIX, Journal, is_partial, journal_exists, journal_path
-from zray.journal.journal_reader import DatabaseAnchor
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
 from zray.protocol.specs import DurableSpec
 from zray.serialization import earlier_run
@@ -20,7 +20,9 @@ from .. import current_task
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from .attempt_log import AttemptLog
+from .call_log import CallLog
 from .checkpointer import Checkpointer
+from .commits import Commits
 from .context_switch import ContextSwitcher
 from .deduplication import Deduplicator
 from .durability import Durability
@@ -30,7 +32,6 @@ from .object_archive import ObjectArchive
 from .outgoing_calls import OutgoingCalls
 from .output_commit import OutputCommit
 from .reference_pins import ReferencePins
-from .replay.call_log import CallLog
 from .replay.determinants import DeterminantLog
 from .replay.interaction_log import InteractionLog
 from .reply_log import ReplyLog
@@ -57,13 +58,17 @@ class Components:
         switcher: ContextSwitcher | None,
     ) -> None:
         runtime, main_thread = context.runtime, context.main_thread
-        commit = None
-        if _needs_replica(instance, runtime.connection.node):
-            commit = OutputCommit(runtime, instance, context.outbound.reply)
-        self.output_commit = commit
         instance.info.database = DatabaseAnchor()
         journal, self.durability = _open_journal(context, instance)
         instance.info.journal_path = journal.path
+        is_replayed = instance.details["recovery"] != "state"
+        interval = instance.details.get("checkpoint_every") or int(not is_replayed)
+        self.commits = commits = Commits(journal, interval, context.outbound.add_replies)
+        commit = None
+        if _needs_replica(instance, runtime.connection.node):
+            commit = OutputCommit(runtime, instance, commits)
+        self.output_commit = commit
+        self.replies = ReplyLog(context, commits, commit, is_replayed=is_replayed)
         self.rng_state = None if switcher is None else RngState()
 
         def is_actor_thread() -> bool:
@@ -73,14 +78,16 @@ class Components:
         archive = ObjectArchive(runtime, journal, is_durable=self.durability is not None)
         self.log = log = CallLog(
             journal,
+            commits,
             instance.mailbox.inbox,
-            ReplyLog(context, journal, commit),
             ReferencePins(context, journal, commit, archive),
             InteractionTracker(runtime, switcher or runtime.receiver),
             archive,
-            is_replayed=instance.details["recovery"] != "state",
+            is_replayed=is_replayed,
         )
-        self.deduplicator = deduplicator = Deduplicator(context, journal, instance)
+        self.deduplicator = deduplicator = Deduplicator(
+            context, journal, instance, log.interactions
+        )
         instance.mailbox.is_repeat = deduplicator.is_repeat
         self.attempts = attempts = AttemptLog(context, instance, log, commit)
         self.outgoing = outgoing = OutgoingCalls(
@@ -92,11 +99,9 @@ class Components:
             outgoing,
             lambda: is_actor_thread() and current_task.current() is instance.running,
         )
-        self.checkpointer = checkpointer = Checkpointer(
-            runtime, instance, log, deduplicator, outgoing, self.timers, self.durability, commit
-        )
+        self.checkpointer = checkpointer = Checkpointer(runtime, instance, self)
         self.determinants = DeterminantLog(log, checkpointer, attempts)
-        self.recorder = recorder = InteractionLog(
+        self.recorder = InteractionLog(
             context,
             log,
             self.determinants,
@@ -105,9 +110,7 @@ class Components:
             is_actor_thread=is_actor_thread,
             after_wait=self.rng_state.drop_cached_gaussian if self.rng_state else lambda: None,
         )
-        self.executor = JournaledExecutor(
-            context, instance, exits, log, deduplicator, checkpointer, outgoing, recorder
-        )
+        self.executor = JournaledExecutor(context, instance, exits, self)
 
     @contextlib.contextmanager
     def replaying(self) -> Generator[None]:
@@ -121,13 +124,13 @@ class Components:
     @contextlib.contextmanager
     def outside_journal(self) -> Generator[None]:
         """Run code that no replay repeats, such as __zray_start__."""
-        self.outgoing.has_keys = False
+        self.outgoing.is_journaled = False
         self.log.interactions.suspend()
         try:
             with self.recorder.paused(), earlier_run.loading(is_earlier=False):
                 yield
         finally:
-            self.outgoing.has_keys = True
+            self.outgoing.is_journaled = True
             self.log.interactions.resume()
 
 

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from ..execution_context import ExecutionContext
 from . import recorded_clocks
-from .idempotency_keys import KeyGenerator
+from .idempotency_keys import IdempotencyKeys
 from .idempotent_calls import IdempotentCalls
 from .rng_state import RngState
 
@@ -28,7 +28,7 @@ class ActorContext(Protocol):
     """The state and the hooks of one actor that a context switch installs."""
 
     rng_state: RngState | None
-    keys: KeyGenerator
+    idempotency_keys: IdempotencyKeys
 
     def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
         """Record or replay a nondeterministic value for the running call."""
@@ -118,7 +118,7 @@ class ContextSwitcher:
         actor.rng_state.install()
         self._active, self._context.runtime.objects.before_result = actor, None
         actor.install_hooks()
-        self._idempotent_calls.keys = actor.keys
+        self._idempotent_calls.idempotency_keys = actor.idempotency_keys
         self._open_journal(actor)
         return True
 

@@ -23,10 +23,10 @@ from msgspec import Struct
 
 from zray.journal import journal_reader
 from zray.protocol import knobs, outcome
-from zray.protocol.method_names import MethodField, key_of, name_of
+from zray.protocol.method_names import IdempotencyKey, MethodField, ParentId, key_of, name_of
 from zray.protocol.packing import packb, unpackb
 
-from .idempotency_keys import LANE_LEN, IdempotencyKey, ParentId
+from .idempotency_keys import LANE_LEN
 
 PARENTS_MAX = knobs.raises(10_000)
 """The number of unfinished tasks and calls whose own calls one journaled actor deduplicates."""
@@ -82,9 +82,6 @@ class DedupTable:
         """The last call that was added."""
         self._unwritten: dict[ParentId, list[int]] = {}
         """The positions of the entries that are not in the journal yet."""
-        self.key = IdempotencyKey(b"", 0, [])
-        """The key of the running call, which the Deduplicator sets."""
-        self.method = ""
         self._latest: ParentId = b""
         self._latest_calls: dict[int, bytes] = {}
         self._latest_unwritten: list[int] = []
@@ -93,17 +90,21 @@ class DedupTable:
         self._append = append
         self._dropped = dropped
 
-    def find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None:
+    def find(self, idempotency_key: IdempotencyKey, method: MethodField) -> FinishedCall | None:
         """Return the call that this one repeats, or None if it is new."""
-        finished_call = self.get(key)
-        if finished_call is not None and _target_of(finished_call.method) != _target_of(method):
-            self._remove_and_write([[key.parent, key.position, (key.position | LANE_LEN - 1) + 1]])
+        parent, position = idempotency_key.parent, idempotency_key.position
+        if (entry := self.parents.get(parent, _NONE).get(position)) is None:
+            return None
+        finished_call = _decode_entry(parent, position, entry)
+        if _callee_of(finished_call.method) != _callee_of(method):
+            self._remove_and_write([[parent, position, (position | LANE_LEN - 1) + 1]])
             return None
         return finished_call
 
-    def get(self, key: IdempotencyKey) -> FinishedCall | None:
-        entry = self.parents.get(key.parent, _NONE).get(key.position)
-        return None if entry is None else _decode_entry(key.parent, key.position, entry)
+    def get(self, idempotency_key: IdempotencyKey) -> FinishedCall | None:
+        parent, position = idempotency_key.parent, idempotency_key.position
+        entry = self.parents.get(parent, _NONE).get(position)
+        return None if entry is None else _decode_entry(parent, position, entry)
 
     def with_objects(self) -> Iterator[FinishedCall]:
         """Yield the calls whose outcomes may refer to objects."""
@@ -114,14 +115,16 @@ class DedupTable:
 
     # -- Adding calls ----------------------------------------------------------------------------
 
-    def add_plain(self, result: bytes, call: int) -> None:
-        """Add the running call, whose single outcome refers to no objects. This is the fast path.
+    def add_plain(
+        self, idempotency_key: IdempotencyKey, method: str, result: bytes, call: int
+    ) -> None:
+        """Add a call whose single outcome refers to no objects. This is the fast path.
 
         The entry reaches the journal later. Until then, a replay would rebuild it.
         """
-        parent, position = self.key.parent, self.key.position
+        parent, position = idempotency_key.parent, idempotency_key.position
         calls = self._latest_calls if parent == self._latest else self._calls_of(parent)
-        calls[position] = entry = _entry_prefix(self.method) + result
+        calls[position] = entry = _entry_prefix(method) + result
         self.nbytes += _ENTRY_BYTES + len(entry)
         self._last_added = call
         unwritten = self._latest_unwritten
@@ -277,7 +280,7 @@ class DedupTable:
         self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents)))
 
 
-def _target_of(method: MethodField) -> tuple[str, bytes | None]:
+def _callee_of(method: MethodField) -> tuple[str, bytes | None]:
     """Leave out a call's options, which an earlier release may have encoded differently."""
     return name_of(method), key_of(method)
 

@@ -1,7 +1,4 @@
-"""The output gate of durable actors: no message leaves a worker before their journals are synced.
-
-The gate is in the sender, so it covers replies, calls and tasks alike. Calls commit to the mapped
-journal and go on, and one fdatasync() then covers all that a flush sends (group commit).
+"""Opens, locks and syncs the journal of a durable actor. output_commit.py says when it syncs.
 
 If the disk fails or is full, the actor ends with DurabilityError. Its files then hold the state
 behind every reply that has left.
@@ -27,25 +24,10 @@ from zray.serialization.exceptions import encode_exception
 
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
+from .output_commit import SyncGate
 
 _EXIT_WAIT_S = 1.0
 """The node must learn why the actor has ended before it sees the worker's exit."""
-
-
-class _OutputGate:
-    """The Hooks.before_send of a worker with durable actors."""
-
-    def __init__(self) -> None:
-        self.unsynced: dict[Durability, None] = {}
-        self.active: Durability | None = None
-
-    def __call__(self) -> None:
-        for each in list(self.unsynced):
-            if each is not self.active:
-                del self.unsynced[each]
-                if each is self.active:  # Another thread has switched to it meanwhile.
-                    self.unsynced[each] = None
-            each.sync()
 
 
 class Durability:
@@ -74,7 +56,7 @@ class Durability:
         self.journal.on_full = self._on_full
         hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
         gate = hooks.before_send
-        self._gate = hooks.before_send = gate if isinstance(gate, _OutputGate) else _OutputGate()
+        self._gate = hooks.before_send = gate if isinstance(gate, SyncGate) else SyncGate()
         self.activate()
         if variables.get("PYTHONHASHSEED") == spec.hash_seed:
             del variables["PYTHONHASHSEED"]  # The actor's tasks need no workers of their own.

@@ -1,85 +1,30 @@
 """Idempotency keys for actor calls: (parent, position).
 
 A task is retried after its worker dies, and so is the interrupted call of a recovered actor. Both
-then repeat their outgoing calls, under new numbers. The key of such a call stays the same: it is
-the *parent* (the task or call that makes it) and its position among the parent's calls to that
-actor. The actor can thus deduplicate (dedup_table.py), and is told which parents have finished for
-good. Calls from several threads of one parent may get other positions in a retry.
+then repeat their outgoing calls, under new numbers. The idempotency key of such a call stays the
+same: it is the *parent* (the task or call that makes it) and its position among the parent's calls
+to that actor. The actor can thus deduplicate (dedup_table.py), and is told which parents have
+finished for good. Calls from several threads of one parent may get other positions in a retry.
 
 The calls to each key of KeyedActors are counted apart, in a *lane*: the high bits of the position
 are a hash of that key.
-
-The key is appended to the call's wire name, which no other layer interprets.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from hashlib import blake2b
 from zlib import crc32
 
 from msgspec import Struct
 
-from zray.protocol import knobs
 from zray.protocol.ids import object_id
-from zray.protocol.method_names import MethodField, key_of
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.method_names import IdempotencyKey, MethodField, ParentId, key_of
+from zray.protocol.packing import packb
 
-ParentId = bytes
-"""A 16-byte id: that of a task, or the result of parent_id_of() for an actor call."""
-_LIST_OF_FOUR = b"\x94"
-"""The first byte of a MessagePack list of four."""
-_LIST_OF_THREE, _EIGHT_BYTES = b"\x93", b"\xcf"
-POSITION_BYTES = 8
-"""The position ends a keyed name. The prefix is the same for all of a parent's calls to one method,
-so neither side packs or parses it for each call."""
-_KEY_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
 _FEW = 8
 LANE_LEN = 1 << 32
 _LANES = (1 << 30) - 1
-
-
-class IdempotencyKey(Struct):
-    """The key of one call, and a piggybacked list of finished parents."""
-
-    parent: ParentId
-    """b"" if the call only reports finished parents."""
-    position: int
-    finished: list[ParentId]
-    """Parents that will never call again, whose entries the actor may drop."""
-
-
-def with_key(method: MethodField, key: IdempotencyKey) -> bytes:
-    """Return a method's wire name with a key appended."""
-    return keyed_prefix(method, key.parent, key.finished) + key.position.to_bytes(
-        POSITION_BYTES, "big"
-    )
-
-
-def keyed_prefix(method: MethodField, parent: ParentId, finished: list[ParentId]) -> bytes:
-    """Return a keyed wire name without the position at its end."""
-    key = packb(finished) + packb(parent) + _EIGHT_BYTES
-    return _name_prefix(method) + _LIST_OF_THREE + key
-
-
-@lru_cache(maxsize=knobs.memoized(1024))
-def _name_prefix(method: MethodField) -> bytes:
-    if isinstance(method, bytes):
-        return _LIST_OF_FOUR + method[1:]  # Replaces the header of a list of three.
-    name, _at, group = method.partition("@")
-    return _LIST_OF_FOUR + packb(name) + packb(group) + packb({})
-
-
-def split_key(method: MethodField) -> tuple[MethodField, IdempotencyKey | None]:
-    """Split a wire name into the plain name and the key, if it has one."""
-    if isinstance(method, str) or method[:1] != _LIST_OF_FOUR:
-        return method, None
-    name, group, overrides, (finished, parent, position) = unpackb(method)
-    key = IdempotencyKey(parent, position, finished)
-    if overrides:
-        return packb((name, group, overrides)), key
-    return f"{name}@{group}" if group else name, key
 
 
 def lane_of(method: MethodField) -> int:
@@ -88,25 +33,20 @@ def lane_of(method: MethodField) -> int:
     return 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
 
 
-def key_bytes_of(wire_name: MethodField) -> bytes:
-    """Return the parent and position at the end of a wire name, or b"" if it has no key."""
-    return (
-        wire_name[-_KEY_BYTES:]
-        if type(wire_name) is bytes and wire_name[:1] == _LIST_OF_FOUR
-        else b""
-    )
-
-
-def parent_id_of(actor: bytes, caller: bytes, number: int, key: IdempotencyKey | None) -> ParentId:
+def parent_id_of(
+    actor: bytes, caller: bytes, number: int, idempotency_key: IdempotencyKey | None
+) -> ParentId:
     """Return the id of an actor call as the parent of other calls.
 
     Args:
         number: the caller's number for the call, which stays the same if it is resent.
-        key: the call's own key, if any. It takes precedence, because a retry has another caller.
+        idempotency_key: the call's own. It takes precedence, because a retry has another caller.
     """
-    if key is None or not key.parent:
+    if idempotency_key is None or not idempotency_key.parent:
         return object_id(caller, number)
-    return blake2b(packb([actor, key.parent, key.position]), digest_size=16).digest()
+    return blake2b(
+        packb([actor, idempotency_key.parent, idempotency_key.position]), digest_size=16
+    ).digest()
 
 
 class _ParentCalls(Struct):
@@ -118,8 +58,8 @@ class _ParentCalls(Struct):
     """The task number of the call with that position."""
 
 
-class KeyGenerator:
-    """Assigns the keys of a worker's outgoing calls, and tracks which parents have finished."""
+class IdempotencyKeys:
+    """Numbers a worker's outgoing calls, and tracks which parents have finished."""
 
     def __init__(self) -> None:
         self._parent: ParentId = b""
@@ -153,7 +93,7 @@ class KeyGenerator:
         return len(self._returned) > self._settle_above
 
     def next(self, actor: bytes, lane: int = 0) -> IdempotencyKey:
-        """Return the key of the current parent's next call to an actor."""
+        """Return the idempotency key of the current parent's next call to an actor."""
         position = self.next_position(actor, lane)
         return IdempotencyKey(self._parent, position, list(self._unreported.pop(actor, ())))
 
@@ -173,20 +113,25 @@ class KeyGenerator:
             self.end()
             self._parent, self._calls = state
 
-    def key_at(self, position: int) -> IdempotencyKey:
-        """Return the key for a position from next_position()."""
+    def at(self, position: int) -> IdempotencyKey:
+        """Return the idempotency key for a position from next_position()."""
         return IdempotencyKey(self._parent, position, [])
 
     def record_number(self, actor: bytes, number: int, lane: int = 0) -> None:
         self._calls.numbers[actor, lane] = number
 
-    def roll_back(self, actor: bytes, key: IdempotencyKey) -> None:
-        """Take back the key of a call whose submission has failed."""
-        target = actor, key.position - key.position % LANE_LEN
-        if self._parent == key.parent and self._calls.counts.get(target) == key.position:
+    def roll_back(self, actor: bytes, idempotency_key: IdempotencyKey) -> None:
+        """Take back the idempotency key of a call whose submission has failed."""
+        target = actor, idempotency_key.position - idempotency_key.position % LANE_LEN
+        if (
+            self._parent == idempotency_key.parent
+            and self._calls.counts.get(target) == idempotency_key.position
+        ):
             self._calls.counts[target] -= 1
-        if key.finished:
-            self._unreported[actor] = dict.fromkeys(key.finished) | self._unreported.get(actor, {})
+        if idempotency_key.finished:
+            self._unreported[actor] = dict.fromkeys(
+                idempotency_key.finished
+            ) | self._unreported.get(actor, {})
 
     def end(self) -> None:
         """Record that the current parent has returned."""

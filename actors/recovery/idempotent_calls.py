@@ -1,6 +1,6 @@
 """Attaches idempotency keys to this worker's calls to journaled actors.
 
-Keys cost a task that calls asynchronously about a third of its throughput. So code that is never
+They cost a task that calls asynchronously about a third of its throughput. So code that is never
 rerun sends none: a driver, a task without retries, or an actor without a journal.
 
 Finished parents are reported with the next call, or in a separate call after the worker has been
@@ -19,20 +19,19 @@ from zray.client.actor_client import STREAMING
 from zray.client.arguments import Arguments
 from zray.client.task_context import Execution
 from zray.protocol.deadlines import Deadline
-from zray.protocol.method_names import MethodField, in_form_of_0_2
+from zray.protocol.method_names import (
+    POSITION_BYTES,
+    IdempotencyKey,
+    MethodField,
+    ParentId,
+    idempotent_prefix,
+    with_idempotency_key,
+)
 from zray.session.routes import ActorRoute, persistent
 
 from .. import current_task
 from ..execution_context import ExecutionContext
-from .idempotency_keys import (
-    POSITION_BYTES,
-    IdempotencyKey,
-    KeyGenerator,
-    ParentId,
-    keyed_prefix,
-    lane_of,
-    with_key,
-)
+from .idempotency_keys import IdempotencyKeys, lane_of
 
 _READY = "__ray_ready__"
 
@@ -43,7 +42,7 @@ class IdempotentCalls:
     def __init__(self, context: ExecutionContext) -> None:
         self._context = context
         self._runtime = context.runtime
-        self.keys = KeyGenerator()
+        self.idempotency_keys = IdempotencyKeys()
         """In a shared worker, a context switch installs the active actor's generator here."""
         self.of_thread: Callable[[], IdempotentCalls | None] | None = None
         """In a shard, returns the object that counts the calls of a thread apart from its key's."""
@@ -54,7 +53,7 @@ class IdempotentCalls:
         self._task: tuple[Execution | None, int] = None, 0
         """The task that made the last call, and its number."""
         self._prefixes: dict[tuple[bytes, str | bytes], bytes] = {}
-        """The prefix of that task's keyed names, by actor and method."""
+        """The prefix of that task's method fields, by actor and method."""
 
     def _parent_id(self) -> ParentId:
         """Return the id of the calling task or call, or b"" if it is never rerun."""
@@ -78,7 +77,7 @@ class IdempotentCalls:
         keepalive: object,
         deadline: Deadline | None = None,
     ) -> int:
-        """Submit an actor call, with a key if the caller may be rerun; return its number."""
+        """Submit a call, with an idempotency key if its parent may rerun; return its number."""
         call, rest = self._runtime.actors.call, (keepalive, deadline)
         execution, number = self._task
         current = current_task.local.get() or current_task.main
@@ -90,17 +89,17 @@ class IdempotentCalls:
         ):
             prefix = self._prefixes.get((route.identity, method))
             if prefix is not None:
-                keys, actor = self.keys, route.identity
+                generator, actor = self.idempotency_keys, route.identity
                 with self._lock:
-                    position = keys.next_position(actor)
-                keyed_name = prefix + position.to_bytes(POSITION_BYTES, "big")
+                    position = generator.next_position(actor)
+                field = prefix + position.to_bytes(POSITION_BYTES, "big")
                 try:
-                    number = call(route, keyed_name, returns, args, kwargs, retries, *rest)
+                    number = call(route, field, returns, args, kwargs, retries, *rest)
                 except BaseException:
                     with self._lock:
-                        keys.roll_back(actor, keys.key_at(position))
+                        generator.roll_back(actor, generator.at(position))
                     raise
-                keys.record_number(actor, number)
+                generator.record_number(actor, number)
                 return number
         # A generator always runs again, because it is unknown which of its items were read.
         parent = b"" if returns == STREAMING else self._parent_id()
@@ -109,13 +108,13 @@ class IdempotentCalls:
         journaled, lane = self._context.journaled, lane_of(method)
         if self.of_thread is not None and (other := self.of_thread()) is not None:
             return other.call(route, method, returns, args, kwargs, retries, *rest)
-        if lane and journaled is not None and journaled.is_from_0_2:
-            method, leading = in_form_of_0_2(method)  # The shard may have run it in that form.
+        if lane and journaled is not None and journaled.call_form is not None:
+            method, leading = journaled.call_form(method)  # The shard may have run it in that form.
             args, lane = (*leading, *args), 0
         if journaled is not None:
             if journaled.is_skipping:
-                self.keys.begin(parent)
-                self.keys.next_position(route.identity, lane)
+                self.idempotency_keys.begin(parent)
+                self.idempotency_keys.next_position(route.identity, lane)
                 self.has_unreported = True
                 return 0
             values: object = (args, kwargs) if kwargs else args
@@ -123,40 +122,48 @@ class IdempotentCalls:
                 values = args[0].plain
             journaled.before_outgoing_call(route, method, values)
             retries = persistent(retries) if route.durable else retries
-        key = self._next_key(parent, route.identity, lane)
+        idempotency_key = self._next_idempotency_key(parent, route.identity, lane)
         try:
-            number = call(route, with_key(method, key), returns, args, kwargs, retries, *rest)
+            number = call(
+                route,
+                with_idempotency_key(method, idempotency_key),
+                returns,
+                args,
+                kwargs,
+                retries,
+                *rest,
+            )
         except BaseException:
             with self._lock:
-                self.keys.roll_back(route.identity, key)
+                self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
-        self.keys.record_number(route.identity, number, lane)
+        self.idempotency_keys.record_number(route.identity, number, lane)
         if journaled is not None:  # Only the calls of one lane are answered in order.
             journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
         elif not lane:
             self._cache_prefix(route, method, parent)
         return number
 
-    def _next_key(self, parent: ParentId, actor: bytes, lane: int) -> IdempotencyKey:
+    def _next_idempotency_key(self, parent: ParentId, actor: bytes, lane: int) -> IdempotencyKey:
         self.has_unreported = True
         with self._lock:
-            if not self.keys.begin(parent, self._context.queue.running):
-                return self.keys.next(actor, lane)
+            if not self.idempotency_keys.begin(parent, self._context.queue.running):
+                return self.idempotency_keys.next(actor, lane)
         # Report the returned parents now, because the actor keeps their outcomes until then.
         self._flush_results()
         self._settle()
         with self._lock:
-            return self.keys.next(actor, lane)
+            return self.idempotency_keys.next(actor, lane)
 
     def _cache_prefix(self, route: ActorRoute, method: MethodField, parent: ParentId) -> None:
-        """Cache the keyed prefix for the running task's next calls to this method."""
+        """Cache the prefix for the running task's next calls to this method."""
         execution = current_task.current()
         if execution is None or execution.values is not None:
             return  # The next item of a map is another task with the same `number`.
         if self._task != (execution, execution.number):
             self._prefixes.clear()
             self._task = execution, execution.number
-        self._prefixes[route.identity, method] = keyed_prefix(method, parent, [])
+        self._prefixes[route.identity, method] = idempotent_prefix(method, parent, [])
 
     # -- Finished parents ------------------------------------------------------------------------
 
@@ -174,7 +181,9 @@ class IdempotentCalls:
         if journaled is not None or self._context.has_sent_all:
             is_pending = self._runtime.session.actors.by_number.__contains__
             with self._lock:
-                self.keys.settle(is_pending if journaled is None else journaled.may_repeat)
+                self.idempotency_keys.settle(
+                    is_pending if journaled is None else journaled.may_repeat
+                )
 
     def report_finished(self) -> None:
         """Report all finished parents. This is called after the worker has been idle."""
@@ -183,25 +192,29 @@ class IdempotentCalls:
             journaled.on_idle()
         self._task = None, 0
         with self._lock:
-            self.keys.end()
+            self.idempotency_keys.end()
         self._settle()
         with self._lock:
-            finished = self.keys.take_finished()
+            finished = self.idempotency_keys.take_finished()
         for actor, parents in finished.items():
             route = runtime.session.actors.route_of(actor)
             if route is not None:
                 self._send_report(route, IdempotencyKey(b"", 0, parents))
         runtime.sender.flush()
-        self.has_unreported = journaled.has_pending if journaled else self.keys.has_unreported
+        self.has_unreported = (
+            journaled.has_pending if journaled else self.idempotency_keys.has_unreported
+        )
 
-    def _send_report(self, route: ActorRoute, key: IdempotencyKey) -> None:
+    def _send_report(self, route: ActorRoute, idempotency_key: IdempotencyKey) -> None:
         """Send a report as a call whose result and errors are ignored."""
         runtime = self._runtime
         try:
-            number = runtime.actors.call(route, with_key(_READY, key), 0, (), {}, -1, None)
+            number = runtime.actors.call(
+                route, with_idempotency_key(_READY, idempotency_key), 0, (), {}, -1, None
+            )
         except errors.PendingCallsLimitError:  # Try again later.
             with self._lock:
-                self.keys.roll_back(route.identity, key)
+                self.idempotency_keys.roll_back(route.identity, idempotency_key)
             return
         with runtime.lock:
             tracker = runtime.session.references.unhandled_errors

@@ -6,6 +6,8 @@ instead (interaction_log.py), and do not count here.
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from sys import modules
 
 from zray.client.core_worker import CoreWorker
@@ -51,6 +53,14 @@ class InteractionTracker:
     def resume(self) -> None:
         had_interacted, marks = self._suspended
         self.baseline = self.count() - (had_interacted or self._marks() != marks)
+
+    @contextmanager
+    def suspended(self) -> Generator[None]:
+        self.suspend()
+        try:
+            yield
+        finally:
+            self.resume()
 
     def _marks(self) -> int:
         return self.unreplayable + (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)

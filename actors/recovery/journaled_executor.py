@@ -1,19 +1,19 @@
-"""Runs the calls of a journaled actor: log the call, execute it, commit it, then reply.
+"""Runs the calls of a single journaled actor: log the call, execute it, and report it to Commits.
 
-No reply leaves before the journal covers its call. This module is the per-call path, so it inlines
-a few methods of the other parts.
+This module is the per-call path, so it inlines a few methods of the other parts.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from sys import modules
-from typing import Any
+from typing import TYPE_CHECKING
 
-from zray.journal.journal import DIGESTS, DIGESTS_MAX, DONE, RUNNING
-from zray.protocol.outcome import RECORD
+from zray.client.actor_client import STREAMING
+from zray.journal.checkpoints import Reply
+from zray.protocol.outcome import RECORD, WITH_REFS
 from zray.serialization.stored_code import used as used_code
 
 from ..actor_call import ActorCall
@@ -22,15 +22,15 @@ from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
 from ..methods.instance import Instance
 from ..telemetry.events import CoalescedSpan
-from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX, Checkpointer
+from .attempts import call_id_of
+from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX
 from .checksums import ChecksummedValues
-from .deduplication import PLAIN, Deduplicator, Reply
-from .idempotency_keys import split_key
+from .deduplication import PLAIN
 from .orphan_calls import OrphanCalls
-from .outgoing_calls import OutgoingCalls
-from .replay.call_log import CallLog
-from .replay.interaction_log import InteractionLog
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
+
+if TYPE_CHECKING:
+    from .components import Components
 
 _now = time.monotonic
 
@@ -43,44 +43,45 @@ class JournaledExecutor:
         context: ExecutionContext,
         instance: Instance,
         exits: Callable[..., None],
-        log: CallLog,
-        deduplicator: Deduplicator,
-        checkpointer: Checkpointer,
-        outgoing: OutgoingCalls,
-        recorder: InteractionLog,
+        parts: Components,
     ) -> None:
-        self._instance, self._log, self._replies = instance, log, log.replies
-        self._interactions, self._deduplicator = log.interactions, deduplicator
-        self._checkpointer, self._policy = checkpointer, checkpointer.policy
-        self._pins, self._archive = log.pins, log.archive
-        self._outgoing, self._recorder, self._sent = outgoing, recorder, outgoing.calls.pending
-        self._values = values = ChecksummedValues(
-            context.values,
-            partial(context.values.make_outcome, is_recorded=True),
-            outgoing.attempts,
-        )
+        self._instance = instance
+        self._commits = parts.commits
+        self._log = log = parts.log
+        self._interactions = log.interactions
+        self._pins = log.pins
+        self._archive = log.archive
+        self._reply_log = parts.replies
+        self._deduplicator = parts.deduplicator
+        self._checkpointer = parts.checkpointer
+        self._attempts = parts.attempts
+        self._outgoing = parts.outgoing
+        self._sent = parts.outgoing.calls.pending
+        self._recorder = parts.recorder
         self._make_error = context.values.make_error
-        self._execute = CallExecutor(context, exits, values=values, reply=self._commit).execute
-        self._buffering = CallExecutor(context, exits, values=values, reply=self._buffer)
-        self._attempts = outgoing.attempts
-        self._buffering.filter_items = self._attempts.checked_items
+        encode = partial(context.values.make_outcome, is_recorded=True)
+        self._values = ChecksummedValues(context.values, encode, parts.attempts)
+        calls = CallExecutor(context, exits, values=self._values, reply=self._collect)
+        calls.filter_items = parts.attempts.checked_items
+        self._execute = calls.execute
+        self._reply_all = calls.reply_all
         self.orphans = OrphanCalls(context.values, log.interactions)
-        self._reply_unlogged = CallExecutor(context, exits, reply=self._release).reply_all
-        self._buffered: list[Reply] = []
-        self._has_key = False
-        """Whether the running call may have an idempotency key."""
+        self._replies: list[Reply] = []
+        """Those of the running call."""
 
     def run(self, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Log a call unless an earlier record has it, and run it."""
-        log = self._log
+        log, commits = self._log, self._commits
         if log.interrupted and log.interrupted[0].call is call:
             self._rerun(span)
             return
-        if type(call.method) is bytes and (call.arguments[0] == RECORD or self.orphans.attempts):
-            refusal, _held = (None, None) if log.is_rerun else self.orphans.check(call)
-            if refusal is not None:
-                self._refuse(call, refusal)
-                return
+        may_repeat = type(call.method) is bytes or call.returns == BATCHED
+        if (
+            may_repeat
+            and (call.arguments[0] == RECORD or self.orphans.attempts)
+            and self._is_orphan(call)
+        ):
+            return
         if (poison := self._attempts.begin(call)) is not None:
             self._refuse(call, self._make_error(poison, self._instance.class_name))
             return
@@ -89,33 +90,25 @@ class JournaledExecutor:
             pending.popleft()
         else:
             pending.clear()
+            if len(commits.unconfirmed) > self._reply_log.trim_at:
+                self._reply_log.trim()
             log.append(call)
-        if self._replies.recovered and not log.is_rerun:
-            self._replies.on_new_call(call)
-        if type(call.method) is bytes:
-            self._has_key = True
-        elif self._has_key:
-            self._has_key = False
-            self._deduplicator.stop_holding()
-        if call.returns != 1 or (self._has_key and not self._deduplicator.enter_fast(call)):
-            self._run_buffered(call, span)
+        if self._reply_log.recovered and not log.is_rerun:
+            self._reply_log.on_new_call(call)
+        if may_repeat and (earlier := self._deduplicator.admit(call)) is not None:
+            self._finish_skipped(earlier)
         else:
-            log.journal.cells[RUNNING] = log.running = log.completed + 1
+            if call.returns == STREAMING:  # A generator sends its items before it commits.
+                self._interactions.mark_unreplayable()
+            commits.begin(0 if log.is_replayed else call_id_of(call))
             self._execute(self._instance, call, self._instance.running, span)
-        if self._pins.dropped and not (self._replies.withheld or self._instance.ended):
+            self._finish(call, may_repeat)
+        if self._pins.dropped and not (commits.is_dirty or self._instance.ended):
             self._pins.release_dropped()
         if not pending and log.is_replayed:
             log.busy_s += _now() - log.started_at
             if log.busy_s > REPLAY_S_MAX or log.nbytes + self._pins.nbytes > LOG_BYTES_MAX:
-                self._checkpoint_if_due()
-
-    def _refuse(self, call: ActorCall, error: bytes) -> None:
-        """Fail a call without running it, and without using up its idempotency key."""
-        self.skip(call, cancelled=True)
-        self._reply_unlogged(call, error)
-
-    def _release(self, *reply: Any) -> None:
-        self._replies.release([reply], self._log.completed)
+                self._checkpointer.write_if_due()
 
     def _rerun(self, span: CoalescedSpan | None) -> None:
         log = self._log
@@ -128,12 +121,31 @@ class JournaledExecutor:
             log.is_rerun = False
             self._recorder.load(None)
 
-    def _checkpoint_if_due(self) -> None:
-        policy = self._policy
-        is_slow = self._log.busy_s > REPLAY_S_MAX and policy.is_within_budget()
-        is_exiting = self._log.running > self._log.completed
-        if (is_slow or policy.is_log_full()) and not (self._checkpointer.failure or is_exiting):
-            self._checkpointer.write_optional()
+    def _collect(self, client: bytes, number: int, result: bytes, special: bool) -> None:
+        self._replies.append((client, number, result, special))
+        if special and result[0] == WITH_REFS:
+            self._deduplicator.hold_nested(result)
+
+    def _finish(self, call: ActorCall, may_repeat: bool) -> None:
+        """Journal the effects of a call that has run, and commit it with all its replies."""
+        commits, tracker = self._commits, self._interactions
+        replies, self._replies = self._replies, []
+        digest, self._values.digest = self._values.digest, 0
+        if may_repeat:
+            self._deduplicator.record(call, replies, commits.running)
+        if not replies:
+            return  # The method has exited or crashed the actor.
+        if self._sent or self._pins.created or len(used_code) != self._archive.code_count:
+            self._journal_effects()
+        # Inlines tracker.count().
+        count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
+        count += (
+            tracker.unreplayable + (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
+        )
+        is_replayable = count == tracker.baseline
+        commits.finish(replies, digest, is_replayable)
+        if commits.is_dirty and not (is_replayable and self._shares_checkpoint(call)):
+            self._checkpointer.commit()
 
     def _journal_effects(self) -> None:
         """Journal what a replay of the running call will need, before the call commits."""
@@ -146,99 +158,35 @@ class JournaledExecutor:
             self._archive.write_code()
             tracker.resume()
 
-    def _commit(self, client: bytes, number: int, result: bytes, special: bool) -> None:
-        """Mark a call with one result as finished in the journal, then release its reply."""
-        log, replies, tracker, policy = self._log, self._replies, self._interactions, self._policy
-        reply = (client, number, result, special)
-        replies.unconfirmed.append(reply)
-        if self._has_key:
-            deduplicator = self._deduplicator
-            if result[0] in PLAIN and not deduplicator.early_refs:
-                deduplicator.table.add_plain(result, log.running)
-            else:
-                self._record_outcome(partial(deduplicator.record_with_objects, reply, log.running))
-        if self._sent or self._pins.created or len(used_code) != self._archive.code_count:
-            self._journal_effects()
-        # Inlines tracker.count().
-        count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
-        count += (
-            tracker.unreplayable + (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
-        )
-        log.completed = completed = log.running
-        digest, self._values.digest = self._values.digest, 0
-        log.digests.append(digest)
-        if policy.interval and completed - policy.last_call >= policy.interval:
-            replies.withheld.append(reply)
-            if count != tracker.baseline or not policy.may_defer(len(replies.withheld)):
-                self._checkpointer.write()
-            return
-        if count != tracker.baseline:
-            self._checkpointer.write()
-        cells = log.journal.cells
-        cells[DIGESTS + completed % DIGESTS_MAX] = digest
-        cells[DONE] = completed
-        if replies.output_commit is not None:  # Inlines replies.release() and outbound.reply().
-            replies.output_commit.withhold(completed, reply)
-            return
-        outbound = replies.outbound
-        if not outbound.unsent:
-            outbound.since = _now()
-        outbound.unsent.append(reply)
+    def _shares_checkpoint(self, call: ActorCall) -> bool:
+        """Time a finished call, and return whether its checkpoint may wait for the next call."""
+        log, now = self._log, _now()
+        self._commits.record_run(call.target.method, now - log.started_at)
+        log.started_at = now
+        if not log.queue:
+            return False
+        following, policy_of = log.queue[0], self._instance.mailbox.policy_of
+        if policy_of and (policy := policy_of(following)) and policy.batch_size:
+            return False  # That call may wait for its batch to fill.
+        return self._commits.may_wait_for(following.target.method, is_interruptible=False)
 
-    def _run_buffered(self, call: ActorCall, span: CoalescedSpan | None) -> None:
-        """Run a possible duplicate or a call with several results, and commit it atomically."""
-        log, replies, tracker, policy = self._log, self._replies, self._interactions, self._policy
-        deduplicator = self._deduplicator
-        duplicate = deduplicator.enter(call)
-        if duplicate is not True:
-            results = deduplicator.replies(call, duplicate)
-            replies.unconfirmed += results
-            self._commit_skipped()
-            replies.release(results, log.completed)
-            return
-        log.journal.cells[RUNNING] = log.running = log.completed + 1
-        record: Callable[..., None] = deduplicator.record
-        if call.returns == BATCHED:
-            record = deduplicator.record_batch
-            deduplicator.enter_batch(call)
-        elif call.returns < 0:
-            tracker.mark_unreplayable()  # A generator sends its items before it commits.
-        deduplicator.hold_results()
-        self._buffering.execute(self._instance, call, self._instance.running, span)
-        results, self._buffered = self._buffered, []
-        self._record_outcome(partial(record, call, results, log.running))
-        digest, self._values.digest = self._values.digest, 0
-        if not results:
-            return  # The method has exited the actor.
-        replies.unconfirmed += results
-        self._journal_effects()
-        log.completed = log.running
-        has_interacted = tracker.count() != tracker.baseline
-        if policy.interval and log.completed - policy.last_call >= policy.interval:
-            replies.withheld += results
-            if has_interacted or not policy.may_defer(len(replies.withheld)):
-                self._checkpointer.write()
-        else:
-            if has_interacted:
-                self._checkpointer.write()
-            log.journal.cells[DIGESTS + log.completed % DIGESTS_MAX] = digest
-            log.journal.cells[DONE] = log.completed
-            replies.release(results, log.completed)
-        if log.completed != policy.last_call:
-            log.digests.append(digest)
+    # -- Calls that do not run -------------------------------------------------------------------
 
-    def _record_outcome(self, record: Callable[[], None]) -> None:
-        """Add an outcome to the deduplication table. Taking references for it is no interaction."""
-        self._interactions.suspend()
-        record()
-        self._interactions.resume()
+    def _is_orphan(self, call: ActorCall) -> bool:
+        refusal, _held = (None, None) if self._log.is_rerun else self.orphans.check(call)
+        if refusal is not None:
+            self._refuse(call, refusal)
+        return refusal is not None
 
-    def _buffer(self, client: bytes, number: int, result: bytes, special: bool) -> None:
-        self._buffered.append((client, number, result, special))
-        self._deduplicator.hold_nested(result)
+    def _refuse(self, call: ActorCall, error: bytes) -> None:
+        """Fail a call without running it, and without using up its idempotency key."""
+        self.skip(call, cancelled=True)
+        self._reply_all(call, error)
+        replies, self._replies = self._replies, []
+        self._commits.answer(replies)
 
     def skip(self, call: ActorCall, *, cancelled: bool) -> None:
-        """Account for a cancelled or duplicate call, which does not run."""
+        """Account for a cancelled or duplicate call."""
         pending, interrupted = self._log.pending, self._log.interrupted
         if interrupted and interrupted[0].call is call:
             interrupted.popleft()
@@ -247,33 +195,22 @@ class JournaledExecutor:
         elif cancelled:
             self._log.append(call)
         else:
-            self._write_deferred_checkpoint()
+            self._checkpointer.commit()  # Earlier calls may have waited for this one.
             return
-        self._commit_skipped()
+        self._finish_skipped(())
+
+    def _finish_skipped(self, replies: Sequence[Reply]) -> None:
+        self._log.skip()
+        self._commits.skip(replies, is_logged=self._log.is_replayed)
+        self._checkpointer.commit()
 
     def resend(self, call: ActorCall) -> bool:
         """Answer a retry with the replies of an earlier incarnation, if there are any."""
-        if self._replies.resend(call, self._log.completed):
-            return True
+        replies = self._reply_log.recovered_for(call)
         # A link or a node may have lost more replies than the journal retains.
-        _method, key = split_key(call.method)
-        unanswered = self._replies.outbound.reply_cache.running.get(call.client)
-        entry = key and self._deduplicator.table.get(key)
-        if (
-            not entry
-            or unanswered is None
-            or call.number in unanswered
-            or any(each[0] not in PLAIN for each in entry.outcomes)
-        ):
-            return False
-        self._replies.release(self._deduplicator.replies(call, entry), self._log.completed)
-        return True
-
-    def _commit_skipped(self) -> None:
-        self._log.skip()
-        self._write_deferred_checkpoint()
-        self._log.journal.cells[DONE] = self._log.completed
-
-    def _write_deferred_checkpoint(self) -> None:
-        if self._replies.withheld:
-            self._checkpointer.write()
+        if not replies and self._reply_log.is_answered_remotely(call):
+            entry = self._deduplicator.entry_of(call)
+            if entry is not None and all(each[0] in PLAIN for each in entry.outcomes):
+                replies = self._deduplicator.replies(call, entry)
+        self._commits.answer(replies)
+        return bool(replies)

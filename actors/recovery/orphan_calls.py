@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from zray.protocol.arguments import copied_inputs, stored_inputs
 from zray.protocol.ids import owner_of
+from zray.protocol.method_names import ParentId
 
 from ..actor_call import ActorCall
 from ..methods.batches import BATCHED
 from ..values import ValueIO
-from .idempotency_keys import ParentId, split_key
 from .interactions import InteractionTracker
 
 
@@ -27,7 +27,7 @@ class OrphanCalls:
 
     def check(self, call: ActorCall) -> tuple[bytes | None, object]:
         """Return the error outcome of an orphan, or None and references that keep its arguments."""
-        _method, key = split_key(call.method)
+        key = call.target.idempotency_key
         if key is None or not key.parent or call.returns == BATCHED:
             return None, None
         attempt = call.client, key.parent

@@ -7,17 +7,16 @@ from typing import Any
 
 from zray.journal import journal_reader
 from zray.protocol.ids import ObjectId
-from zray.protocol.method_names import MethodField
+from zray.protocol.method_names import MethodField, ParentId
 from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute, retries_of
 
-from ..execution_context import ExecutionContext
+from ..execution_context import CallForm, ExecutionContext
 from .attempt_log import AttemptLog
+from .call_log import CallLog
 from .checksums import checksum_of_output
 from .deduplication import Deduplicator
-from .idempotency_keys import ParentId
 from .output_commit import OutputCommit
-from .replay.call_log import CallLog
 from .sent_calls import SentCalls
 
 
@@ -38,15 +37,16 @@ class OutgoingCalls:
         self._deduplicator, self._output_commit = deduplicator, output_commit
         self._is_actor_thread = is_actor_thread
         self.calls = SentCalls(has_replica=output_commit is not None)
-        self.has_keys = True
+        self.is_journaled = True
         """False in code that is meant to run again in each incarnation."""
-        self.is_skipping = self.is_from_0_2 = False
+        self.is_skipping = False
+        self.call_form: CallForm | None = None
         self._is_resubmitting = False
         self._last_sender = 0
 
     @property
     def parent_id(self) -> ParentId:
-        if not self.has_keys or (self._log.pins.is_replaying and not self._is_resubmitting):
+        if not self.is_journaled or (self._log.pins.is_replaying and not self._is_resubmitting):
             return b""
         return self._deduplicator.parent_id
 
@@ -58,16 +58,19 @@ class OutgoingCalls:
         self, route: ActorRoute, method: MethodField, arguments: object
     ) -> None:
         log = self._log
-        if log.running <= log.completed:
+        if not log.commits.is_in_call:
             return
         if self._is_actor_thread():  # No other thread may write to the journal.
-            is_first, self._last_sender = self._last_sender != log.running, log.running
+            is_first, self._last_sender = (
+                self._last_sender != log.commits.running,
+                log.commits.running,
+            )
             if is_first:
                 log.mark_sending()
             self.attempts.add_call(route, method, checksum_of_output(arguments))
             self.attempts.before_output(has_record=is_first)
         elif self._output_commit is not None:
-            self._output_commit.await_started(log.running)
+            self._output_commit.await_started(log.commits.running)
 
     def on_sent(self, actor: bytes, number: int) -> None:
         with self._runtime.lock:
@@ -80,7 +83,7 @@ class OutgoingCalls:
 
     def may_repeat(self, number: int) -> bool:
         # The results of withheld calls are lost in a crash, so those calls run again.
-        return self.is_unsettled(number) or bool(self._log.replies.withheld)
+        return self.is_unsettled(number) or self._log.commits.is_dirty
 
     def record_answers(self) -> None:
         """Journal which calls have been answered, and release the references that they needed."""
@@ -112,14 +115,14 @@ class OutgoingCalls:
 
     def on_idle(self) -> None:
         log = self._log
-        if log.running <= log.completed and not log.replies.withheld and not log.interrupted:
+        if not log.commits.is_in_call and not log.commits.is_dirty and not log.interrupted:
             self.record_answers()
             log.pins.release_dropped()
 
     def take_answered(self) -> list[int]:
         with self._runtime.lock:
             is_pending = self._runtime.session.actors.by_number.__contains__
-            return self.calls.take_answered(is_pending, self._log.running)
+            return self.calls.take_answered(is_pending, self._log.commits.running)
 
     # -- During a replay -------------------------------------------------------------------------
 

@@ -1,12 +1,12 @@
-"""Output commit: withholds an actor's replies until another node could recover them.
+"""Output commit: what a committed output still waits for, because the journal must outlive more.
 
-With survives="node", a reply leaves after another node has the journal up to its call, and every
-object that the reply or the journal names is stored on two nodes. The items of a generator wait
-only for the journal.
-
-One request about the journal is in flight at a time, and its acknowledgement covers all
-calls that had finished by then. The node chooses the replica
-(brokers/journals/journal_replication.py).
+- The disk, with `durable`. SyncGate is in the sender, so it covers replies, calls and tasks alike.
+  Calls commit to the mapped journal and go on, and one fdatasync() covers all that a flush sends.
+- The replica, with survives="node". OutputCommit lets a reply leave after another node has the
+  journal up to its call, and every object that the reply or the journal names is stored on two
+  nodes. Outgoing calls and the items of a generator wait only for the journal. One request is in
+  flight at a time, and its acknowledgement covers all calls that had finished by then. The node
+  chooses the replica (brokers/journals/journal_replication.py).
 """
 
 from __future__ import annotations
@@ -15,21 +15,41 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from zray.client.core_worker import CoreWorker
-from zray.journal.journal import RUNNING, Journal
+from zray.journal.cells import MARK_MASK, MARK_UNIT, NUMBER_MASK
+from zray.journal.checkpoints import Reply
 from zray.protocol import messages, outcome
 from zray.protocol.ids import ActorId, ObjectId, object_id
 
 from ..methods.instance import Instance
-from .deduplication import Reply
-from .running_cell import MARK_MASK, MARK_UNIT, NUMBER_MASK
+from .commits import Commits
+
+if TYPE_CHECKING:
+    from .durability import Durability
 
 _POLL_S = 0.5
 _NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
 """The tags of outcomes that are in the node's memory, or refer to objects that are."""
+
+
+class SyncGate:
+    """The Hooks.before_send of a worker with durable actors."""
+
+    def __init__(self) -> None:
+        self.unsynced: dict[Durability, None] = {}
+        self.active: Durability | None = None
+
+    def __call__(self) -> None:
+        for each in list(self.unsynced):
+            if each is not self.active:
+                del self.unsynced[each]
+                if each is self.active:  # Another thread has switched to it meanwhile.
+                    self.unsynced[each] = None
+            each.sync()
 
 
 class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):
@@ -42,20 +62,17 @@ class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):
 
 
 class OutputCommit:
-    """The withheld replies of one incarnation.
+    """The committed replies of one incarnation that wait for its replica."""
 
-    Args:
-        send: releases one reply.
-    """
-
-    def __init__(self, runtime: CoreWorker, instance: Instance, send: Callable[..., None]) -> None:
+    def __init__(self, runtime: CoreWorker, instance: Instance, commits: Commits) -> None:
         self._runtime = runtime
         self._actor = instance.actor
-        self._send = send
+        self._commits = commits
+        self._send, commits.send = commits.send, self._withhold
         self.waiting: deque[tuple[int, int, Reply]] = deque()
         """Each reply, with its call's sequence number and the last request id that it waits for."""
         self._superseded: deque[tuple[int, object]] = deque()
-        """The arguments of keep_for_replica(), oldest first."""
+        """The last committed call and the references of each keep_for_replica()."""
         self._is_in_flight = False
         self.replicated_start = 0
         """The last call whose start the replica has."""
@@ -79,20 +96,19 @@ class OutputCommit:
         """Withhold all later replies until these objects are replicated."""
         self._unrequested.update(dict.fromkeys(objects))
 
-    def keep_for_replica(self, refs: object, done: int) -> None:
-        """Hold references until the replica has more than `done` finished calls."""
-        self._superseded.append((done, refs))
+    def keep_for_replica(self, refs: object) -> None:
+        """Hold references until the replica has a call after the committed ones."""
+        self._superseded.append((self._commits.committed, refs))
 
-    def withhold(self, call: int, reply: Reply) -> None:
-        """Withhold the reply of a call that has been committed to the local journal."""
-        client, number, result, special = reply
-        if special and result[0] in _NAMES_OBJECTS:
-            self._unrequested[object_id(client, number)] = None
+    def _withhold(self, replies: Sequence[Reply]) -> None:
+        for client, number, result, special in replies:
+            if special and result[0] in _NAMES_OBJECTS:
+                self._unrequested[object_id(client, number)] = None
         objects = list(self._unrequested)
         if objects:
             self._unrequested.clear()
             self._request_id += 1
-        self.waiting.append((call, self._request_id, reply))
+        self.waiting += [(self._commits.completed, self._request_id, each) for each in replies]
         if objects or not self._is_in_flight:
             self._request(objects)
 
@@ -106,10 +122,10 @@ class OutputCommit:
         """Block until the replica has the start of this call (any thread)."""
         self._await(lambda: self.replicated_start >= call)
 
-    def await_journal(self, journal: Journal) -> None:
+    def await_journal(self) -> None:
         """Block until the replica has every record so far."""
         self._mark = mark = (self._mark + MARK_UNIT) & MARK_MASK or MARK_UNIT
-        journal.cells[RUNNING] = journal.cells[RUNNING] & ~MARK_MASK | mark
+        self._commits.set_mark(mark)
         self._await(lambda: self._replicated_mark == mark)
 
     def _await(self, is_replicated: Callable[[], bool]) -> None:
@@ -141,7 +157,7 @@ class OutputCommit:
             if call > done or request_id > self._acknowledged:
                 break
             waiting.popleft()
-            self._send(*reply)
+            self._send((reply,))
         self._is_in_flight = False
         with self._progress:
             self.replicated_start = started & NUMBER_MASK

@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 
 from zray import errors
 from zray.client.core_worker import CoreWorker
+from zray.journal.checkpoints import PendingCall, Submission
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.deadlines import Deadline, slack_of
 from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
-from zray.protocol.method_names import WATCH_KEY, key_of, name_of
+from zray.protocol.method_names import WATCH_KEY, idempotency_bytes_of, key_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
@@ -32,29 +33,18 @@ from zray.session.routes import from_timer, sending_key
 from zray.supervision import watch_route
 
 from ..values import ValueIO
-from .idempotency_keys import split_key
 from .sent_calls import SentCalls
 
 
-class Row(NamedTuple):
-    """One pending submission in a checkpoint."""
+class _Work(NamedTuple):
+    """The parts of a Submission that differ between tasks, calls and watches."""
 
-    result: ObjectId
     returns: int
-    spec: Any
-    """The TaskSpec of a task, or None."""
-    call: Any
-    """[actor, the route's flags, method, retries, and its Deadline if any] of a call, or None. A
-    watch is a call without a method, unless it watches a key."""
+    task: TaskSpec | None
+    call: PendingCall | None
     arguments: bytes
-    unresolved: Any
-    """[id, positions] of each reference that the arguments still lack."""
-    inputs: list[ObjectId]
-    """The objects that the submission keeps alive."""
-    is_timed: bool = False
-    """As ActorCall.is_timed."""
-    sender: bytes = b""
-    """As ActorCall.sender."""
+    ref_args: dict[RefKey, Any]
+    keepalive: Any
 
 
 def refs_in(keepalive: Any) -> Iterator[ObjectRef[Any]]:
@@ -76,17 +66,17 @@ class PendingSubmissions:
 
     # -- Before a crash --------------------------------------------------------------------------
 
-    def rows(self, ref_keys: Iterable[RefKey]) -> list[Row]:
+    def rows(self, ref_keys: Iterable[RefKey]) -> list[Submission]:
         """Return the pending submissions that these objects need, dependencies first.
 
         The caller holds the session's lock.
         """
-        rows: dict[int, Row] = {}
+        rows: dict[int, Submission] = {}
         for ref_key in ref_keys:
             self._add(ref_key, rows)
         return list(rows.values())
 
-    def _add(self, ref_key: RefKey, rows: dict[int, Row]) -> None:
+    def _add(self, ref_key: RefKey, rows: dict[int, Submission]) -> None:
         session = self._session
         if (
             type(ref_key) is not int
@@ -112,16 +102,16 @@ class PendingSubmissions:
         inputs.update(ref.key for ref in refs_in(keepalive))
         for each in inputs:
             session.references.share(each)
-        unresolved = [[id_of(each), positions] for each, positions in ref_args.items()]
+        unresolved = [(id_of(each), positions) for each, positions in ref_args.items()]
         ids = [*map(id_of, inputs)]
         is_timed, sender = False, b""
         if (route := session.actors.by_number.get(number)) is not None:
             is_timed, sender = route.pending[number].is_timed, route.pending[number].sender
-        rows[number] = Row(
+        rows[number] = Submission(
             id_of(number), returns, spec, call, arguments, unresolved, ids, is_timed, sender
         )
 
-    def _describe_task(self, number: int) -> tuple[Any, ...] | None:
+    def _describe_task(self, number: int) -> _Work | None:
         waiting = self._session.resolver.tasks.get(number)
         if waiting is not None:
             task_class, ref_args = waiting.task_class, dict(waiting.ref_args)
@@ -135,42 +125,47 @@ class PendingSubmissions:
         if task_class.max_retries == 0:
             return None
         keepalive = [keepalive, task_class.keepalive]
-        return task_class.returns, task_class.spec, None, arguments, ref_args, keepalive
+        return _Work(task_class.returns, task_class.spec, None, arguments, ref_args, keepalive)
 
-    def _describe_watch(self, number: int) -> tuple[Any, ...] | None:
+    def _describe_watch(self, number: int) -> _Work | None:
         actor = self._session.watches.pending[number]
         route = self._session.actors.routes.get(actor)
-        return 1, None, [actor, () if route is None else route.flags(), "", 0], b"", {}, None
+        call = PendingCall(actor, () if route is None else route.flags(), "", 0)
+        return _Work(1, None, call, b"", {}, None)
 
-    def _describe_call(self, number: int) -> tuple[Any, ...] | None:
+    def _describe_call(self, number: int) -> _Work | None:
         route = self._session.actors.by_number[number]
         call = route.pending[number]
         # A key has committed this call with its state, and the call could not leave yet.
         is_committed = call.sender and self._session.actors.is_delayed(route, call)
         if call.returns < 0 or not (call.retries_left or route.is_journaled or is_committed):
             return None
-        details = [route.actor, route.flags(), call.method, call.retries_left]
-        if call.deadline is not None:
-            details.append(call.deadline)
+        pending = PendingCall(
+            route.actor, route.flags(), call.method, call.retries_left, call.deadline
+        )
         is_durable = self._runtime.actors.is_durable
         keepalive = [ref for ref in refs_in(call.keepalive) if not is_durable(ref)]
         if call.arguments is not None:
-            return call.returns, None, details, call.arguments, {}, keepalive
+            return _Work(call.returns, None, pending, call.arguments, {}, keepalive)
         for waiting in self._session.resolver.calls():
             if waiting.origin.first == number:
                 arguments, ref_args = waiting.record.pack(), dict(waiting.ref_args)
-                return call.returns, None, details, arguments, ref_args, keepalive
+                return _Work(call.returns, None, pending, arguments, ref_args, keepalive)
         return None
 
     # -- After a restart -------------------------------------------------------------------------
 
-    def lost(self, rows: list[Row], finished: Container[ObjectId]) -> tuple[list[Row], list[Any]]:
+    def lost(
+        self, rows: list[Submission], finished: Container[ObjectId]
+    ) -> tuple[list[Submission], list[Any]]:
         """Return the rows whose results were lost, and references to the results of the others."""
         runtime, refs = self._runtime, list[Any]()
         rows = [row for row in rows if row.result not in finished]
         # The node cannot tell whether another node's object will ever get a value. A call with an
         # idempotency key is therefore always resent, and its receiver drops a duplicate.
-        results = [row.result for row in rows if not _has_key(row)]
+        results = [
+            row.result for row in rows if not (row.call and idempotency_bytes_of(row.call.method))
+        ]
         if not results:
             return rows, refs
         replies = dict(runtime.rpc.request(messages.AddRef(results, True)))
@@ -181,7 +176,9 @@ class PendingSubmissions:
                 refs.append(ObjectRef(runtime, result_id))
         return [row for row in rows if _is_lost(replies.get(row.result))], refs
 
-    def resubmit(self, rows: list[Row], values: ValueIO, sent: SentCalls) -> list[ObjectRef[Any]]:
+    def resubmit(
+        self, rows: list[Submission], values: ValueIO, sent: SentCalls
+    ) -> list[ObjectRef[Any]]:
         """Resubmit rows, and map their old ids to the new results.
 
         Returns references that the caller must keep until the restored state has its own.
@@ -211,12 +208,14 @@ class PendingSubmissions:
             runtime.sender.flush()
         return refs
 
-    def _resubmit_task(self, row: Row, inputs: list[Any]) -> int:
-        session, packed = self._session, packb(row.spec)
+    def _resubmit_task(self, row: Submission, inputs: list[Any]) -> int:
+        assert row.task is not None
+        session = self._session
+        packed = packb(row.task)
         with self._runtime.lock:
             task_class = self._classes.get(packed)
             if task_class is None:
-                task_class = session.tasks.register_class(TaskSpec(*row.spec))
+                task_class = session.tasks.register_class(row.task)
                 self._classes[packed] = task_class
             ref_key_of = session.references.ref_key_of
             hard = {ref_key_of(each): positions for each, positions in row.unresolved if positions}
@@ -234,9 +233,12 @@ class PendingSubmissions:
         restarted = self._runtime.deadlines.new(timeout_s)
         return restarted and (*restarted[:3], slack_of(deadline))
 
-    def _resubmit_call(self, row: Row, inputs: list[Any], values: ValueIO, sent: SentCalls) -> int:
+    def _resubmit_call(
+        self, row: Submission, inputs: list[Any], values: ValueIO, sent: SentCalls
+    ) -> int:
         actors = self._runtime.actors
-        actor, flags, method, retries, *deadline = row.call
+        assert row.call is not None
+        actor, flags, method, retries, deadline = row.call
         route = actors.route_to(actor, -1, *flags)
         if name_of(method) in ("", WATCH_KEY):
             watch = watch_route(self._runtime, route, key_of(method))
@@ -255,7 +257,7 @@ class PendingSubmissions:
             kwargs,
             retries,
             inputs,
-            *map(self._restarted, deadline),
+            deadline and self._restarted(deadline),
         )
         if route.is_journaled or row.sender:
             sent.add(route.identity, number)
@@ -275,32 +277,25 @@ def load_arguments(
     return (*args,), kwargs
 
 
-def outlives_run(row: Row) -> bool:
+def outlives_run(row: Submission) -> bool:
     """Return whether a row is a watch, or a call to a journaled actor."""
     if row.call is None:
         return False
-    _actor, flags, method, *_rest = row.call
-    if not method:
+    if not row.call.method:
         return True
-    _data_only, is_journaled, *_others = flags
+    _data_only, is_journaled, *_others = row.call.flags
     return bool(is_journaled)
 
 
-def calls_without_arguments(rows: list[Row], finished: Container[ObjectId]) -> list[str]:
+def calls_without_arguments(rows: list[Submission], finished: Container[ObjectId]) -> list[str]:
     """Return the methods of the calls that wait for a result which has ended with its run."""
     kept = {row.result: row for row in rows if outlives_run(row) and row.result not in finished}
     return [
-        name_of(row.call[2])
+        name_of(row.call.method)
         for row in kept.values()
-        if any(each not in kept and each not in finished for each, _positions in row.unresolved)
+        if row.call
+        and any(each not in kept and each not in finished for each, _positions in row.unresolved)
     ]
-
-
-def _has_key(row: Row) -> bool:
-    if row.call is None:
-        return False
-    _actor, _flags, method, *_rest = row.call
-    return split_key(method)[1] is not None
 
 
 def _is_lost(location: bytes | None) -> bool:

@@ -5,11 +5,11 @@ run serially, so its state follows from a checkpoint, the calls after it, and th
 inputs. All three are in its *journal*, a memory-mapped file that outlives the worker.
 
 - Logging. A call is written to the journal before it runs (call_log.py).
-- Determinants. Clock readings and random bytes are logged as the call reads them (determinants.py),
-  and so are the results of put, get, wait and actor calls (interaction_log.py).
-- Commit. A reply leaves only after the journal marks its call as finished. With survives="node" it
-  also waits until another node has the journal that far (output_commit.py), and with `durable`
-  until the journal is on the disk (durability.py).
+- Determinants. Clock readings and random bytes are logged as the call reads them, and so are the
+  results of put, get, wait and actor calls (replay/).
+- Commit. A reply leaves only after the journal has its call or a checkpoint after it (commits.py).
+  With survives="node" it also waits until another node has the journal that far, and with `durable`
+  until the journal is on the disk (output_commit.py).
 - Checkpoints. Replay cannot repeat other interactions, such as the submission of a task, so a
   checkpoint precedes the reply of any call that has had one. Checkpoints also bound the time of a
   replay (checkpointer.py). With recovery="state", every reply waits for one and nothing is
@@ -41,7 +41,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zray import errors
-from zray.journal.journal import RUNNING
 from zray.journal.journal_reader import ABORTED
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
@@ -54,9 +53,8 @@ from ..methods.instance import Instance
 from . import recorded_clocks
 from .components import Components
 from .context_switch import ContextSwitcher
-from .idempotency_keys import KeyGenerator
+from .idempotency_keys import IdempotencyKeys
 from .restore import Construct, Restorer, checkpoint_for_reload
-from .running_cell import BLOCKED
 
 
 class Recovery:
@@ -77,9 +75,12 @@ class Recovery:
     ) -> None:
         self._context, self._instance = context, instance
         self.parts = parts = Components(context, instance, exits, switcher)
-        self.log, self.executor, self.timers = parts.log, parts.executor, parts.timers
-        self.rng_state, self.keys = parts.rng_state, KeyGenerator()
-        """The RNG state and the idempotency keys that a context switch installs."""
+        self.commits = parts.commits
+        self.log = parts.log
+        self.executor = parts.executor
+        self.timers = parts.timers
+        self.rng_state = parts.rng_state
+        self.idempotency_keys = IdempotencyKeys()
         self.is_restored = False
         self.read_for_keys: recorded_clocks.ReadDeterminant | None = None
         """Set in a shard, whose keys record their own values."""
@@ -113,19 +114,19 @@ class Recovery:
         process = self._context.runtime.connection.process
         own = {call.number for call in calls if call.client == process}
         self.parts.outgoing.abandon(own, self.parts.attempts.count_failure())
-        journal.cells[RUNNING] = 0
+        self.commits.abort()
         if self.parts.durability is not None:
             self.parts.durability.sync()
 
     def absolve_running_call(self) -> None:
         """Keep a failed start from counting against the call that an earlier crash interrupted."""
         self.log.journal.resume()
-        self.log.journal.cells[RUNNING] |= BLOCKED
+        self.commits.excuse()
 
     def request_checkpoint(self) -> None:
         """Have a checkpoint follow the running call, if any other call has run since the last."""
-        log, checkpointer = self.log, self.parts.checkpointer
-        if not log.pins.is_replaying and log.completed > checkpointer.policy.last_call:
+        commits, checkpointer = self.commits, self.parts.checkpointer
+        if not self.log.pins.is_replaying and commits.completed > commits.checkpointed:
             if checkpointer.encode() is None:
                 raise errors.SerializationError(checkpointer.failure)
             self.mark_unreplayable()
@@ -139,10 +140,10 @@ class Recovery:
 
     def before_exit(self) -> None:
         """Write a durable actor's last checkpoint, from which changed code can resume."""
-        durability, log, checkpointer = self.parts.durability, self.log, self.parts.checkpointer
+        durability, commits = self.parts.durability, self.commits
         if durability is not None and self.is_restored:
-            if log.running > checkpointer.policy.last_call or log.completed > log.running:
-                checkpointer.write_optional(may_postpone=False)
+            if commits.running > commits.checkpointed or commits.completed > commits.running:
+                self.parts.checkpointer.write_optional(may_postpone=False)
             durability.sync()
 
     # -- The ActorContext protocol ---------------------------------------------------------------
@@ -165,12 +166,9 @@ class Recovery:
         self.log.interactions.mark_unreplayable()
 
     def set_blocked(self, *, is_blocked: bool) -> None:
-        if is_blocked:
-            self.log.journal.cells[RUNNING] |= BLOCKED
-        else:
-            self.log.journal.cells[RUNNING] &= ~BLOCKED
-            if not self.parts.recorder.is_paused:
-                self.mark_unreplayable()
+        self.commits.excuse(is_excused=is_blocked)
+        if not (is_blocked or self.parts.recorder.is_paused):
+            self.mark_unreplayable()
 
     def suspend_journal(self) -> None:
         if self.parts.durability is not None:

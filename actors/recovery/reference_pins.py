@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from zray.journal import journal_reader
-from zray.journal.journal import DONE, Journal
+from zray.journal.journal import Journal
 from zray.protocol import outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.ids import ObjectId, task_number_of
@@ -175,7 +175,7 @@ class ReferencePins:
         if self._output_commit is not None and (self._state_refs or self._pinned):
             # A failover starts from the previous checkpoint until the replica has this one.
             earlier = (self._state_refs, self._pinned)
-            self._output_commit.keep_for_replica(earlier, self._journal.cells[DONE])
+            self._output_commit.keep_for_replica(earlier)
         self._state_refs, self._later_returns = list(state_refs), {}
         for ref in state_refs:
             if type(ref.key) is int and task_number_of(ref.key) != ref.key:

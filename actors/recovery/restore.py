@@ -8,7 +8,8 @@ The journal's origin decides what happens:
 - Another actor of the same name: it *resumes*, perhaps years later. Its objects come from the
   journal, and it takes the class that its new creator has passed.
 
-code_selection.py decides whether the stored code must run first.
+code_selection.py decides whether the stored code must run first, and migrator.py converts a journal
+of an earlier format.
 """
 
 from __future__ import annotations
@@ -18,22 +19,21 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
-from zray.journal.journal import CREATED, DONE, DamagedJournalError
+from zray.journal.journal import DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
 from zray.protocol.arguments import copied_inputs
 from zray.protocol.ids import ObjectId, number_of, owner_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
-from zray.serialization import bindings, earlier_run, sources, stored_code
+from zray.serialization import earlier_run, sources, stored_code
 from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
 
-from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED, members_of
 from ..methods.code_changes import Reload
@@ -41,13 +41,18 @@ from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
 from ..telemetry import log_prefix
 from . import rng_state
+from .call_log import InterruptedCall
 from .checkpointer import REPLAY_S_MAX
+from .checksums import ChecksummedValues
 from .code_selection import CodeSelection, load_requested
 from .components import Components
-from .pending_refs import Row, calls_without_arguments, outlives_run
-from .replay.call_log import InterruptedCall
+from .pending_refs import calls_without_arguments, outlives_run
 from .replay.hook_runner import HookRunner
-from .replay.replayer import Replayer
+from .replay.replayer import Replayer, call_of
+from .state_store import store_of
+
+if TYPE_CHECKING:
+    from .migrator import Migrator
 
 Construct = Callable[[type, bytes], Any]
 """Takes a class and packed arguments, and returns a new instance."""
@@ -77,6 +82,7 @@ class Restorer:
     ) -> None:
         self._context, self._instance, self._parts, self._start = context, instance, parts, start
         self._log = parts.log
+        self._commits = parts.commits
         try:
             self._contents = JournalContents(parts.log.journal.records())
         except DamagedJournalError as error:
@@ -86,6 +92,11 @@ class Restorer:
         self._replayer = Replayer(self._error, self._contents, parts)
         self._hook = HookRunner(context.runtime.call_timers, instance, parts)
         parts.checkpointer.fencing.load(self._contents)
+        self._migrator: Migrator | None = None
+        if (origin := self._contents.origin) is not None and origin.is_old:
+            from . import migrator  # It imports the shards and their database.
+
+            self._migrator = migrator.Migrator(instance, parts, origin)
 
     def loading(self) -> AbstractContextManager[None]:
         """Return the context in which the values of this journal are unpickled."""
@@ -102,8 +113,6 @@ class Restorer:
         contents, instance, log = self._contents, self._instance, self._log
         origin = contents.origin
         stored_code.provide(contents.code)
-        for name, class_id in origin.main_classes.items() if origin else ():
-            bindings.legacy_names[class_id] = name
         self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
         is_resumed = origin is not None and origin.actor != instance.actor
         has_new_class = is_resumed and not instance.details.get("is_revived")
@@ -112,14 +121,13 @@ class Restorer:
         else:
             if reason := contents.unrecoverable_reason:
                 raise self._error(f"can't be recovered: {reason}", reason)
-            self._parts.outgoing.is_from_0_2 = bool(origin.fingerprints)
-            with self._blaming_stored_code():
+            migration = self._migrator.running() if self._migrator else nullcontext()
+            with migration, self._blaming_stored_code():
                 self._bring_back(construct)
-            self._parts.outgoing.is_from_0_2 = False
         if self._parts.checkpointer.failure and not log.is_replayed:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)
-        log.journal.cells[DONE] = log.completed
+        self._commits.on_started()
 
     # -- A new actor -----------------------------------------------------------------------------
 
@@ -132,13 +140,13 @@ class Restorer:
         rng = rng_state.dump_rng_state() if rng_state.TORCH_RNG_MODULE in sys.modules else b""
         origin = version.origin(parts.deduplicator.identity, instance.actor)
         creation = (seed, start.class_id, start.arguments, rng, origin)
-        self._log.journal.cells[CREATED] = 0
+        self._commits.set_created(is_created=False)
         self._log.journal.append(CREATION, packb(creation))
         self._log.archive.write_code()
         self._log.interactions.reset()
         parts.determinants.load(record=True)
         instance.value = construct(version.cls, start.arguments)
-        self._log.journal.cells[CREATED] = 1
+        self._commits.set_created(is_created=True)
         self._finish_creation()
 
     def _finish_creation(self) -> None:
@@ -176,7 +184,9 @@ class Restorer:
 
     def _bring_back(self, construct: Construct) -> None:
         contents, instance, checkpointer = self._contents, self._instance, self._parts.checkpointer
-        selection = CodeSelection(self._context, instance, contents, self._replayer, self._error)
+        selection = CodeSelection(
+            self._context, instance, contents, self._replayer, self._error, self._migrator
+        )
         if selection.is_resumed:
             for digest, data in contents.code.items():  # This cluster may never have seen them.
                 self._context.runtime.functions.put(digest, data)
@@ -219,7 +229,7 @@ class Restorer:
         copied = self._copied_arguments() if contents.objects else ()
         log.pins.recreate({each: contents.objects[each] for each in copied})
         self._recover(version, construct, is_resumed=False)
-        self._queue_interrupted(self._replayer.running_call(), is_resumed=False)
+        self._queue_interrupted(self._replayer.running_call())
         if contents.checkpoint is None and not contents.calls:
             self._finish_creation_again()
         elif self._parts.outgoing.calls.has_resubmitted or self._hook.has_changed_state:
@@ -231,9 +241,7 @@ class Restorer:
         contents = self._contents
         rows = [call.row for call in (*contents.calls, *contents.sending_calls())]
         packed = [row[4] for row in rows if row[3] != BATCHED]
-        pending = (
-            [Row(*each) for each in contents.checkpoint.pending] if contents.checkpoint else []
-        )
+        pending = contents.checkpoint.pending if contents.checkpoint else ()
         packed += [row.arguments for row in pending if row.call is not None and row.arguments]
         return contents.objects.keys() & {each for data in packed for each in copied_inputs(data)}
 
@@ -253,7 +261,7 @@ class Restorer:
             self._log.pins.recreate(contents.objects)
             self._recover(version, construct, is_resumed=True)
         parts.deduplicator.rebind_objects()
-        with self._log.replies.muted():
+        with self._commits.muted():
             with sources.without_fetch():
                 self._finish_orphans()
             instance.mailbox.set_admitted({}, ())  # Only idempotency keys outlast an actor's id.
@@ -270,18 +278,18 @@ class Restorer:
                 rng_state.load_rng_state(contents.rng_state)
             # The previous incarnation may have died in __init__, so new values can follow.
             parts.determinants.load(contents.values, record=not contents.calls)
-            had_returned = bool(contents.calls or log.journal.cells[CREATED])
+            had_returned = bool(contents.calls) or self._commits.is_created
             with (
                 log_prefix.silent() if instance.incarnation else nullcontext(),
                 self._shown_as_replay() if had_returned else nullcontext(),
             ):
                 instance.value = construct(version.cls, contents.arguments)
-            log.journal.cells[CREATED] = 1
+            self._commits.set_created(is_created=True)
             self._hook.run()
         else:
             self._load_checkpoint(version, is_resumed=is_resumed)
         # Without replay, the calls after the latest checkpoint are lost.
-        finished = max(log.completed, log.journal.cells[DONE]) if log.is_replayed else log.completed
+        finished = max(self._commits.completed, self._commits.committed if log.is_replayed else 0)
         parts.deduplicator.read(contents.dedup_records, finished=finished)
         tables = parts.deduplicator.table.parents.values()
         # Later checkpoints must keep the classes of the outcomes, which are not unpickled here.
@@ -292,9 +300,11 @@ class Restorer:
             log_prefix.silent(),
             self._shown_as_replay(),
         ):
-            self._replayer.run(self._context, instance)
-        if not is_resumed:
-            log.replies.restore(self._replayer.replies)
+            checksums = self._migrator.checksums if self._migrator else ChecksummedValues
+            self._replayer.run(self._context, instance, checksums)
+            replies = [] if is_resumed else self._replayer.replies
+            self._commits.on_replayed(replies)
+        parts.replies.restore(replies)
 
     @contextmanager
     def _shown_as_replay(self) -> Generator[None]:
@@ -309,11 +319,12 @@ class Restorer:
         contents, instance, parts, log = self._contents, self._instance, self._parts, self._log
         checkpoint, pending = contents.checkpoint, parts.checkpointer.pending
         assert checkpoint is not None
-        log.completed = parts.checkpointer.policy.last_call = checkpoint.completed
-        instance.info.database.restore(checkpoint)
+        self._commits.restore(checkpoint.completed)
+        anchor = instance.info.database
+        anchor.version, anchor.key_count, anchor.timer_count = checkpoint.shard
         instance.mailbox.set_admitted(checkpoint.last_numbers, checkpoint.late)
-        self._replayer.replies += map(tuple, checkpoint.replies)
-        rows = [Row(*each) for each in checkpoint.pending]
+        self._replayer.replies += checkpoint.replies
+        rows = [*checkpoint.pending]
         if is_resumed:
             finished = contents.answered | contents.objects.keys()
             for method in calls_without_arguments(rows, finished):
@@ -323,7 +334,7 @@ class Restorer:
             held = list[Any]()
         else:
             rows, held = pending.lost(rows, contents.answered)
-            log.replies.expired.update(checkpoint.expired)
+            parts.replies.expired.update(checkpoint.expired)
         held += parts.timers.reserve(checkpoint.timers)
         held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)
         with parts.replaying(), log_prefix.silent():
@@ -331,30 +342,33 @@ class Restorer:
             parts.timers.load(checkpoint.timers)
             log.pins.retain_created()
         held.clear()  # The state has its own references now.
+        if self._migrator is not None:
+            self._migrator.convert_state()
         self._hook.run()
         rng_state.load_rng_state(contents.rng_state)
 
     # -- Interrupted calls -----------------------------------------------------------------------
 
-    def _queue_interrupted(self, running: JournaledCall | None, *, is_resumed: bool) -> None:
+    def _queue_interrupted(self, running: JournaledCall | None) -> None:
         """Queue the uncommitted calls whose partial effects other processes may have seen."""
         instance, log = self._instance, self._log
         attempts = self._contents.sending_calls()
         if running is not None and all(each.identity != running.identity for each in attempts):
             attempts.append(JournaledCall(running.row))
         for attempt in attempts:
-            client, number, *rest = attempt.row
-            call = ActorCall(client, instance.incarnation, instance.actor, number, *rest)
+            call = call_of(attempt, instance)
             if instance.mailbox.is_new(members_of(call)[0]):
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
-        if (hook := getattr(type(instance.value), "_zray_on_recovered", None)) is not None:
-            hook(instance.value, instance, is_resumed=is_resumed)
+        if self._migrator is not None:
+            self._migrator.convert_interrupted()
+        if instance.code_changes.may_roll_back:
+            store_of(instance.value).check_code()
 
     def _finish_orphans(self) -> None:
         """Finish the calls of an earlier run that have already called other journaled actors."""
         instance, log = self._instance, self._log
-        self._queue_interrupted(None, is_resumed=True)
+        self._queue_interrupted(None)
         if not log.interrupted:
             return
         self._parts.determinants.load(record=log.is_replayed)

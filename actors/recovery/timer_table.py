@@ -12,13 +12,15 @@ due while its actor was down fires once, at the restart.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client.call_timers import Timer
-from zray.journal.journal_reader import Checkpoint, JournaledCall
+from zray.compat.legacy_calls import called_key
+from zray.journal.checkpoints import Checkpoint, TimerRecord
+from zray.journal.journal_reader import JournaledCall
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import name_of
 from zray.refs import restore
@@ -35,26 +37,30 @@ if TYPE_CHECKING:
 
     from .outgoing_calls import OutgoingCalls
 
-    Payload = tuple[ActorMethod, tuple[Any, ...], dict[str, Any], ActorMethod | None]
-    """A weak method, its arguments, and a weak method of the watched actor if there is one."""
-
 _FIRE, _END = "__zray_timer__", "__zray_end_timer__"
 _CLOCK_STEP_S = 0.1
 TIMER_LABEL = "timer"
 """The label of the INTERACTION record of a new timer."""
 
 
-class TimerRecord(NamedTuple):
-    """One timer in a checkpoint."""
+class TimerCall(NamedTuple):
+    """The call of a stored timer, of an actor or of a key. It is pickled as a plain tuple."""
 
-    id: ObjectId
-    """The first id of its placeholder. __zray_timer__ calls name this one."""
-    placeholder: ObjectId
-    payload: bytes
-    due: float
-    period_s: float | None
-    result: ObjectId | None
-    """The result of its call, if a timer without a period has sent that."""
+    method: ActorMethod
+    """A weak method."""
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    watched: ActorMethod | None
+    """A weak method of the actor whose end fires the timer, if there is one."""
+
+    def fire(self, *ends: Any) -> Ref | None:
+        """Make the call, after the ActorEnd of a watch. Return None if its receiver is full."""
+        try:
+            with from_timer():
+                result: Ref = self.method._call_now((*ends, *self.args), self.kwargs)
+        except errors.PendingCallsLimitError:
+            return None
+        return result
 
 
 def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> list[TimerRecord]:
@@ -62,7 +68,7 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
 
     A periodic timer that has fired in those calls keeps its earlier due time.
     """
-    timers = [each for each in map(TimerRecord._make, checkpoint.timers) if each.result is None]
+    timers = [each for each in checkpoint.timers if each.result is None]
     for call in calls:
         if (method := name_of(call.method)) in (_FIRE, _END) and not call.is_cancelled:
             timers = [
@@ -89,18 +95,17 @@ class _JournaledTimer(Timer):
         self.id, self.payload, self.inputs = b"", b"", list[Ref]()
         self.watched: tuple[ActorRoute, bytes | None] | None = None
         self.key: bytes | None = None
-        """The packed key that it calls, if release 0.2 has set it in a shard."""
+        """The packed key that it calls, if a migrated shard has it."""
         self.request = 0
         """The number of its last __zray_timer__ call; -1 while that waits to be sent."""
 
-    def set_payload(self, payload: Payload) -> None:
-        method, args, _kwargs, watched = payload
+    def set_payload(self, payload: Sequence[Any]) -> None:
+        method, args, _kwargs, watched = TimerCall(*payload)
         encoded = self.table.codec.dumps(payload)
         self.payload, self.inputs = b"".join(encoded.parts), [*encoded.refs]
         self.route, self.method_name = method._route, method._name
         self.watched = None if watched is None else (watched._route, watched._key)
-        if method._name == "call" and args and isinstance(args[0], bytes):
-            self.key = args[0]
+        self.key = called_key(method._name, args)
 
     def fire(self) -> None:
         self.table.request_call(self)
@@ -143,10 +148,10 @@ class TimerTable:
 
     def is_in_actor(self) -> bool:
         """Return whether the journal covers the calling code, unlike that of __zray_start__."""
-        return self._outgoing.has_keys and self._is_in_call()
+        return self._outgoing.is_journaled and self._is_in_call()
 
     def add(
-        self, payload: Payload, delay_s: float, period_s: float | None, earlier: Any = None
+        self, payload: Sequence[Any], delay_s: float, period_s: float | None, earlier: Any = None
     ) -> tuple[Ref, Any]:
         """Add a timer. Return its placeholder, and the `earlier` with which a replay repeats it."""
         timer_id, due, *_period = earlier or (b"", time.time() + delay_s)
@@ -178,11 +183,7 @@ class TimerTable:
         timer = self._timers.get(timer_id)
         if timer is None or timer.result is not None or timer.due != due:
             return
-        method, args, kwargs, _watched = self.codec.loads(timer.payload)
-        try:
-            with from_timer():
-                result = method._call_now((*ends, *args), kwargs)
-        except errors.PendingCallsLimitError:
+        if (result := TimerCall(*self.codec.loads(timer.payload)).fire(*ends)) is None:
             self._runtime.hooks.on_unreplayable()
             self._runtime.call_timers.retry_soon(timer)
             return
@@ -200,9 +201,9 @@ class TimerTable:
             self._runtime.call_timers.finish(timer, error)
 
     def end_for_key(self, key: bytes, held: Container[object]) -> None:
-        """End the timers of release 0.2 that call a key, or whose numbers its state holds.
+        """End the timers of a migrated shard that call a key, or whose numbers its state holds.
 
-        That release kept the timers of all keys here, and did not record which key had set one.
+        Its journal has had the timers of all keys here, without the keys that had set them.
         """
         timers, own = self._runtime.call_timers, self._instance.info.identity
         for timer in [*self._timers.values()]:
@@ -280,18 +281,18 @@ class TimerTable:
             refs += each.inputs if each.result is None else (each.result,)
         return records, refs
 
-    def reserve(self, rows: Iterable[Any]) -> list[Ref]:
+    def reserve(self, rows: Iterable[TimerRecord]) -> list[Ref]:
         """Create the placeholders of a checkpoint's timers, before anything is unpickled."""
         return [
             self._register(
                 _JournaledTimer(self, each.period_s, each.due), each.id, each.placeholder
             )
-            for each in map(TimerRecord._make, rows)
+            for each in rows
         ]
 
-    def load(self, rows: Iterable[Any]) -> None:
+    def load(self, rows: Iterable[TimerRecord]) -> None:
         """Complete the reserved timers. Pickling a payload again gives it the current ids."""
-        for each in map(TimerRecord._make, rows):
+        for each in rows:
             if each.result is None:
                 self._timers[each.id].set_payload(self.codec.loads(each.payload))
             else:

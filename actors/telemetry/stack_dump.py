@@ -19,7 +19,6 @@ from zray.client.debug_state import ROWS_MAX, awaited_by, fold_rows, is_user_cod
 from zray.client.task_context import Execution
 from zray.protocol import knobs
 from zray.protocol.ids import object_id
-from zray.protocol.method_names import name_of
 from zray.protocol.rows import ActorStart, ShardCounts
 from zray.serialization.routing_keys import unpack_key
 from zray.session.debug_state import counted_rows
@@ -92,10 +91,10 @@ class WorkerInspector:
                     instance.actor.hex(),
                     instance.details["name"] or "",
                     instance.details["namespace"] or "",
-                    executor.shard.instance_class.__name__,
-                    keys=executor.shard.anchor.key_count,
+                    executor.store.instance_class.__name__,
+                    keys=executor.store.anchor.key_count or 0,
                     active_keys=len(executor.activations.keys),
-                    timers=executor.shard.anchor.timer_count,
+                    timers=executor.store.anchor.timer_count,
                     running_s=max(
                         (run.row["since_s"] for run in _running_turns(executor, time.monotonic())),
                         default=0.0,
@@ -183,7 +182,7 @@ def _running_turns(executor: ShardExecutor, now: float) -> Iterator[_Run]:
             running = turn.running  # It has no start time while its key is being loaded.
             since_s = now - (running.started_at or executor.runner.entered_at)
             row = _running_row(running, since_s, direct=True)
-            row["name"] = row["name"] or f"{executor.shard.instance_class.__name__}.__init__"
+            row["name"] = row["name"] or f"{executor.store.instance_class.__name__}.__init__"
             row["key"] = reprlib.repr(unpack_key(turn.key.packed))
             yield _Run(running, row, None if turn is current else turn.fiber.gr_frame)
 
@@ -219,7 +218,7 @@ def _running_row(running: Execution, since_s: float | None, *, direct: bool) -> 
 def _waiting_row(call: ActorCall, names: dict[bytes, str]) -> dict[str, Any]:
     return {
         "task": object_id(call.client, call.number),
-        "name": f"{names.get(call.actor, '?')}.{name_of(call.method)}",
+        "name": f"{names.get(call.actor, '?')}.{call.target.name}",
         "actor": call.actor,
         "since_s": None if call.since is None else time.monotonic() - call.since,
     }

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from zray.client.task_context import Execution
 from zray.protocol.ids import object_id
-from zray.protocol.method_names import name_of
 from zray.protocol.rows import QueueWait
 from zray.serialization.routing_keys import unpack_key
 
@@ -91,6 +90,7 @@ def has_thread(running: Execution) -> bool:
 
 def _queues_of_shard(instance: Instance, arrived: list[ActorCall]) -> Iterator[_Queue]:
     executor = instance.shard
+    assert executor is not None
     if (turn := executor.fibers.turn) is not None:  # It has the thread that all keys need.
         calls = (*executor.waiting(), *instance.mailbox.inbox, *arrived)
         if waiting := [call for call in calls if not call.is_answered]:
@@ -108,7 +108,7 @@ def _row(instance: Instance, queue: _Queue, now: float) -> QueueWait:
         instance.details["name"] or "",
         instance.class_name,
         key="" if queue.key is None else reprlib.repr(unpack_key(queue.key)),
-        running=name_of(queue.running[0].method) if queue.running else "",
+        running=queue.running[0].target.name if queue.running else "",
         waiting_calls=len(queue.waiting),
         first_waiting=object_id(first.client, first.number).hex(),
         stalled_s=max(0.0, now - queue.advanced_at),

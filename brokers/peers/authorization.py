@@ -21,8 +21,14 @@ from zray.protocol.ids import (
     NodeId,
     return_number,
 )
-from zray.protocol.method_names import CLIENT, DISCONNECT_HOOK, IF_EXISTS, PINNED, STAMP
-from zray.protocol.packing import unpackb
+from zray.protocol.method_names import (
+    CLIENT,
+    DISCONNECT_HOOK,
+    IF_EXISTS,
+    PINNED,
+    STAMP,
+    parse_untrusted,
+)
 from zray.protocol.relay import check_envelope
 from zray.protocol.roles import Role
 from zray.protocol.rows import MethodCall
@@ -113,31 +119,25 @@ def reason_to_refuse(call: MethodCall) -> str:
 
 
 def _method_name(method: Any) -> str:
-    """Extract the method name from its wire form: "name@group", or packed with options."""
-    if type(method) is bytes:
-        try:
-            name, group, options = unpackb(method)
-        except Exception as error:  # msgpack raises a dozen types for malformed input
-            raise RoleError(f"a method of a gateway's call that is not msgpack: {error}") from None
-        if type(group) is not str or type(options) is not dict or options.keys() - _SAFE_OPTIONS:
-            raise RoleError("a method of a gateway's call with options that may be code")
-        if type(options.get("key", b"")) is not bytes:
-            raise RoleError("a method of a gateway's call with a malformed key")
-        match options.get(CLIENT, ["", ""]):
-            case [str() | None, str()]:
-                pass
-            case _:
-                raise RoleError("a method of a gateway's call with a malformed client")
-        match options.get(STAMP, [b"", 0.0]):
-            case [bytes() as digest, float()] if len(digest) <= _DIGEST_BYTES_MAX:
-                pass
-            case [bytes(), float()]:
-                knobs.reached("_DIGEST_BYTES_MAX")
-                raise RoleError("a method of a gateway's call with too long a stamp")
-            case _:
-                raise RoleError("a method of a gateway's call with a malformed stamp")
-    else:
-        name = method
-    if type(name) is not str:
-        raise RoleError("a method of a gateway's call without a name")
-    return name.partition("@")[0]
+    """Return the name in a method field whose options are plain data."""
+    try:
+        name, options = parse_untrusted(method)
+    except ValueError as error:
+        raise RoleError(f"a method of a gateway's call {error}") from None
+    if options.keys() - _SAFE_OPTIONS:
+        raise RoleError("a method of a gateway's call with options that may be code")
+    if type(options.get("key", b"")) is not bytes:
+        raise RoleError("a method of a gateway's call with a malformed key")
+    match options.get(CLIENT, ["", ""]):
+        case [str() | None, str()]:
+            pass
+        case _:
+            raise RoleError("a method of a gateway's call with a malformed client")
+    match options.get(STAMP, [b"", 0.0]):
+        case [bytes() as digest, float()] if len(digest) <= _DIGEST_BYTES_MAX:
+            return name
+        case [bytes(), float()]:
+            knobs.reached("_DIGEST_BYTES_MAX")
+            raise RoleError("a method of a gateway's call with too long a stamp")
+        case _:
+            raise RoleError("a method of a gateway's call with a malformed stamp")

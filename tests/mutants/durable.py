@@ -60,7 +60,7 @@ DURABLE = (
     ),
     Fault(
         "durable: a reply leaves before the sync",
-        "actors/recovery/durability.py",
+        "actors/recovery/output_commit.py",
         "            each.sync()\n",
         "",
         "tests/faults/test_durable.py::test_a_single_reply_waits_for_the_sync",
@@ -151,8 +151,8 @@ DURABLE = (
     ),
     Fault(
         "keys: a checkpoint counts a waiting call as finished",
-        "actors/keyed/shard_executor.py",
-        "self.open_calls.record_holes()",
+        "actors/keyed/shard_store.py",
+        "self.executor.open_calls.record_holes()",
         "pass",
         "tests/cluster/test_key_turns.py::"
         "test_waiting_keys_block_no_others_and_keep_their_own_order_through_a_crash",
@@ -160,7 +160,7 @@ DURABLE = (
     Fault(
         "keys: a call that release 0.2 has begun is repeated in the new form",
         "actors/recovery/idempotent_calls.py",
-        "journaled.is_from_0_2",
+        "journaled.call_form is not None",
         "False",
         "tests/multinode/test_release_0_2.py -k calls_to_keys",
     ),
@@ -190,7 +190,7 @@ DURABLE = (
     ),
     Fault(
         "durable: a shard drops changed states without storing them",
-        "actors/keyed/shard.py",
+        "actors/keyed/shard_store.py",
         "self._database.commit(self._rows)",
         "self._database.commit({})",
         "tests/cluster/test_keyed_actors.py::"

@@ -45,15 +45,29 @@ RECOVERY = (
     ),
     Fault(
         "a call runs without a journal record",
-        "actors/recovery/replay/call_log.py",
+        "actors/recovery/call_log.py",
         "            self.journal.append(journal_reader.CALLS, data)\n",
         "",
         _RECOVERY + "test_an_actor_recovers_its_state_after_its_worker_is_killed[replay]",
     ),
     Fault(
+        "commits: a call overtakes the withheld replies of earlier calls",
+        "actors/recovery/commits.py",
+        "if is_replayable and not self.is_dirty and",
+        "if is_replayable and",
+        "tests/actors/recovery/test_commits.py",
+    ),
+    Fault(
+        "commits: a skipped call commits the dirty calls before it",
+        "actors/recovery/commits.py",
+        "        if not self.is_dirty:\n",
+        "        if True:\n",
+        "tests/actors/recovery/test_commits.py",
+    ),
+    Fault(
         "the end of a call is not recorded",
-        "actors/recovery/journaled_executor.py",
-        "        cells[DONE] = completed\n",
+        "actors/recovery/commits.py",
+        "            cells[DONE] = number\n",
         "",
         _RECOVERY + "test_an_actor_recovers_its_state_after_its_worker_is_killed[replay]",
     ),
@@ -67,22 +81,22 @@ RECOVERY = (
     Fault(
         "replies that wait for the next state count as sent",
         "actors/recovery/reply_log.py",
-        "        waits = self.withheld or (",
-        "        waits = False or (",
+        "unsent = len(commits.withheld)",
+        "unsent = 0",
         "tests/actors/recovery/test_reply_log.py",
     ),
     Fault(
         "a duplicate call gets no reply",
-        "actors/recovery/reply_log.py",
-        "        self.release([self._materialize(reply) for reply in replies], completed)\n",
-        "",
+        "actors/recovery/journaled_executor.py",
+        "        self._commits.answer(replies)\n        return bool(replies)",
+        "        return bool(replies)",
         _CRASH + " -k send",
     ),
     Fault(
         "a call that interacted with others is neither journaled nor checkpointed",
         "actors/recovery/journaled_executor.py",
-        "        if count != tracker.baseline:\n            self._checkpointer.write()\n",
-        "",
+        "is_replayable = count == tracker.baseline",
+        "is_replayable = True",
         _RECOVERY + "test_replay_does_not_resubmit_the_tasks_of_a_call",
     ),
     Fault(
@@ -101,7 +115,7 @@ RECOVERY = (
     ),
     Fault(
         "arguments in shared memory are released when their call ends",
-        "actors/recovery/replay/call_log.py",
+        "actors/recovery/call_log.py",
         "self.pins.pin_arguments(call.arguments)",
         "pass",
         _RECOVERY + "test_large_arguments_are_available_for_replay",
@@ -109,8 +123,8 @@ RECOVERY = (
     Fault(
         "replay accepts a different outcome",
         "actors/recovery/replay/replayer.py",
-        "logged.digest not in (values.digest, values.digest_0_2):",
-        "logged.digest == -1:",
+        "not values.take_match(digest) and has_run",
+        "values.take_match(digest) and False",
         _RECOVERY + "test_replay_detects_an_unrecorded_clock_and_names_the_call",
     ),
     Fault(
@@ -143,9 +157,9 @@ RECOVERY = (
     ),
     Fault(
         "replay keeps no replies",
-        "actors/recovery/replay/replayer.py",
-        "self._keeps_reply = sequence > cells[SENT]",
-        "self._keeps_reply = False",
+        "actors/recovery/commits.py",
+        "return self.completed >= self._journal.cells[SENT]",
+        "return False",
         _CRASH + " -k send",
     ),
     Fault(
@@ -158,13 +172,8 @@ RECOVERY = (
     Fault(
         "a retried task's call is not deduplicated",
         "actors/recovery/dedup_table.py",
-        "    def find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None:\n",
-        "    def find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None:"
-        "\n"
-        "        return None\n"
-        "\n"
-        "    def _find(self, key: IdempotencyKey, method: MethodField) -> FinishedCall | None"
-        ":\n",
+        "        finished_call = _decode_entry(parent, position, entry)\n",
+        "        return None\n",
         _CALLERS + "test_a_retried_task_does_not_repeat_its_actor_calls",
     ),
     Fault(
@@ -184,7 +193,7 @@ RECOVERY = (
     Fault(
         "a replayed call is missing from the deduplication table",
         "actors/recovery/replay/replayer.py",
-        "        deduplicator.record_replayed(call.method, self._last_result, sequence)\n",
+        "        deduplicator.record_replayed(call, self._last_result, sequence)\n",
         "",
         _CALLERS + "test_many_calls_are_still_deduplicated_after_a_restart",
     ),
@@ -213,8 +222,8 @@ RECOVERY = (
     Fault(
         "replies leave before the replica is acknowledged",
         "actors/recovery/output_commit.py",
-        "        self.waiting.append((call, self._request_id, reply))\n",
-        "        self._send(*reply)\n",
+        "self.waiting += [(self._commits.completed, self._request_id, each) for each in replies]",
+        "self._send(replies)",
         "tests/sim/test_journal_copies.py -k a_reply_waits_until_the_replica",
     ),
     Fault(
@@ -261,16 +270,16 @@ RECOVERY = (
     ),
     Fault(
         "slow calls trigger no checkpoint",
-        "actors/recovery/journaled_executor.py",
-        "if (is_slow or policy.is_log_full())",
-        "if policy.is_log_full()",
+        "actors/recovery/checkpointer.py",
+        "if (is_slow or self._is_log_full())",
+        "if self._is_log_full()",
         _RECOVERY + "test_a_slow_call_is_not_replayed",
     ),
     Fault(
         "the last outcomes are not compared after a replay",
         "actors/recovery/replay/replayer.py",
-        "logged.digest not in (values.digest, values.digest_0_2):",
-        "logged.digest != values.digest and sequence + DIGESTS_MAX < cells[DONE]:",
+        "not values.take_match(digest) and has_run",
+        "not values.take_match(digest) and has_run and logged.digest is not None",
         _RECOVERY + "test_replay_detects_an_unrecorded_clock_and_names_the_call",
     ),
     Fault(

@@ -11,23 +11,23 @@ _PAUSED = "tests/sim/test_traffic.py -k paused_for_a_full_link"
 SIMULATED = (
     Fault(
         "simulated shards: replies leave before their commit",
-        "actors/keyed/group_commit.py",
-        "        log.replies.withheld += replies\n",
-        "        log.replies.release(replies, log.completed)\n"
-        "        self._runtime.sender.flush()\n",
+        "actors/keyed/turn_runner.py",
+        "            self._commits.add(replies)\n",
+        "            self._commits.add()\n            self._commits.send(replies)\n"
+        "            self._context.runtime.sender.flush()\n",
         _BANK,
     ),
     Fault(
         "simulated shards: a commit omits its replies, so a lost one is never sent again",
-        "actors/keyed/group_commit.py",
-        "        log.replies.unconfirmed += replies\n",
-        "",
+        "actors/recovery/commits.py",
+        "        self.is_dirty = True\n        self.unconfirmed += replies\n",
+        "        self.is_dirty = True\n",
         _BANK,
     ),
     Fault(
         "simulated shards: a checkpoint counts a waiting call as finished",
-        "actors/keyed/shard_executor.py",
-        "self.open_calls.record_holes()",
+        "actors/keyed/shard_store.py",
+        "self.executor.open_calls.record_holes()",
         "pass",
         _BANK,
     ),

@@ -11,15 +11,15 @@ _BATCHES = "tests/cluster/test_batched_methods.py -k "
 TOOLKIT = (
     Fault(
         "mailbox: a reply waits for the checkpoint of a batch that is not full",
-        "actors/recovery/checkpointer.py",
+        "actors/recovery/journaled_executor.py",
         "and policy.batch_size:",
         "and False:",
-        "tests/actors/recovery/test_checkpoint_policy.py",
+        "tests/actors/recovery/test_commits.py -k batch",
     ),
     Fault(
         "retries: a served generator is not retried",
         "actors/embedded/service.py",
-        "if use_retry(instance.method(call.method), call, running, error):",
+        "if use_retry(instance.method(call.target), call, running, error):",
         "if False:",
         "tests/behaviour/test_combinations.py -k retries-served",
     ),
@@ -53,9 +53,9 @@ TOOLKIT = (
     ),
     Fault(
         "batches: the calls of a batch are not deduplicated",
-        "actors/recovery/journaled_executor.py",
-        "            record = deduplicator.record_batch\n",
-        "            record = lambda *_: None\n",
+        "actors/recovery/deduplication.py",
+        "if any(each.target.idempotency_key for each in members_of(call)):",
+        "if False:",
         _BATCHES + "retried_task",
     ),
 )

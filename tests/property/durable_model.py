@@ -7,14 +7,10 @@ import msgpack
 
 from zray.actors.keyed import database
 from zray.journal import durable_directory, durable_files
-from zray.journal.journal import DATABASE_SUFFIX, DONE
-from zray.journal.journal_reader import (
-    CALLS,
-    CHECKPOINT,
-    Checkpoint,
-    DatabaseAnchor,
-    JournalContents,
-)
+from zray.journal.cells import DONE
+from zray.journal.checkpoints import Checkpoint, DatabaseAnchor, ShardRecord
+from zray.journal.journal import DATABASE_SUFFIX
+from zray.journal.journal_reader import CALLS, CHECKPOINT, JournalContents
 from zray.journal.lmdb_pages import PAGE_BYTES
 from zray.protocol.packing import packb, unpackb
 
@@ -46,7 +42,9 @@ class Table:
         self.checkpoint(moves_start=True)
 
     def checkpoint(self, *, moves_start):
-        header = Checkpoint(self.done, {}, [], b"", False, database=self.anchor.version).header()
+        header = Checkpoint(
+            self.done, {}, [], b"", False, shard=ShardRecord(self.anchor.version)
+        ).header()
         begin = self.journal.append(CHECKPOINT, header + packb(self.changed))
         if moves_start:
             self.journal.start_at(begin)

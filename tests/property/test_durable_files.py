@@ -25,8 +25,9 @@ from zray.cli.state_files import read_directory
 from zray.cli.state_salvage import salvage
 from zray.errors import DurabilityError
 from zray.journal import durable_directory, durable_files, durable_journal, journal
-from zray.journal.journal import DONE, DamagedFileError, read_journal
-from zray.journal.journal_reader import DatabaseAnchor
+from zray.journal.cells import DONE
+from zray.journal.checkpoints import DatabaseAnchor
+from zray.journal.journal import DamagedFileError, read_journal
 
 pytestmark = pytest.mark.slow
 

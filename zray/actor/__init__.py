@@ -82,7 +82,7 @@ class ClassInfo:
         """Whether the exported class has its script's catalog, which a durable actor needs."""
         self.asynchronous = False
         self.methods: dict[str, MethodSpec] = {}
-        if hasattr(cls, "_zray_schedule"):  # A shard has the methods of its keys.
+        if hasattr(cls, SHARD_CODE):  # A shard has the methods of its keys.
             for name, spec in ClassInfo(vars(cls)["instance_class"]).methods.items():
                 self.methods[name] = spec._replace(concurrency_group="")
             self.methods[SHARD_CODE] = MethodSpec(1, _DEFAULT, "")

@@ -30,7 +30,6 @@ from zray.remote_function import (
     CalledWithOptions,
     key_of,
     packed_retry_types,
-    packed_spec,
     refs_of,
     refused,
     returns_of,
@@ -105,9 +104,7 @@ class ActorMethod(CalledWithOptions):
         self._latest: tuple[Any, ActorMethod] | None = None
         """The key and result of the last options() call, which programs make in loops."""
         self._args_min, self._args_max = positional_range(parameters)
-        self._call_name: MethodField = f"{name}@{group}" if group else name
-        if overrides:
-            self._call_name = packed_spec((name, group, overrides))
+        self._call_name = method_names.method_field(name, group, overrides)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit a call of the method and return its ObjectRef.

@@ -16,8 +16,9 @@ from zray.cli.state_files import StoredActor, intact_records, is_shard, noting, 
 from zray.cli.state_salvage import salvage
 from zray.cli.status import format_size
 from zray.journal import durable_directory, durable_files
+from zray.journal.cells import DONE, END, START
 from zray.journal.durable_journal import IntactJournal
-from zray.journal.journal import DATABASE_SUFFIX, DONE, END, PAGE_BYTES, START
+from zray.journal.journal import DATABASE_SUFFIX, PAGE_BYTES
 from zray.journal.journal_reader import JournalContents
 from zray.journal.lmdb_pages import PageFile
 from zray.protocol.packing import packb
@@ -98,8 +99,8 @@ def _describe(actor: StoredActor) -> ActorRow:
         return row
     finished = contents.calls[: max(0, cells[DONE] - checkpoint.completed)]
     row.calls, row.calls_after_checkpoint = checkpoint.completed + len(finished), len(finished)
-    row.state_bytes, row.keys = len(contents.state), checkpoint.key_count
-    row.code_version, row.key_timers = _code_version(contents), checkpoint.timer_count
+    row.state_bytes, row.keys = len(contents.state), checkpoint.shard.key_count
+    row.code_version, row.key_timers = _code_version(contents), checkpoint.shard.timer_count
     timers = pending_timers(checkpoint, finished)
     row.timers = [{"due": each.due, "period_s": each.period_s} for each in timers]
     with noting(actor.problems):
@@ -120,7 +121,7 @@ def _describe_database(row: ActorRow, path: str, intact: IntactJournal) -> None:
 def _code_version(contents: JournalContents) -> str | None:
     if contents.origin is None:
         return None
-    if not contents.origin.fingerprints:  # Only release 0.2 has stored those.
+    if not contents.origin.is_old:
         return code_version(contents.origin.sources, contents.code)
     packed = packb(sorted(contents.origin.fingerprints.items()))
     return hashlib.blake2b(packed, digest_size=6).hexdigest()

@@ -70,7 +70,7 @@ def intact_records(path: str, start: int, end: int, problems: list[str]) -> list
 
 def is_shard(contents: JournalContents) -> bool:
     """Return whether a journal needs a key database. In release 0.2 only its class shows that."""
-    if contents.checkpoint is None or contents.checkpoint.database is not None:
+    if contents.checkpoint is None or contents.checkpoint.shard.database is not None:
         return contents.checkpoint is not None
     pickled_class = contents.code.get(contents.origin.class_id, b"") if contents.origin else b""
     return b"zray.actors.keyed.shard" in pickled_class

@@ -25,20 +25,12 @@ from zray.actors.keyed import database
 from zray.cli.state_files import StoredActor, StoredDirectory, intact_records, is_shard, noting
 from zray.host.fsync import make_directory, sync_directory, write_atomically
 from zray.journal import durable_directory, journal_reader
+from zray.journal.cells import DIGESTS, DIGESTS_MAX, DONE, END, START
+from zray.journal.checkpoints import DatabaseVersion
 from zray.journal.durable_journal import DurableJournal, Seal, read_seals
 from zray.journal.durable_manifest import MANIFEST_FILE, Entry, label, pack_manifest
-from zray.journal.journal import (
-    DATABASE_SUFFIX,
-    DIGESTS,
-    DIGESTS_MAX,
-    DONE,
-    END,
-    PAGE_BYTES,
-    START,
-    DamagedFileError,
-    Record,
-)
-from zray.journal.journal_reader import CHECKPOINT, DatabaseVersion, JournalContents
+from zray.journal.journal import DATABASE_SUFFIX, PAGE_BYTES, DamagedFileError, Record
+from zray.journal.journal_reader import CHECKPOINT, JournalContents
 from zray.journal.lmdb_pages import KeyRange, Meta, PageFile, Row
 from zray.protocol import knobs
 from zray.protocol.packing import packb, unpackb
@@ -189,13 +181,14 @@ def _salvage_actor(actor: StoredActor, directory: str, *, drops_calls: bool) -> 
         result.lost.append("all that was in its journal, so its __init__ runs again")
     path, version = os.path.join(directory, file_name), None
     if checkpoint is not None:
-        version = checkpoint.database_version
+        version = checkpoint.shard.database
     if is_shard(contents) or os.path.exists(actor.path + DATABASE_SUFFIX):
         rows = _good_rows(actor.path + DATABASE_SUFFIX, version, result)
         version = database.create_database(path + DATABASE_SUFFIX, rows, sync=True)
         if checkpoint is not None:
-            key_count = None if result.lost else checkpoint.key_count
-            header = checkpoint._replace(database=version, key_count=key_count).header()
+            key_count = None if result.lost else checkpoint.shard.key_count
+            shard = checkpoint.shard._replace(database=version, key_count=key_count)
+            header = checkpoint._replace(shard=shard).header()
             records[last] = CHECKPOINT, header + contents.state
     with closing(DurableJournal(path, lambda: None)) as journal:
         for kind, data in records:

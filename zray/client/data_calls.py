@@ -11,8 +11,7 @@ from typing import Any
 from zray import errors
 from zray.protocol import knobs
 from zray.protocol.limits import GATEWAY_CALL_BYTES_MAX
-from zray.protocol.method_names import MethodField
-from zray.protocol.packing import unpackb
+from zray.protocol.method_names import MethodField, options_of
 from zray.refs import ObjectRef
 from zray.serialization.safe_codec import encode_data
 
@@ -24,7 +23,7 @@ def data_arguments(method: MethodField, args: tuple[Any, ...], kwargs: dict[str,
         SerializationError: an argument is not plain data.
         OptionError: an option contains code, or the arguments are too large.
     """
-    if isinstance(method, bytes) and "retry" in unpackb(method)[2]:
+    if "retry" in options_of(method):
         raise errors.OptionError(
             "retry_exceptions names classes, which are code, and only data can be sent"
             " here: set it in @zray.method instead",

@@ -123,7 +123,7 @@ class Recorder(Protocol):
     def wait(self, refs: list[Any], split: Callable[[], tuple[list[Any], list[Any]]]) -> Any:
         """Return the ready references and the others."""
 
-    def observe(self, key: str, read: Callable[[], Any]) -> Any:
+    def observe(self, label: str, read: Callable[[], Any]) -> Any:
         """Return the plain data that `read` learns from other processes."""
 
     def call(self, route: ActorRoute, method: MethodField, submit: Callable[[], int]) -> Any:
@@ -135,12 +135,12 @@ class Turns(Protocol):
     """Lets the other keys of a shard run while one of them waits."""
 
     def suspend(
-        self, is_ready: Callable[[], bool], timeout_s: float | None, keys: Collection[RefKey]
+        self, is_ready: Callable[[], bool], timeout_s: float | None, ref_keys: Collection[RefKey]
     ) -> bool:
         """Wait for these objects. Return False if the calling thread must block instead."""
         ...
 
-    def before_await(self, keys: Collection[RefKey]) -> None:
+    def before_await(self, ref_keys: Collection[RefKey]) -> None:
         """Send the held calls that these objects need."""
 
 

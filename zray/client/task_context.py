@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import asyncio
     from weakref import WeakSet
 
-    from zray.journal.journal_reader import DatabaseAnchor
+    from zray.journal.checkpoints import DatabaseAnchor
 
 MethodFields = MethodField | list[MethodField]
 """The method field of an actor call, or that of each call in a batch."""

@@ -1,4 +1,4 @@
-"""Reads the states in journals that release 0.1 has exported.
+"""Reads the states and checksums in journals that release 0.1 has exported.
 
 Current checkpoints use zray/serialization/instance_state.py. The old pickles name _begin() and
 _itself().
@@ -6,8 +6,11 @@ _itself().
 
 from __future__ import annotations
 
+import marshal
 from typing import Any
+from zlib import crc32
 
+from zray.protocol import outcome
 from zray.serialization import blob
 from zray.serialization.instance_state import build_instance
 
@@ -32,3 +35,15 @@ def restore_instance(cls: type, encoded: bytes | memoryview) -> Any:
         return build_instance(blob.decode(encoded, writable=True))
     finally:
         _loading.clear()
+
+
+def checksum_of(value: Any) -> int:
+    """Return the checksum that release 0.1 wrote, which covered only small, plain results."""
+    encoded = blob.encode(value)
+    if encoded.refs or (result := blob.to_bytes(encoded))[0] != outcome.PICKLE:
+        return 0
+    try:
+        is_atom = type(value) in (int, float, bool, type(None))
+        return crc32(result if is_atom else marshal.dumps(value, 0))
+    except ValueError:
+        return 0

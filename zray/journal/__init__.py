@@ -4,6 +4,8 @@ A worker writes and replays them (actors/recovery/). A node replicates them and 
 them (brokers/journals/). Start with journal.py.
 
     journal.py            The journal file of a recoverable actor.
+    cells.py              The cells of its first page, with the progress of the calls.
+    checkpoints.py        The format of a checkpoint.
     journal_reader.py     The record types of a journal, and their parser.
     durable_journal.py    A journal that survives a power cut.
     journal_files.py      The inspection and replication of journal files.

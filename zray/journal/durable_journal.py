@@ -29,24 +29,19 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import NamedTuple, Protocol
 
+from .cells import DIGESTS, DIGESTS_MAX, DONE, END, FILE_ID, RUNNING, START
+from .checkpoints import DatabaseVersion, unpack_checkpoint
 from .journal import (
-    DIGESTS,
-    DIGESTS_MAX,
-    DONE,
     DURABLE_MAGIC,
     DURABLE_MAGICS,
-    END,
-    FILE_ID,
     PAGE_BYTES,
-    RUNNING,
-    START,
     DamagedJournalError,
     Journal,
     is_partial,
     read_records,
 )
 from .journal_files import JournalPart, stage_part
-from .journal_reader import CHECKPOINT, DatabaseVersion, unpack_checkpoint
+from .journal_reader import CHECKPOINT
 
 _SYNCED, _BOOT, _SYNCED_COMMIT = 9, 10, 12
 _STAMP = struct.Struct("<16sQ")
@@ -116,7 +111,7 @@ class IntactJournal(NamedTuple):
         if self.checkpoint is None:
             return None
         checkpoint, _state = unpack_checkpoint(self.checkpoint)
-        return checkpoint.database_version
+        return checkpoint.shard.database
 
     @property
     def commit(self) -> int:

@@ -46,6 +46,8 @@ from zray.host.syscalls import copy_file_range
 from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 
+from .cells import DONE, END, FATAL, FATAL_COUNT, RUNNING, SENT, START
+
 _MAGIC = b"zrjrnl\x00\x01"
 DURABLE_MAGIC = b"zrjrnl\x00\x03"
 """The last byte is the format version."""
@@ -69,19 +71,6 @@ _COMPACT_BYTES = knobs.tunes(16 << 20, tiny=16 << 10)
 """The size of the dead prefix above which the journal is compacted."""
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
-START, END, FILE_ID = 1, 2, 8
-"""The cells with the start offset, the end offset and the file id."""
-RUNNING, DONE, SENT, FATAL, FATAL_COUNT = 3, 4, 5, 6, 7
-"""The cells that belong to the writer: the running call, the last finished call, the last call
-whose reply has been sent, and the call whose replay last killed the actor, with how often it did.
-With recovery="state", FATAL has the id of the running call (actors/recovery/attempts.py).
-"""
-CREATED = 16
-"""The cell that is 1 once __init__ has returned. It matters only before the first checkpoint."""
-DIGESTS = 64
-DIGESTS_MAX = knobs.tunes(64)
-"""The first cell and the size of the ring of outcome checksums that are in no record yet. Both are
-part of the stored format. A record has at most so many calls, so the ring never overflows."""
 
 
 class DamagedFileError(ZrayError):

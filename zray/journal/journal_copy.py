@@ -24,10 +24,12 @@ from contextlib import closing
 from msgspec import Struct
 from msgspec.structs import replace
 
+from .cells import START
+from .checkpoints import DatabaseVersion, unpack_checkpoint
 from .durable_journal import verify_journal
-from .journal import DATABASE_SUFFIX, START, DamagedFileError, read_records, staged_database_path
+from .journal import DATABASE_SUFFIX, DamagedFileError, read_records, staged_database_path
 from .journal_files import DatabaseChange, JournalPart, is_durable, read_open_part
-from .journal_reader import CHECKPOINT, DatabaseVersion, unpack_checkpoint
+from .journal_reader import CHECKPOINT
 from .lmdb_pages import PAGE_BYTES, PageFile, RunningChecksum
 
 
@@ -144,7 +146,7 @@ def _named_version(path: str, descriptor: int, page: bytes, after: int) -> Datab
     records = read_records(path, descriptor, max(start, after), end, kind=CHECKPOINT)
     for _kind, data in deque(records, maxlen=1):
         checkpoint, _state = unpack_checkpoint(data)
-        return checkpoint.database_version
+        return checkpoint.shard.database
     return None
 
 

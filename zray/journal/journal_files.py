@@ -19,14 +19,11 @@ from enum import IntEnum
 from msgspec import Struct
 
 from . import lmdb_pages
+from .cells import END, FILE_ID, RUNNING, START
 from .journal import (
     DATABASE_SUFFIX,
     DURABLE_MAGICS,
-    END,
-    FILE_ID,
     PAGE_BYTES,
-    RUNNING,
-    START,
     is_partial,
     partial_path,
     staged_database_path,

@@ -14,8 +14,9 @@ from typing import Any, ClassVar, NamedTuple, cast
 
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId, ObjectId
 from zray.protocol.method_names import MethodField
-from zray.protocol.packing import packb, unpackb
+from zray.protocol.packing import unpackb
 
+from .checkpoints import AttemptRecord, Checkpoint, Origin, unpack_checkpoint
 from .journal import Record
 
 CREATION = 1
@@ -30,8 +31,7 @@ __init__."""
 CANCELLED = 4
 """[call number] of a call that never ran."""
 CHECKPOINT = 5
-"""The byte 1, an 8-byte length, the packed fields of Checkpoint, and the state. The state is out of
-band because msgpack would copy it, and is limited to 4 GiB."""
+"""A Checkpoint and the state (checkpoints.py)."""
 UNRECOVERABLE = 6
 """The reason why later calls cannot be recovered: a required checkpoint could not be pickled."""
 DEDUP_UPDATE = 7
@@ -64,62 +64,6 @@ FENCING = 40
 """A row of Fencing (actors/recovery/fencing.py)."""
 
 _PENDING_TASKS_0_1 = 10
-_FORMAT = 2
-"""The first byte of a CHECKPOINT. Formats 0 and 1 have fewer fields, and the small checkpoints of
-release 0.1 are a msgpack list."""
-
-
-class Origin(NamedTuple):
-    """The actor and the code that have written a journal since its checkpoint."""
-
-    identity: bytes
-    """The id of the first actor that wrote the journal. Idempotency keys derive from it."""
-    actor: ActorId
-    class_id: bytes
-    fingerprints: dict[str, bytes]
-    """Release 0.2 has stored these instead of sources (zray/compat/fingerprint.py)."""
-    main_classes: dict[str, str]
-    """Only in release 0.2: cloudpickle's id for each class of the creator's __main__."""
-    sources: dict[str, bytes] = {}  # noqa: RUF012
-    """The digests of the CODE records with the script and the user's modules, by module."""
-    revision: int = 0
-    """The number of upgrades."""
-    is_interim: bool = False
-    """Whether this is an earlier run's code, which the class of the actor's creator replaces."""
-
-
-class DatabaseVersion(NamedTuple):
-    """One generation of a shard's key database (lmdb_pages.py)."""
-
-    generation: int
-    checksum: int
-    rows: int
-
-
-class DatabaseAnchor:
-    """The database version and the counts of keys and timers for a shard's next checkpoint."""
-
-    def __init__(self, version: DatabaseVersion | None = None) -> None:
-        self.version = version
-        self.key_count: int | None = None
-        self.timer_count = 0
-        self.is_verified = False
-        """Whether the file was verified with the journal, which spares its first open that work."""
-
-    def restore(self, checkpoint: Checkpoint) -> None:
-        self.version, self.key_count = checkpoint.database_version, checkpoint.key_count
-        self.timer_count = checkpoint.timer_count
-
-
-class AttemptRecord(NamedTuple):
-    """News about the attempts of one call."""
-
-    call_id: int
-    time: float
-    crashes: int
-    failures: int
-    entries: Any
-    """[sequence, entry] for each value and output since the call's previous record."""
 
 
 class Fencing(NamedTuple):
@@ -128,58 +72,6 @@ class Fencing(NamedTuple):
     actor: ActorId
     offset: int
     token: int
-
-
-class Checkpoint(NamedTuple):
-    """The fields of a CHECKPOINT before its state."""
-
-    completed: int
-    """The number of preceding calls."""
-    last_numbers: dict[bytes, int]
-    replies: list[Any]
-    """The replies that may be unsent."""
-    rng_state: bytes
-    """b"" if it is the same as in the previous checkpoint."""
-    is_final: bool
-    """Whether the last call cannot be replayed."""
-    origin: Any = None
-    """A row of Origin, or None if it is the same as in the previous checkpoint."""
-    pending: Any = ()
-    """The tasks and calls that had no outcome yet (actors/recovery/pending_refs.py)."""
-    timers: Any = ()
-    """The actor's timers (actors/recovery/timer_table.py)."""
-    database: Any = None
-    """A row of DatabaseVersion, if the actor is a shard of KeyedActors."""
-    key_count: int | None = None
-    """The number of a shard's keys, in the database or in the state."""
-    late: Any = ()
-    """[client, numbers] of the finished calls that later ones had overtaken."""
-    attempts: Any = ()
-    """The AttemptRecords of unfinished calls."""
-    transient: Any = None
-    """The attributes that the state lacks, or has with their values from before __zray_start__.
-    None in earlier releases, where that applies to all that the hook sets."""
-    timer_count: int = 0
-    """The number of the timers of a shard's keys."""
-    expired: Any = ()
-    """For each caller, the last call whose reply has expired. Formats 0 and 1 lack it."""
-
-    @property
-    def database_version(self) -> DatabaseVersion | None:
-        return None if self.database is None else DatabaseVersion(*self.database)
-
-    def header(self) -> bytes:
-        """Return the start of the record."""
-        packed: bytes = packb(self)
-        return bytes([_FORMAT]) + len(packed).to_bytes(8, "big") + packed
-
-
-def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | memoryview]:
-    if data[0] <= _FORMAT:
-        end = 9 + int.from_bytes(data[1:9], "big")
-        return Checkpoint(*unpackb(data[9:end], strict_map_key=False)), data[end:]
-    *fields, state, is_final = unpackb(data, strict_map_key=False)
-    return Checkpoint(*[*fields, is_final]), state
 
 
 class JournaledCall:
@@ -288,11 +180,11 @@ class JournalContents:
         self.checkpoint, self.state = checkpoint, state
         self.rng_state = checkpoint.rng_state or self.rng_state
         if checkpoint.origin is not None:
-            self.origin = Origin(*checkpoint.origin)
+            self.origin = checkpoint.origin
         self.first = checkpoint.completed + 1
         self.unrecoverable_reason = ""
         self.calls, self.answered, self._attempts = [], set(), {}
-        self.attempt_records = [*map(AttemptRecord._make, checkpoint.attempts)]
+        self.attempt_records = [*checkpoint.attempts]
 
     def _read_calls(self, fields: list[Any]) -> None:
         first, rows, packed = fields

@@ -25,8 +25,8 @@ from zlib import crc32
 
 from zray.protocol import knobs
 
+from .checkpoints import DatabaseVersion
 from .journal import DamagedFileError
-from .journal_reader import DatabaseVersion
 
 PAGE_BYTES = min(mmap.PAGESIZE, 32 << 10)
 _META = struct.Struct("=16xII16x40xQ32xQQQQ")

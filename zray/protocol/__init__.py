@@ -26,7 +26,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     link_streams.py       The two ends of a resumable stream of such packets.
     log_lines.py          The prefixes of the lines that workers print.
     messages.py           The messages within a node.
-    method_names.py       The wire format of actor method names.
+    method_names.py       The method field of an actor call, and its decoded form.
     metrics.py            The wire format of user-defined metrics.
     outcome.py            The encoding of a result: a value, an error or a location.
     packing.py            Typed wrappers around msgpack.

@@ -1,12 +1,21 @@
-"""Parses the method field of an actor call.
+"""The method field of an actor call, and the CallTarget that a worker decodes from it.
 
-The field is a name, "name@group", or the packed array [name, group, call options], which may also
-have an idempotency key (actors/recovery/idempotency_keys.py). The functions trust their input:
-brokers/peers/authorization.py validates the calls of gateways.
+No other package knows these encodings:
+
+    "name" or "name@group"
+    [name, group, options]                                 packed with msgpack
+    [name, group, options, [finished, parent, position]]   the same with an idempotency key
+
+The option "key" addresses one key of KeyedActors. The functions trust their input, except
+parse_untrusted().
 """
 
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from zray.protocol import knobs
 
@@ -31,60 +40,165 @@ SHARD_CODE = "__zray_code__"
 """A method that only the shards of KeyedActors have, so it identifies their handles."""
 SHARD_SUFFIX = "Shard"
 """The name of a shard's class is that of its keys' class with this suffix."""
+POSITION_BYTES = 8
+"""The position ends a field with an idempotency key. The prefix is the same for all of a parent's
+calls to one method, so neither side packs or parses it for each call."""
+_LIST_OF_THREE, _LIST_OF_FOUR, _EIGHT_BYTES = b"\x93", b"\x94", b"\xcf"
+_PARENT_AND_POSITION_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
+_CLIENT, _STAMP = CLIENT.encode(), STAMP.encode()
+
+ParentId = bytes
+"""The 16-byte id of the task or actor call that makes a call."""
 
 
-def options_of(method: Any) -> dict[str, Any]:
-    options: dict[str, Any] = unpackb(method)[2] if isinstance(method, bytes) else {}
-    return options
+class IdempotencyKey(Struct):
+    """Identifies a call across the attempts of its parent (actors/recovery/idempotency_keys.py)."""
+
+    parent: ParentId
+    """b"" if the call only reports finished parents."""
+    position: int
+    finished: list[ParentId]
+    """Parents that will never call again, whose entries the actor may drop."""
 
 
-def key_of(method: Any) -> bytes | None:
+class CallTarget(Struct, frozen=True):
+    """A decoded method field."""
+
+    name: str
+    group: str
+    options: Mapping[str, Any]
+    """The options of the call, except its key and its gateway's client."""
+    key: bytes | None
+    """The packed key, in a call to KeyedActors."""
+    method: MethodField
+    """The field of the name, the group and `options`, which all keys and clients share."""
+    address: MethodField
+    """The whole field without its idempotency key."""
+    idempotency_key: IdempotencyKey | None = None
+
+
+def target_of(field: MethodField) -> CallTarget:
+    """Decode a field through a cache."""
+    if type(field) is not bytes or field[:1] != _LIST_OF_FOUR:
+        return _decode(field)
+    target, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
+    idempotency_key = IdempotencyKey(parent, int.from_bytes(field[-POSITION_BYTES:]), finished)
+    return replace(target, idempotency_key=idempotency_key)
+
+
+@lru_cache(maxsize=knobs.memoized(8192))
+def _decode(field: MethodField) -> CallTarget:
+    name, group, options = _parts(field)
+    key = options.pop("key", None)
+    is_shared = options.pop(CLIENT, None) is None and key is None
+    method = field if is_shared else method_field(name, group, options)
+    return CallTarget(name, group, options, key, method, field)
+
+
+@lru_cache(maxsize=knobs.memoized(256))
+def _decode_prefix(prefix: bytes) -> tuple[CallTarget, ParentId, list[ParentId]]:
+    name, group, options, (finished, parent, _position) = unpackb(prefix + bytes(POSITION_BYTES))
+    return _decode(method_field(name, group, options)), parent, finished
+
+
+def _parts(field: MethodField) -> tuple[str, str, dict[str, Any]]:
+    if isinstance(field, str):
+        name, _at, group = field.partition("@")
+        return name, group, {}
+    name, group, options, *_idempotency_key = unpackb(field)
+    return name, group, options
+
+
+def parse_untrusted(field: Any) -> tuple[str, dict[str, Any]]:
+    """Return the name and options of a field. Raises ValueError if it has anything else."""
+    try:
+        name, group, options = unpackb(field) if type(field) is bytes else _parts(field)
+    except Exception as error:  # msgpack raises a dozen types for malformed input.
+        raise ValueError(f"that is not msgpack: {error}") from None
+    if (type(name), type(group), type(options)) != (str, str, dict):
+        raise ValueError("without a name, a group and options")
+    return name.partition("@")[0], options
+
+
+# -- Single parts, for a caller's fields, which would only fill the cache --------------------------
+
+
+def name_of(field: MethodField) -> str:
+    return _parts(field)[0]
+
+
+def group_of(field: MethodField) -> str:
+    """Return the call's concurrency group, or "" for the method's own or the default group."""
+    return _parts(field)[1]
+
+
+def options_of(field: MethodField) -> dict[str, Any]:
+    return {} if isinstance(field, str) else _parts(field)[2]
+
+
+def key_of(field: MethodField) -> bytes | None:
     """Return the packed key of a call to KeyedActors, or None for a call to any other actor."""
-    return options_of(method).get("key")
+    return options_of(field).get("key")
+
+
+def client_of(field: MethodField) -> list[Any] | None:
+    """Return the CLIENT option of a call, or None if its caller is not a gateway."""
+    return _client_of(field) if type(field) is bytes and _CLIENT in field else None
 
 
 @lru_cache(maxsize=knobs.memoized(4096))
-def client_of(method: Any) -> list[Any] | None:
-    """Return the CLIENT option of a call, or None if its caller is not a gateway."""
-    return options_of(method).get(CLIENT)
+def _client_of(field: bytes) -> list[Any] | None:
+    return options_of(field).get(CLIENT)
 
 
-def without_client(method: bytes) -> MethodField:
-    """Return the method field that a caller other than a gateway would have sent."""
-    name, group, options = unpackb(method)
-    del options[CLIENT]
-    plain: str | bytes = f"{name}@{group}" if group else name
-    return packb((name, group, options)) if options else plain
+def is_pinned(field: MethodField) -> bool:
+    return PINNED in options_of(field)
 
 
-def is_pinned(method: Any) -> bool:
-    return PINNED in options_of(method)
+def idempotency_bytes_of(field: MethodField) -> bytes:
+    """Return the packed parent and position of a field, or b"" if it has no idempotency key."""
+    if type(field) is bytes and field[:1] == _LIST_OF_FOUR:
+        return field[-_PARENT_AND_POSITION_BYTES:]
+    return b""
 
 
-def has_idempotency_key(method: Any) -> bool:
-    return isinstance(method, bytes) and len(unpackb(method)) > 3
+def split_stamp(field: bytes) -> tuple[bytes, list[Any] | None]:
+    """Return a field without its STAMP option, and that option if it has one."""
+    if _STAMP not in field:
+        return field, None
+    name, group, options = _parts(field)
+    stamp = options.pop(STAMP, None)
+    return field if stamp is None else packb((name, group, options)), stamp
 
 
-def with_options(method: MethodField, options: dict[str, Any]) -> bytes:
-    """Add options to a method field that has no idempotency key."""
-    return packb((name_of(method), group_of(method), {**options_of(method), **options}))
+# -- Encoding --------------------------------------------------------------------------------------
 
 
-def group_of(method: Any) -> str:
-    """Return the call's concurrency group, or "" for the method's own or the default group."""
-    return str(unpackb(method)[1] if isinstance(method, bytes) else method.partition("@")[2])
+def method_field(
+    name: str, group: str = "", options: Mapping[str, Any] | None = None
+) -> MethodField:
+    if options:
+        return packb((name, group, options))
+    return f"{name}@{group}" if group else name
 
 
-def name_of(method: Any) -> str:
-    """Return the bare name of the method."""
-    name = unpackb(method)[0] if isinstance(method, bytes) else method.partition("@")[0]
-    return str(name)
+def with_options(field: MethodField, options: dict[str, Any]) -> bytes:
+    """Add options to a field that has no idempotency key."""
+    name, group, earlier = _parts(field)
+    return packb((name, group, earlier | options))
 
 
-def in_form_of_0_2(method: MethodField) -> tuple[MethodField, tuple[Any, ...]]:
-    """Return the method field and the leading arguments with which release 0.2 made a call."""
-    options, name = options_of(method), name_of(method)
-    if (key := options.pop("key", None)) is None:
-        return method, ()
-    name, leading = ("delete", (key,)) if name == DELETE_KEY else ("call", (key, name))
-    return packb((name, "", options)) if options else name, leading
+def with_idempotency_key(field: MethodField, idempotency_key: IdempotencyKey) -> bytes:
+    prefix = idempotent_prefix(field, idempotency_key.parent, idempotency_key.finished)
+    return prefix + idempotency_key.position.to_bytes(POSITION_BYTES)
+
+
+def idempotent_prefix(field: MethodField, parent: ParentId, finished: list[ParentId]) -> bytes:
+    """Return a field with an idempotency key, without the position at its end."""
+    return _first_three(field) + _LIST_OF_THREE + packb(finished) + packb(parent) + _EIGHT_BYTES
+
+
+@lru_cache(maxsize=knobs.memoized(1024))
+def _first_three(field: MethodField) -> bytes:
+    packed = field if isinstance(field, bytes) else packb(_parts(field))
+    return _LIST_OF_FOUR + packed[1:]

@@ -1,7 +1,6 @@
-"""Deterministic replay: logs an actor's calls with their inputs, and runs them again after a crash.
+"""Deterministic replay: logs the inputs of an actor's calls, and runs those again after a crash.
 
 Files (P = pure state machine, S = does I/O):
-    call_log.py         S  writes calls to the journal before they run
     determinants.py     S  records and replays nondeterministic values
     interaction_log.py  S  records and replays put, get, wait and actor calls
     replayer.py         S  reruns the logged calls and checks their results

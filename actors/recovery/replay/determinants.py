@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from zray.journal import journal_reader
-from zray.journal.journal import RUNNING
 from zray.protocol import knobs
 from zray.protocol.packing import packb
 
 from ..attempt_log import AttemptLog
+from ..call_log import CallLog
 from ..checkpointer import Checkpointer
-from ..running_cell import NUMBER_MASK
-from .call_log import CallLog
 
 _DETERMINANTS_PER_CALL_MAX = knobs.tunes(100_000, tiny=4)
 """A call that reads more values ends with a checkpoint, so that no replay needs them."""
@@ -44,8 +42,8 @@ class DeterminantLog:
             return self._replayed.popleft()
         if not self._is_recording:
             return self._attempts.read(name, source)
-        number = self._log.journal.cells[RUNNING] & NUMBER_MASK
-        if number <= self._log.completed and self._log.running:
+        number = self._log.commits.running
+        if number and not self._log.commits.is_in_call:
             return source()  # The call has finished, so the reader is zray itself.
         # A rerun has a new record in the journal, which needs the old values too.
         if self._replayed:

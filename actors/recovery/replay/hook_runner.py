@@ -19,7 +19,7 @@ from .. import rng_state
 
 if TYPE_CHECKING:
     from zray.client.call_timers import CallTimers
-    from zray.journal.journal_reader import Checkpoint
+    from zray.journal.checkpoints import Checkpoint
 
     from ...methods.instance import Instance
     from ..components import Components

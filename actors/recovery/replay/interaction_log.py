@@ -31,17 +31,17 @@ from zray.journal import journal_reader
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol import outcome
 from zray.protocol.ids import ObjectId
-from zray.protocol.method_names import MethodField, in_form_of_0_2, name_of
+from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
 from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute
 
 from ...execution_context import ExecutionContext
+from ..call_log import CallLog
 from ..object_archive import Ref
 from ..outgoing_calls import OutgoingCalls
 from ..timer_table import TIMER_LABEL, TimerTable
-from .call_log import CallLog
 from .determinants import DeterminantLog
 
 _GET, _WAIT = "get", "wait"
@@ -109,11 +109,11 @@ class InteractionLog:
         return self._log.is_replayed and self.is_in_call()
 
     def is_in_call(self) -> bool:
-        is_running = self._pins.is_replaying or self._log.running > self._log.completed
+        is_running = self._pins.is_replaying or self._log.commits.is_in_call
         return is_running and not self.is_paused and self._is_actor_thread()
 
     def before_output(self) -> None:
-        if self._log.running > self._log.completed and self._is_actor_thread():
+        if self._log.commits.is_in_call and self._is_actor_thread():
             self._outgoing.attempts.before_output()
 
     def hold_call(self) -> None:
@@ -124,7 +124,7 @@ class InteractionLog:
             return
         if self._archive.nested is not None:
             self._archive.nested.append(ref)
-        elif self._pins.is_replaying or self._log.running > self._log.completed:
+        elif self._pins.is_replaying or self._log.commits.is_in_call:
             self._pins.created.append(weakref.ref(ref))
             self._tracker.baseline += self._log.is_replayed
 
@@ -193,8 +193,8 @@ class InteractionLog:
         return result
 
     def call(self, route: ActorRoute, method: MethodField, submit: Callable[[], int]) -> Ref:
-        if self._outgoing.is_from_0_2:
-            method, _leading = in_form_of_0_2(method)
+        if self._outgoing.call_form is not None:
+            method, _leading = self._outgoing.call_form(method)
         label = f"call of {name_of(method)}"
         earlier_id = self._earlier[label].popleft() if self._earlier[label] else None
         if not self._pins.is_replaying or earlier_id is None:
@@ -252,6 +252,6 @@ class InteractionLog:
     def _record(self, label: str, result: Any) -> None:
         if not self._pins.is_replaying:
             log = self._log
-            data = packb((log.running, label, result))
+            data = packb((log.commits.running, label, result))
             log.nbytes += len(data)
             log.journal.append(journal_reader.INTERACTION, data)

@@ -19,7 +19,7 @@ from zray.client.task_context import stepped_method
 from zray.compat import legacy_checkpoint
 from zray.journal.journal_reader import JournalContents, JournaledCall
 from zray.protocol.method_names import name_of
-from zray.serialization import bindings, blob, stored_code
+from zray.serialization import bindings, stored_code
 from zray.serialization.start_hook import run_start_hook
 
 from ...actor_call import ActorCall
@@ -28,7 +28,7 @@ from ...methods.instance import SYSTEM_METHODS, TIMER_METHODS
 from ...methods.versions import ClassVersion
 from ...values import ValueIO
 from .. import recorded_clocks, rng_state
-from ..checksums import checksum_of, checksum_of_error, checksum_of_release_0_1
+from ..checksums import checksum_of, checksum_of_error
 
 
 class ReplayStep(Struct):
@@ -190,5 +190,4 @@ def _digests(step: ReplayStep, *, is_legacy: bool) -> list[int]:
         return [0 if is_legacy else checksum_of_error(step.error)]
     if not is_legacy:
         return [checksum_of(step.value), checksum_of(step.value, has_objects=False)]
-    encoded = blob.encode(step.value)
-    return [0 if encoded.refs else checksum_of_release_0_1(step.value, blob.to_bytes(encoded))]
+    return [legacy_checkpoint.checksum_of(step.value)]

@@ -191,12 +191,13 @@ def test_a_long_repr_is_truncated_in_the_prefix_of_output(serial):
 def test_a_caller_that_asks_too_late_for_a_recovered_reply_gets_an_error(serial):
     """Regression: the call was dropped as a duplicate, and its caller waited for ever."""
     serial.send("note")
-    replies, unsent = ReplyLog(serial.context, Mock(), None), serial.context.outbound.unsent
+    unsent, commits = serial.context.outbound.unsent, Mock(unconfirmed=[])
+    replies = ReplyLog(serial.context, commits, None, is_replayed=False)
     replies.restore([unsent.pop()])
-    replies.trim_sent()
+    replies.trim()
     call = ActorCall(CALLER, 0, ACTOR, 1, "note", 1, pickle.dumps((), 5))
-    assert not replies.resend(call, 1)
-    serial.instance.recovery = Mock(log=Mock(replies=replies))
+    assert not replies.recovered_for(call)
+    serial.instance.recovery = Mock(parts=Mock(replies=replies))
     serial.context.outbound.reply_cache.running.clear()  # The caller is on this node.
     serial.actors.dispatcher._answer_duplicate(serial.instance, call)
     ((_client, number, result, _special),) = unsent

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zray.actors.recovery.dedup_table import DedupTable, FinishedCall
-from zray.actors.recovery.idempotency_keys import IdempotencyKey
 from zray.journal import journal_reader
 from zray.protocol import outcome
+from zray.protocol.method_names import IdempotencyKey
 
 TASK, OTHER_TASK = b"t" * 16, b"u" * 16
 CALLER = b"c" * 8
@@ -39,8 +39,8 @@ class Book:
 
     def ran_plainly(self, maker: bytes, position: int) -> None:
         if position not in self.known.parents.get(maker, {}):
-            self.known.key, self.known.method = IdempotencyKey(maker, position, []), "add"
-            self.known.add_plain(bytes([outcome.PICKLE, position]), len(self.records) + 1)
+            mark, result = IdempotencyKey(maker, position, []), bytes([outcome.PICKLE, position])
+            self.known.add_plain(mark, "add", result, len(self.records) + 1)
 
     def read_again(self, ended: int = 1 << 30) -> Book:
         later = Book()

@@ -1,38 +1,21 @@
-"""Tests idempotency keys: encoding, parent task ids, sequence numbers and expiry."""
+"""Tests idempotency keys: parent task ids, sequence numbers and expiry."""
 
 from __future__ import annotations
 
-import pytest
-
-from zray.actors.recovery.idempotency_keys import (
-    IdempotencyKey,
-    KeyGenerator,
-    parent_id_of,
-    split_key,
-    with_key,
-)
-from zray.protocol.method_names import name_of
-from zray.protocol.packing import packb
+from zray.actors.recovery.idempotency_keys import IdempotencyKeys, parent_id_of
+from zray.protocol.method_names import IdempotencyKey
 
 TASK, OTHER_TASK = b"t" * 16, b"u" * 16
 LOG, QUEUE = b"l" * 16, b"q" * 16
 
 
-def call(marks: KeyGenerator, maker: bytes, actor: bytes = LOG) -> IdempotencyKey:
+def call(marks: IdempotencyKeys, maker: bytes, actor: bytes = LOG) -> IdempotencyKey:
     marks.begin(maker)
     return marks.next(actor)
 
 
 def nobody_waits(_number: int) -> bool:
     return False
-
-
-@pytest.mark.parametrize("method", ["add", "add@io", packb(("add", "io", {"name": "x"}))])
-def test_a_method_name_round_trips_with_and_without_a_key(method: str | bytes) -> None:
-    mark = IdempotencyKey(TASK, 3, [OTHER_TASK])
-    assert split_key(with_key(method, mark)) == (method, mark)
-    assert split_key(method) == (method, None)
-    assert name_of(method) == name_of(with_key(method, mark)) == "add"
 
 
 def test_a_repeated_call_has_the_same_parent_id_regardless_of_its_caller() -> None:
@@ -45,20 +28,20 @@ def test_a_repeated_call_has_the_same_parent_id_regardless_of_its_caller() -> No
 
 
 def test_sequence_numbers_are_counted_per_parent_task_and_actor() -> None:
-    marks = KeyGenerator()
+    marks = IdempotencyKeys()
     made = [(TASK, LOG), (TASK, LOG), (TASK, QUEUE), (TASK, LOG), (OTHER_TASK, LOG)]
     assert [call(marks, *each).position for each in made] == [1, 2, 1, 3, 1]
 
 
 def test_a_rejected_call_does_not_consume_its_sequence_number() -> None:
-    marks = KeyGenerator()
+    marks = IdempotencyKeys()
     call(marks, TASK, LOG)
     marks.roll_back(LOG, call(marks, TASK, LOG))
     assert call(marks, TASK, LOG).position == 2
 
 
 def test_the_next_call_notifies_the_actor_of_finished_parent_tasks() -> None:
-    marks = KeyGenerator()
+    marks = IdempotencyKeys()
     call(marks, TASK, LOG)
     assert call(marks, OTHER_TASK, LOG).finished == []  # The first task's result may be unsent.
     marks.settle(nobody_waits)
@@ -70,7 +53,7 @@ def test_the_next_call_notifies_the_actor_of_finished_parent_tasks() -> None:
 
 
 def test_a_parent_task_with_a_pending_call_is_not_finished() -> None:
-    marks = KeyGenerator()
+    marks = IdempotencyKeys()
     call(marks, TASK, LOG)
     marks.record_number(LOG, 5)
     marks.end()
@@ -84,7 +67,7 @@ def test_a_parent_task_with_a_pending_call_is_not_finished() -> None:
 
 def test_a_task_retried_in_the_same_worker_produces_the_same_keys() -> None:
     """Its result was lost, so the task no longer counts as finished."""
-    marks = KeyGenerator()
+    marks = IdempotencyKeys()
     first, again = object(), object()
     marks.begin(TASK, first)
     assert [marks.next(LOG).position for _ in range(2)] == [1, 2]

@@ -4,14 +4,14 @@ from unittest.mock import Mock
 
 from zray.actors.actor_call import ActorCall
 from zray.actors.recovery import orphan_calls
-from zray.actors.recovery.idempotency_keys import IdempotencyKey, with_key
 from zray.protocol.ids import object_id
+from zray.protocol.method_names import IdempotencyKey, with_idempotency_key
 
 DEAD, RETRY = b"dead----", b"retry---"
 
 
 def call(sender, parent, position, stored=()):
-    method = with_key("m", IdempotencyKey(b"%016d" % parent, position, []))
+    method = with_idempotency_key("m", IdempotencyKey(b"%016d" % parent, position, []))
     return ActorCall(sender, 0, b"a" * 16, position, method, 1, stored)
 
 

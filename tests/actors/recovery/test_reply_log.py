@@ -1,21 +1,28 @@
 """Tests when the reply log of a journaled actor may drop its replies."""
 
-from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
+from zray.actors.recovery.commits import Commits
 from zray.actors.recovery.reply_log import ReplyLog
-from zray.journal.journal import SENT, Journal
+from zray.journal.cells import SENT
 
 
-def test_a_reply_that_waits_for_a_checkpoint_is_not_trimmed(tmp_path: Path) -> None:
-    context = Mock(has_sent_all=True)
-    context.outbound.reply_cache.running = False
-    journal = Journal(str(tmp_path / "actor.journal"), create=True)
-    replies, reply = ReplyLog(context, journal, None), (b"caller", 1, b"result", False)
-    replies.unconfirmed.append(reply)
-    replies.withheld.append(reply)
-    replies.trim(1)
-    assert (replies.unconfirmed, journal.cells[SENT]) == ([reply], 0)
-    replies.withheld.clear()
-    replies.trim(1)
-    assert (replies.unconfirmed, journal.cells[SENT]) == ([], 1)
+@pytest.mark.parametrize("is_replayed", [True, False])
+def test_a_reply_that_waits_for_a_checkpoint_is_not_trimmed(is_replayed):
+    context, journal = Mock(has_sent_all=True), SimpleNamespace(cells=[0] * 128)
+    context.outbound.reply_cache.running = context.runtime.session.outbox.messages = {}
+    context.outbound.unsent, context.runtime.connection.transport.backlog_bytes = [], 0
+    commits = Commits(journal, 1, Mock())
+    log = ReplyLog(context, commits, None, is_replayed=is_replayed)
+    replies = [(b"caller", number, b"result", False) for number in range(100)]
+    commits.add(replies)
+    log.trim()
+    assert (commits.unconfirmed, journal.cells[SENT]) == (replies, 0)
+    commits.on_checkpoint()
+    log.trim()
+    assert (commits.unconfirmed, journal.cells[SENT]) == (
+        ([], 1) if is_replayed else (replies[-1:], 0)
+    )

@@ -16,15 +16,9 @@ from tests.brokers.virtual_loop import VirtualLoop
 from zray.brokers.journals import journal_replication
 from zray.brokers.journals.journal_replication import JournalReplication
 from zray.brokers.processes.futures import Future
+from zray.journal.cells import DONE
 from zray.journal.durable_journal import DurableJournal
-from zray.journal.journal import (
-    DONE,
-    Journal,
-    is_partial,
-    journal_path,
-    read_journal,
-    remove_journal,
-)
+from zray.journal.journal import Journal, is_partial, journal_path, read_journal, remove_journal
 from zray.journal.journal_files import JournalPart, write_part
 from zray.journal.journal_reader import PINNED_OBJECTS
 from zray.protocol import messages

@@ -56,7 +56,6 @@ def payments_after_retries(tmp_path):
     return zray.get(bank.paid.remote())
 
 
-@pytest.mark.reaches("actors.recovery.deduplication._PREFIXES_MAX", 1)
 def test_a_retried_task_pays_once(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 
@@ -140,7 +139,7 @@ def opened(path):
 @pytest.mark.reaches("actors.keyed.activations._ACTIVE_MAX", 4)
 @pytest.mark.reaches("actors.keyed.activations._ACTIVE_BYTES_MAX", 10_000)
 @pytest.mark.reaches("actors.keyed.fibers._IDLE_MAX", 1)
-@pytest.mark.reaches("actors.keyed.group_commit._METHODS_MAX", 1)
+@pytest.mark.reaches("actors.recovery.commits._METHODS_MAX", 1)
 @pytest.mark.reaches("actors.keyed.shard_executor._STARTING_MAX", 1)
 @pytest.mark.reaches("actors.keyed.timers._WINDOW", 2)
 @pytest.mark.reaches("actors.keyed.timers._FIRED_PER_RUN", 1)
@@ -165,7 +164,7 @@ class Picky(Counter):
         vars(self).update(state)
 
 
-@pytest.mark.reaches("actors.keyed.activations._CHECKED_MAX", 2)
+@pytest.mark.reaches("actors.keyed.shard_store._CHECKED_MAX", 2)
 @pytest.mark.reaches("actors.methods.upgrade._FAILURE_LEN_MAX", 100)
 def test_a_state_beyond_the_sample_of_an_upgrade_fails_the_calls_to_its_key():
     counters = zray.KeyedActors(Counter, name="counters", shards=1)

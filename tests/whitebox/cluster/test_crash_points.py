@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 REPLAY = "zray.actors.recovery.replay.replayer:Replayer.run"
 STEPS = [
-    ("replay", "zray.actors.recovery.replay.call_log:CallLog._add_queued"),
+    ("replay", "zray.actors.recovery.call_log:CallLog._add_queued"),
     ("replay", REPLAY),
     *(
         (recovery, step)

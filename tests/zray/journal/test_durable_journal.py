@@ -7,8 +7,9 @@ import random
 import pytest
 
 from zray.journal import durable_journal, journal
+from zray.journal.cells import DONE, END, START
 from zray.journal.durable_journal import DurableJournal
-from zray.journal.journal import DONE, END, PAGE_BYTES, START, DamagedJournalError
+from zray.journal.journal import PAGE_BYTES, DamagedJournalError
 
 SECTOR = 512
 

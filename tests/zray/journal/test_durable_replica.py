@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from zray.journal import durable_journal
+from zray.journal.cells import DONE
 from zray.journal.durable_journal import DurableJournal, mark_synced, stage_durable_part
-from zray.journal.journal import DONE, DamagedJournalError, Journal
+from zray.journal.journal import DamagedJournalError, Journal
 from zray.journal.journal_files import is_open, read_part
 
 SECTOR = 512

@@ -8,11 +8,12 @@ import pytest
 
 from zray.actors.keyed.database import StateDatabase, read_rows
 from zray.journal import journal as journal_module
+from zray.journal.checkpoints import Checkpoint, DatabaseAnchor, ShardRecord
 from zray.journal.durable_journal import DurableJournal
 from zray.journal.journal import DamagedFileError, Journal, read_journal
 from zray.journal.journal_copy import CopyCursor
 from zray.journal.journal_files import DatabaseChange, stage_part, write_part
-from zray.journal.journal_reader import CHECKPOINT, Checkpoint, DatabaseAnchor, JournalContents
+from zray.journal.journal_reader import CHECKPOINT, JournalContents
 from zray.journal.journal_store import JournalStore
 from zray.journal.lmdb_pages import PAGE_BYTES, PageFile
 
@@ -34,7 +35,7 @@ class Shard:
         self.rows_of[self.anchor.version] = {key: row for key, row in merged.items() if row}
 
     def checkpoint(self):
-        header = Checkpoint(0, {}, [], b"", False, database=self.anchor.version).header()
+        header = Checkpoint(0, {}, [], b"", False, shard=ShardRecord(self.anchor.version)).header()
         self.journal.start_at(self.journal.append(CHECKPOINT, header))
 
     def restart(self):
@@ -65,7 +66,7 @@ class Shard:
 
 
 def version_in(path):
-    return JournalContents(read_journal(path)).checkpoint.database_version
+    return JournalContents(read_journal(path)).checkpoint.shard.database
 
 
 @pytest.fixture

@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import time
-from array import array
 from collections import deque
 from sys import modules
 from typing import Any, NamedTuple
 
 from zray.journal import journal_reader
-from zray.journal.journal import DIGESTS_MAX, Journal
-from zray.protocol import knobs, outcome
+from zray.journal.journal import Journal
+from zray.protocol import outcome
 from zray.protocol.packing import packb, packer
 
-from ...actor_call import ActorCall
-from ..interactions import InteractionTracker
-from ..object_archive import ObjectArchive
-from ..reference_pins import ReferencePins
-from ..reply_log import ReplyLog
-from ..rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
+from ..actor_call import ActorCall
+from .commits import BATCH_MAX, Commits
+from .interactions import InteractionTracker
+from .object_archive import ObjectArchive
+from .reference_pins import ReferencePins
+from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
-BATCH_MAX = knobs.tunes(DIGESTS_MAX, tiny=2)
-"""The most calls that share a record or a checkpoint. Each needs a cell in the ring of
-checksums."""
 _now = time.monotonic
 _pack = packer()
 """Only the thread that runs calls may use this packer."""
@@ -36,26 +32,27 @@ class InterruptedCall(NamedTuple):
 
 
 class CallLog:
-    """The calls since the last checkpoint. Sequence numbers continue across incarnations."""
+    """The calls since the last checkpoint."""
 
     def __init__(
         self,
         journal: Journal,
+        commits: Commits,
         queue: deque[ActorCall],
-        replies: ReplyLog,
         pins: ReferencePins,
         interactions: InteractionTracker,
         archive: ObjectArchive,
         *,
         is_replayed: bool,
     ) -> None:
-        self.journal, self.queue = journal, queue
-        self.replies, self.pins, self.interactions = replies, pins, interactions
+        self.journal = journal
+        self.commits = commits
+        self.queue = queue
+        self.pins = pins
+        self.interactions = interactions
         self.archive = archive
         self.is_replayed = is_replayed
         """False with recovery="state", which counts calls but does not log them."""
-        self.running = self.completed = 0
-        """The sequence numbers of the last call that started and the last that finished."""
         self.pending: deque[ActorCall] = deque()
         """Logged calls that have not started."""
         self.unlogged: list[tuple[Any, ...]] = []
@@ -64,20 +61,12 @@ class CallLog:
         """The calls that run before all others. No checkpoint may drop their records until then."""
         self.is_rerun = False
         """Whether the running call is one of those."""
-        self.digests = array("I")
-        """Result checksums that go into the next record."""
         self.started_at = _now()
         self.busy_s, self.nbytes = 0.0, 0
         """The run time and size of the logged calls, which estimate the cost of a replay."""
 
     def append(self, call: ActorCall) -> None:
         """Log a call and the calls queued after it in one record."""
-        replies = self.replies
-        if len(replies.unconfirmed) > replies.trim_at:
-            if not replies.recovered:
-                replies.trim(self.completed)
-            elif not self.is_replayed:
-                replies.trim_sent()
         self.started_at = _now()
         row = call.row()
         if self.is_replayed:
@@ -86,8 +75,7 @@ class CallLog:
                 self.pins.pin_arguments(call.arguments)
             if self.queue:
                 self._add_queued(rows)
-            data = _pack((self.completed + 1, rows, self.digests.tobytes()))
-            del self.digests[:]
+            data = _pack((self.commits.completed + 1, rows, self.commits.take_digests()))
             self.nbytes += len(data)
             self.journal.append(journal_reader.CALLS, data)
         else:
@@ -112,14 +100,12 @@ class CallLog:
             self.pins.pin_arguments(arguments)
         self.pins.retain_created()
         self.archive.write_code()
-        self.journal.append(journal_reader.SENDING, packb((self.running, self.unlogged)))
+        self.journal.append(journal_reader.SENDING, packb((self.commits.running, self.unlogged)))
 
     def skip(self) -> None:
-        """Record that the next logged call finished without running."""
-        self.completed += 1
+        """Record that the next logged call does not run."""
         if self.is_replayed:
-            self.journal.append(journal_reader.CANCELLED, packb(self.completed))
-            self.digests.append(0)
+            self.journal.append(journal_reader.CANCELLED, packb(self.commits.completed + 1))
         else:
             self.unlogged.pop()
 
@@ -127,5 +113,4 @@ class CallLog:
         """Forget the calls before a new checkpoint. Pending calls must be logged again."""
         self.pending.clear()
         self.unlogged.clear()
-        del self.digests[:]
         self.busy_s, self.nbytes = 0.0, 0

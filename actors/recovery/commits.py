@@ -1,0 +1,332 @@
+"""The commit protocol of a journaled actor or a shard: nothing leaves before its commit.
+
+Each call has a sequence number, which continues across incarnations. It commits in one of two ways:
+
+- By its record. If a replay can repeat the call, the journal's DONE cell advances, and its replies
+  leave at once.
+- By a checkpoint. Otherwise the actor is *dirty*. Its replies, and those of all later calls, are
+  withheld until a checkpoint has the state. A shard's turns always commit so, and their outgoing
+  calls wait in the *outbox* for the same checkpoint (a transactional outbox).
+
+One checkpoint commits all calls since the last one (group commit), and may_wait_for() decides
+whether it waits for one more. A reply stays *unconfirmed* until it has left the process. Each
+checkpoint has those replies, so that a caller which asks again after a crash gets the same ones.
+
+This state machine has no clock and no file. The journal's cells are shared memory that outlives
+the worker, and no other code of a worker writes them. JournaledExecutor and TurnRunner report the
+calls, and checkpointer.py is the I/O layer.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from zray.journal.cells import (
+    BLOCKED,
+    CREATED,
+    DIGESTS,
+    DIGESTS_MAX,
+    DONE,
+    FATAL,
+    FATAL_COUNT,
+    MARK_MASK,
+    NUMBER_MASK,
+    REPLAYING,
+    RUNNING,
+    SENT,
+)
+from zray.protocol import knobs
+
+if TYPE_CHECKING:
+    from zray.journal.checkpoints import Reply
+    from zray.protocol.method_names import MethodField
+    from zray.session.routes import HeldCall
+
+BATCH_MAX = knobs.tunes(DIGESTS_MAX, tiny=2)
+"""The most calls of a single actor that share a record or a checkpoint. Each needs a cell in the
+ring of checksums."""
+_QUICK_S = 0.0002
+"""A commit may wait for a method whose recent runs have all been this quick."""
+_DELAY_S = 0.01
+"""The time for which such methods may delay a commit."""
+_PEAK_DECAY = 0.9
+"""Without decay, one slow run of a method would disable group commit for it permanently."""
+_METHODS_MAX = knobs.rebuilds(256, tiny=1)
+"""The number of methods whose peak durations are remembered. A forgotten one is measured again."""
+
+
+class Progress(Protocol):
+    """A journal, which replaces its cells when it moves to a new file."""
+
+    @property
+    def cells(self) -> memoryview: ...
+
+
+class Crash(NamedTuple):
+    """What the previous incarnation was doing when it ended."""
+
+    number: int
+    """The sequence number of its last call."""
+    is_in_call: bool
+    """Whether that call had not committed."""
+    is_in_replay: bool
+    is_excused: bool
+    """The call is not to blame: it was blocked, or its crash has been counted."""
+    call_id: int
+    """The id of the call, if no record of the journal has it."""
+
+
+class Commits:
+    """The calls of one incarnation, from their start until their outputs may leave.
+
+    Args:
+        interval: the number of calls after which a checkpoint is required, or 0.
+        send: takes the replies of committed calls.
+    """
+
+    def __init__(
+        self, journal: Progress, interval: int, send: Callable[[Sequence[Reply]], None]
+    ) -> None:
+        self._journal = journal
+        self._interval = interval or NUMBER_MASK
+        self.send = send
+        self.running = self.completed = self.checkpointed = 0
+        """The last call that has started, that has finished, and that a checkpoint has."""
+        self.is_dirty = False
+        self.withheld: list[Reply] = []
+        self.unconfirmed: list[Reply] = []
+        self._outbox: list[HeldCall] = []
+        self.awaited: set[int] = set()
+        """The numbers of the calls in the outbox that unfinished turns wait for."""
+        self._digests = array("I")
+        """The checksums of the results that no record has yet."""
+        self.commit_s = 0.0
+        """The duration of the last commit, which the I/O layer measures."""
+        self._delayed_s = 0.0
+        self._peak_s: dict[MethodField, float] = {}
+        running = journal.cells[RUNNING]
+        self.crash = Crash(
+            running & NUMBER_MASK,
+            is_in_call=running & NUMBER_MASK > self.committed and not running & REPLAYING,
+            is_in_replay=bool(running & REPLAYING),
+            is_excused=bool(running & BLOCKED),
+            call_id=journal.cells[FATAL],
+        )
+
+    @property
+    def committed(self) -> int:
+        """The last call that a crash cannot undo."""
+        return self._journal.cells[DONE]
+
+    @property
+    def is_in_call(self) -> bool:
+        return self.running > self.completed
+
+    # -- The calls of a single actor, one at a time ------------------------------------------------
+
+    def begin(self, call_id: int = 0) -> None:
+        """Start the next call. `call_id` identifies one that no record has, in case of a crash."""
+        cells = self._journal.cells
+        if call_id:
+            cells[FATAL] = call_id
+        cells[RUNNING] = self.running = self.completed + 1
+
+    def finish(self, replies: Sequence[Reply], digest: int, is_replayable: bool) -> None:
+        """Commit the running call by its record if that is enough, or else become dirty."""
+        self.completed = number = self.running
+        self.unconfirmed += replies
+        self._digests.append(digest)
+        if is_replayable and not self.is_dirty and number - self.checkpointed < self._interval:
+            cells = self._journal.cells
+            cells[DIGESTS + number % DIGESTS_MAX] = digest
+            cells[DONE] = number
+            self.send(replies)
+        else:
+            self.is_dirty = True
+            self.withheld += replies
+
+    def skip(self, replies: Sequence[Reply] = (), *, is_logged: bool) -> None:
+        """Finish the next call without running it, because it is cancelled or a duplicate."""
+        self.completed += 1
+        self.unconfirmed += replies
+        if is_logged:
+            self._digests.append(0)
+        if not self.is_dirty:
+            self._journal.cells[DONE] = self.completed
+        self.answer(replies)
+
+    def answer(self, replies: Sequence[Reply]) -> None:
+        """Send replies that change nothing, but must not overtake those of earlier calls."""
+        if self.is_dirty:
+            self.withheld += replies
+        elif replies:
+            self.send(replies)
+
+    def take_digests(self) -> bytes:
+        """Return the checksums for the next record of calls."""
+        digests = self._digests.tobytes()
+        del self._digests[:]
+        return digests
+
+    # -- The turns of a shard, which interleave ----------------------------------------------------
+
+    def add(self, replies: Sequence[Reply] = (), calls: Iterable[HeldCall] = ()) -> None:
+        """Count a change of the shard's rows, and withhold what depends on it."""
+        self.running = self.completed = self.completed + 1
+        self.is_dirty = True
+        self.unconfirmed += replies
+        self.withheld += replies
+        self._outbox += calls
+
+    def add_awaited(self, calls: Sequence[HeldCall]) -> None:
+        """Do as add() does for the calls that an unfinished turn waits for."""
+        self.add((), calls)
+        self.awaited.update(each.call.number for each in calls)
+
+    def blame(self, call_id: int | None) -> None:
+        """Name the turn whose attempts count a crash from now on, or None."""
+        cells = self._journal.cells
+        if call_id is not None:
+            cells[FATAL] = call_id
+        cells[RUNNING] = 0 if call_id is None else self.completed + 1
+
+    # -- Group commit ------------------------------------------------------------------------------
+
+    def record_run(self, method: MethodField, took_s: float) -> None:
+        self._delayed_s += took_s
+        peak_s = self._peak_s.get(method, 0.0) * _PEAK_DECAY
+        if not peak_s and len(self._peak_s) > _METHODS_MAX:  # Each call may have a name of its own.
+            knobs.reached("_METHODS_MAX")
+            self._peak_s.clear()
+        self._peak_s[method] = took_s if took_s > peak_s else peak_s
+
+    def may_wait_for(self, method: MethodField, *, is_interruptible: bool) -> bool:
+        """Return whether a run of this method may share the checkpoint of the dirty calls.
+
+        Args:
+            is_interruptible: whether a checkpoint can be written while the method waits, as in a
+                shard. Only then is it safe to bet on a method that is merely quicker than a commit.
+        """
+        if not is_interruptible and self.completed - self.committed >= BATCH_MAX:
+            return False
+        commit_s = self.commit_s if is_interruptible else 0.0
+        is_quick = self._peak_s.get(method, 1.0) < _QUICK_S + commit_s
+        return is_quick and self._delayed_s < _DELAY_S + 2 * commit_s
+
+    # -- Checkpoints -------------------------------------------------------------------------------
+
+    def calls_ahead(self) -> list[HeldCall]:
+        """Return the calls that leave just before their checkpoint, the only outputs that do.
+
+        Their receivers have no journal, so they would not recognize a repeat. A crash may then
+        make their turns run again, but it loses no such call.
+        """
+        return [each for each in self._outbox if not each.route.is_journaled]
+
+    def on_checkpoint(self) -> None:
+        """Commit all finished calls, because the journal has a checkpoint with them."""
+        self.checkpointed = self.completed
+        del self._digests[:]
+        self.release()
+
+    def release(self) -> None:
+        """Send the withheld replies. Without a checkpoint, the journal must say why it has none."""
+        cells = self._journal.cells
+        cells[DONE] = self.completed
+        cells[RUNNING] = self.running
+        self.is_dirty = False
+        self._delayed_s = 0.0
+        withheld, self.withheld = self.withheld, []
+        self.answer(withheld)
+
+    def take_outbox(self) -> list[HeldCall]:
+        """Return the calls that a checkpoint has committed."""
+        assert not self.is_dirty
+        calls, self._outbox = self._outbox, []
+        self.awaited.clear()
+        return calls
+
+    def confirm(self, retained: int, kept: Sequence[Reply] = ()) -> None:
+        """Forget the replies that have left: all but the last `retained`, and those in `kept`."""
+        self.unconfirmed[: max(0, len(self.unconfirmed) - retained)] = kept
+
+    def on_sent(self, number: int) -> None:
+        """Record that no replay needs to reproduce the replies up to this call."""
+        self._journal.cells[SENT] = number
+
+    def set_mark(self, mark: int) -> None:
+        """Give a replica something to acknowledge that follows all records so far."""
+        cells = self._journal.cells
+        cells[RUNNING] = cells[RUNNING] & ~MARK_MASK | mark
+
+    # -- Crashes -----------------------------------------------------------------------------------
+
+    def excuse(self, *, is_excused: bool = True) -> None:
+        """Keep a crash from counting against the journal's running call, or count it again."""
+        cells = self._journal.cells
+        cells[RUNNING] = cells[RUNNING] | BLOCKED if is_excused else cells[RUNNING] & ~BLOCKED
+
+    def abort(self) -> None:
+        """Forget the running call, which never commits and which no restart reruns."""
+        self._journal.cells[RUNNING] = 0
+
+    def count_replay_crash(self, *, is_first: bool) -> int:
+        """Return how many replays in a row have died in the same call as the last one."""
+        cells, number = self._journal.cells, self.crash.number
+        is_same = not is_first and cells[FATAL] == number
+        cells[FATAL] = number
+        cells[FATAL_COUNT] = cells[FATAL_COUNT] + 1 if is_same else 1
+        return cells[FATAL_COUNT]
+
+    # -- The start of an incarnation ---------------------------------------------------------------
+
+    @property
+    def is_created(self) -> bool:
+        """Whether __init__ has returned in some incarnation."""
+        return bool(self._journal.cells[CREATED])
+
+    def set_created(self, *, is_created: bool) -> None:
+        self._journal.cells[CREATED] = is_created
+
+    def restore(self, checkpointed: int) -> None:
+        self.completed = self.checkpointed = checkpointed
+
+    def begin_replay(self, digest: int | None) -> int:
+        """Start the replay of the next call, and return its checksum: `digest`, or the ring's."""
+        cells, number = self._journal.cells, self.completed + 1
+        cells[RUNNING] = number | REPLAYING
+        if digest is None:  # The next record of calls will have it.
+            self._digests.append(digest := cells[DIGESTS + number % DIGESTS_MAX])
+        return digest
+
+    @property
+    def may_be_unsent(self) -> bool:
+        """Whether the replies of the call that is being replayed may never have left."""
+        return self.completed >= self._journal.cells[SENT]
+
+    def finish_replay(self) -> None:
+        self.completed += 1
+
+    def on_replayed(self, unconfirmed: Sequence[Reply]) -> None:
+        """End the replay, and take over the replies that callers may not have received."""
+        cells = self._journal.cells
+        cells[RUNNING] = cells[FATAL_COUNT] = 0
+        self.unconfirmed += unconfirmed
+
+    def on_started(self) -> None:
+        """Give up any calls of earlier incarnations that this one has not recovered."""
+        self._journal.cells[DONE] = self.completed
+
+    @contextmanager
+    def muted(self) -> Generator[None]:
+        """Drop the replies of calls whose callers knew the actor under an earlier id."""
+        send, self.send = self.send, lambda _replies: None
+        try:
+            yield
+        finally:
+            self.send = send
+            self.unconfirmed.clear()
+            self.withheld.clear()

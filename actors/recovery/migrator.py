@@ -1,0 +1,107 @@
+"""Converts a journal of release 0.2 while its actor resumes. Nothing else reads such a journal.
+
+The Restorer calls each step at its place in the recovery. The checkpoint that ends the resume has
+the current format. Only the calls that the old journal has begun keep a trace of it, because they
+must repeat their own calls in the old form (zray/compat/legacy_calls.py).
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from zray.compat.fingerprint import changed_class
+from zray.compat.legacy_calls import is_old_form, old_form
+from zray.journal.checkpoints import Origin
+from zray.protocol.method_names import MethodField
+from zray.serialization import bindings
+from zray.serialization.module_sources import imported
+
+from ..keyed.database import slot_of, state_row
+from ..keyed.open_calls import write_open
+from ..keyed.shard import Shard
+from .checksums import ChecksummedValues, checksum_of
+
+if TYPE_CHECKING:
+    from ..methods.instance import Instance
+    from .components import Components
+    from .replay.replayer import ErrorFactory
+
+
+class OldChecksums(ChecksummedValues):
+    """Also accepts the checksums of release 0.2, which covered only the arrays of an object."""
+
+    _old_digest = 0
+
+    def make_outcome(
+        self, value: Any, client: bytes, number: int, method: MethodField = ""
+    ) -> bytes:
+        self._old_digest = checksum_of(value, self._old_digest, has_objects=False)
+        return super().make_outcome(value, client, number, method)
+
+    def take_match(self, digest: int) -> bool:
+        old_digest, self._old_digest = self._old_digest, 0
+        return super().take_match(digest) or digest == old_digest != 0
+
+
+class Migrator:
+    """The conversion of one journal."""
+
+    checksums = OldChecksums
+
+    def __init__(self, instance: Instance, parts: Components, origin: Origin) -> None:
+        self._instance = instance
+        self._parts = parts
+        self._origin = origin
+
+    @contextmanager
+    def running(self) -> Generator[None]:
+        """Return the context in which the journal's values load and its calls run."""
+        for name, class_id in self._origin.main_classes.items():
+            bindings.legacy_names[class_id] = name
+        self._parts.outgoing.call_form = old_form
+        yield
+        self._parts.outgoing.call_form = None
+
+    def check_code(self, cls: type, error: ErrorFactory) -> None:
+        """Check the modules that will replay calls. The journal has only hashes of them."""
+        if changed := changed_class(cls, self._origin.fingerprints):
+            reason = f"the code of {changed} has changed, and zray 0.2 has not stored the old code"
+            advice = "Nothing is lost. Run the old code once, which replays the logged calls"
+            raise error(f"can't be recovered: {reason}. {advice}", reason)
+        if names := ", ".join(sorted(imported.known)):
+            print(
+                f"{self._instance.description} replays calls that zray 0.2 has logged without the"
+                f" source of {names}. The methods are unchanged, but zray cannot check tables and"
+                " private constants there. If you have edited any since then, check the state",
+                file=sys.stderr,
+            )
+
+    def convert_state(self) -> None:
+        """Turn the attributes of a shard that has just been unpickled into rows."""
+        shard = self._instance.value
+        if not isinstance(shard, Shard):
+            return
+        old = vars(shard).copy()
+        vars(shard).clear()
+        rows = {
+            slot_of(key): each and state_row(key, each) for key, each in old["_changed"].items()
+        }
+        shard.__setstate__([old["_count"], rows, {}])
+        with closing(shard._open_store(must_exist=old["_has_database"])) as store:
+            for key, value in old["_resident"].items():
+                encoded = store.codec.encode(value)
+                store.put(slot_of(key), state_row(key, b"".join(encoded.parts)))
+                store.refs.store(slot_of(key), {ref.id: ref for ref in encoded.refs})
+            store.anchor.key_count = None  # The next open counts them.
+
+    def convert_interrupted(self) -> None:
+        """Turn the unfinished calls to a shard's keys into open calls, which keep their order."""
+        shard, interrupted = self._instance.value, self._parts.log.interrupted
+        if isinstance(shard, Shard):
+            for order, each in enumerate([*interrupted], 1):
+                if is_old_form(each.call.target):
+                    write_open(shard.store, each.call, b"", order, ())
+                    interrupted.remove(each)

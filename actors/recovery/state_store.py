@@ -1,0 +1,67 @@
+"""Where a journaled actor keeps its state: in its instance, or in the rows of a shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol
+
+from zray.journal.checkpoints import ShardRecord
+
+if TYPE_CHECKING:
+    from ..keyed.shard_executor import ShardExecutor
+    from ..methods.actor_executor import ActorExecutor
+    from ..methods.instance import Instance
+
+
+class StateStore(Protocol):
+    """The steps of a commit and of a start that depend on the kind of the state."""
+
+    def before_checkpoint(self) -> None:
+        """Bring the instance's attributes up to date, because they are about to be pickled."""
+
+    def record(self) -> ShardRecord:
+        """Return what the checkpoint must say about the state outside those attributes."""
+
+    def after_checkpoint(self, sync: Callable[[], None], /) -> None:
+        """Use a new checkpoint. `sync` waits until the disk and the replica have it."""
+
+    def check_code(self) -> None:
+        """Raise if new code cannot load the state outside those attributes."""
+
+    def start(self, actors: ActorExecutor, instance: Instance, /) -> ShardExecutor | None:
+        """Return the executor of the calls, or None if they run one after another."""
+
+
+class InstanceStore:
+    """The StateStore of an actor whose attributes are its whole state."""
+
+    _RECORD = ShardRecord()
+
+    def before_checkpoint(self) -> None:
+        pass
+
+    def record(self) -> ShardRecord:
+        return self._RECORD
+
+    def after_checkpoint(self, _sync: Callable[[], None], /) -> None:
+        pass
+
+    def check_code(self) -> None:
+        pass
+
+    def start(self, _actors: ActorExecutor, _instance: Instance, /) -> None:
+        return None
+
+
+class HasStore:
+    """The base of an actor class whose __zray_start__ opens a StateStore of its own."""
+
+    store: StateStore
+
+
+_INSTANCE_STORE = InstanceStore()
+
+
+def store_of(value: object) -> StateStore:
+    """Return the store of an actor's instance."""
+    return value.store if isinstance(value, HasStore) else _INSTANCE_STORE
