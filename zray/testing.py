@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Self
 
 from zray import errors
 from zray.client import global_state
+from zray.host.descendants import is_alive
 from zray.launch import config, nodes
 from zray.launch.admin_client import AdminClient
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_LEASE_S_MIN, SHUTDOWN_GRACE_S
@@ -341,18 +342,9 @@ def _visible_node_count(node: TestNode) -> int:
         return 0  # The node has died. The caller's timeout error shows this count.
 
 
-def _is_alive(process: Any) -> bool:
-    import psutil
-
-    try:
-        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
-
-
 def _await_processes(processes: list[Any], description: str) -> None:
     deadline = time.monotonic() + _EXIT_TIMEOUT_S
-    while any(map(_is_alive, processes)):
+    while any(map(is_alive, processes)):
         if time.monotonic() > deadline:
             raise errors.NodeDiedError(f"{description} have not ended after {_EXIT_TIMEOUT_S:g} s")
         time.sleep(_POLL_S)

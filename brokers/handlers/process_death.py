@@ -74,7 +74,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
     if worker is not None and worker_state is not None:
         if worker_state.state == "STARTING":
             # An external kill -9 does not show that workers fail to start.
-            worker_state.blameless = _died_of_sigkill(worker.status)
+            worker_state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
         if _had_at_most_once_tasks(node, worker_state):
             task_log = node.workers.task_log(worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
@@ -116,10 +116,6 @@ def _describe_death(
     if process is not None:
         return reason or ("it has closed its session" if process.sent_goodbye else "it has ended")
     return reason
-
-
-def _died_of_sigkill(status: int | None) -> bool:
-    return status is not None and os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL
 
 
 def _has_crashed(worker: WorkerProcess, worker_state: WorkerState) -> bool:

@@ -106,6 +106,11 @@ class Change(NamedTuple):
     value: bytes | None
     create_revision: int
 
+    def entry(self) -> Entry | None:
+        """Return the key's entry after this change."""
+        value = self.value
+        return None if value is None else Entry(value, self.create_revision, self.revision)
+
 
 class Row(NamedTuple):
     """An entry with its table and key."""

@@ -491,7 +491,7 @@ class WalStore:
         active, flushing = self._memtables()
         change = active.find(table, key) or flushing.find(table, key)
         if change is not None:
-            return _entry(change)
+            return change.entry()
         return self._read(lambda: self._tables.get(table, key))
 
     def scan(
@@ -533,7 +533,7 @@ class WalStore:
                 continue
             change = active.find(table, key) or flushing.find(table, key)
             assert change is not None
-            rows[key] = _entry(change)
+            rows[key] = change.entry()
             if remaining is not None and change.value is not None:
                 if not remaining:
                     return rows, key
@@ -589,7 +589,7 @@ class _WalReader:
         active, flushing = self._memtables
         change = active.find(table, key) or flushing.find(table, key)
         if change is not None:
-            return _entry(change)
+            return change.entry()
         if self._reader is None:
             self._reader = self._open()
         return self._reader.get(table, key)
@@ -605,12 +605,6 @@ class _WalReader:
 def changes_of(entry: LogEntry) -> list[Change]:
     """Parse the changes in a log entry."""
     return [Change(*row) for row in unpackb(entry.body)]
-
-
-def _entry(change: Change) -> Entry | None:
-    if change.value is None:
-        return None
-    return Entry(change.value, change.create_revision, change.revision)
 
 
 def open_wal_store(

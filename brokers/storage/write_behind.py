@@ -124,14 +124,14 @@ class WriteBehind:
 
     def get(self, table: str, key: bytes) -> Entry | None:
         if self._buffer and (change := self._buffer.get((table, key))) is not None:
-            return _entry(change)
+            return change.entry()
         return self.with_reopen(lambda: self.store.get(table, key))
 
     def scan(
         self, table: str, prefix: bytes = b"", limit: int | None = None, *, after: bytes = b""
     ) -> ScanResult:
         buffered = {
-            key: _entry(change)
+            key: change.entry()
             for (name, key), change in self._buffer.items()
             if name == table and key.startswith(prefix) and key > after
         }
@@ -153,9 +153,3 @@ class WriteBehind:
                 raise
             self.store.reopen()
             return operation()
-
-
-def _entry(change: Change) -> Entry | None:
-    if change.value is None:
-        return None
-    return Entry(change.value, change.create_revision, change.revision)

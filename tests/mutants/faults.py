@@ -87,13 +87,13 @@ FAULTS = (
         "        active, flushing = self._memtables()\n"
         "        change = active.find(table, key) or flushing.find(table, key)\n"
         "        if change is not None:\n"
-        "            return _entry(change)\n"
+        "            return change.entry()\n"
         "        return self._read(lambda: self._tables.get(table, key))\n",
         "        stored = self._read(lambda: self._tables.get(table, key))\n"
         "        active, flushing = self._memtables()\n"
         "        change = active.find(table, key) or flushing.find(table, key)\n"
         "        if change is not None:\n"
-        "            return _entry(change)\n"
+        "            return change.entry()\n"
         "        return stored\n",
         _LOG + "test_a_concurrent_checkpoint_hides_no_change_from_readers",
     ),

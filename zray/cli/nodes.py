@@ -22,6 +22,7 @@ from zray.cli import join
 from zray.cli import restore as new_cluster
 from zray.cli.cleanup import node_directories
 from zray.host import node_directory, state_directory
+from zray.host.descendants import is_alive
 from zray.host.node_release import other_release
 from zray.host.paths import to_portable
 from zray.jobs import driver_env
@@ -381,20 +382,11 @@ def _processes_of(pid: int) -> list[Any]:
 
 def _wait_for_exit(path: str, processes: list[Any], timeout_s: float = _STOP_TIMEOUT_S) -> bool:
     deadline = time.monotonic() + timeout_s
-    while node_directory.running_pid(path) is not None or any(map(_is_alive, processes)):
+    while node_directory.running_pid(path) is not None or any(map(is_alive, processes)):
         if time.monotonic() > deadline:
             return False
         time.sleep(_POLL_S)
     return True
-
-
-def _is_alive(process: Any) -> bool:
-    import psutil
-
-    try:
-        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
 
 
 # -- run ---------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ import re
 import resource
 from collections.abc import Container
 from pathlib import Path
+from typing import Any
 
 from zray.store.available_memory import read_text
 
@@ -68,3 +69,13 @@ def _runs(pid: int) -> bool:
     """Return whether any thread of a process is not a zombie."""
     states = (read_text(path / "stat").rpartition(") ")[2][:1] for path in _threads(pid))
     return any(state not in ("", "Z", "X") for state in states)
+
+
+def is_alive(process: Any) -> bool:
+    """Return whether a psutil.Process has not exited. A zombie has."""
+    import psutil
+
+    try:
+        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False

@@ -37,7 +37,7 @@ _FRAMES_MAX = knobs.tunes(6)
 
 # Call pyzmq's C layer directly: its Python layer and its enums cost more than the message.
 _recv, _send, _get = _Backend.recv, _Backend.send, _Backend.get
-_EVENTS, _POLLIN, _RCVMORE = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.RCVMORE)
+_EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
 _DONTWAIT = int(zmq.DONTWAIT)
 _MORE = int(zmq.SNDMORE) | _DONTWAIT
 
