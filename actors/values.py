@@ -153,9 +153,7 @@ class ValueIO:
         """Return the immutable items of a map batch."""
         record = unpack_record(data)
         items = self._load_values(record, False)
-        for position, (stored_id, result) in record.entries.items():  # Only in release 0.1.
-            items[position] = self.fetch(stored_id or b"", result)
-        return tuple(items)
+        return self._load_entries(record, items, {}, False) if record.entries else tuple(items)
 
     def _load_values(self, record: ArgumentRecord, writable: bool) -> Any:
         values = record.values

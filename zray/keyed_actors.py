@@ -10,21 +10,15 @@ from dataclasses import fields
 from typing import Any
 
 from zray import errors
-from zray.actor import (
-    Actor,
-    ActorClass,
-    ActorHandle,
-    ActorMethod,
-    actor_class,
-    named_handle,
-)
+from zray.actor import Actor, ActorClass, ActorHandle, actor_class, named_handle
 from zray.actor.handle import wait_for_shard
 from zray.actor.kill import kill_actor
 from zray.client import global_state
+from zray.compat.moved_modules import forward
 from zray.options.table import ActorOptions
 from zray.protocol.ids import owner_of
-from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX, options_of
-from zray.protocol.specs import MethodSpec, is_anonymous
+from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
+from zray.protocol.specs import is_anonymous
 from zray.serialization.module_sources import SCRIPT, source_of
 from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
 
@@ -38,6 +32,7 @@ _CLASS_OPTIONS = (
 )
 """The options of @zray.remote that mean for a key what they mean for a single actor."""
 _log = logging.getLogger("zray")
+forward(__name__, "zray.compat.legacy_handles", "KeyedHandle", "KeyedMethod")
 
 
 class KeyedActors:
@@ -119,14 +114,10 @@ class KeyedActors:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._name, self._shards = state["_name"], state["_shards"]
-        if "_methods" in state:  # In release 0.2, a shard's handle lacked the methods of its keys.
-            for shard in self._shards:
-                own = MethodSpec(*shard._specs["call"])
-                specs = {
-                    name: spec._replace(max_retries=own.max_retries, concurrency_group="")
-                    for name, spec in state["_methods"].items()
-                }
-                vars(shard).update(_specs={**specs, SHARD_CODE: own}, _packed=None)
+        if "_methods" in state:
+            from zray.compat.legacy_handles import add_methods
+
+            add_methods(self._shards, state["_methods"])
 
     def __getitem__(self, key: Key) -> Any:
         """Return a key's ActorHandle. A key is a str, bytes, an int, a UUID or a tuple of them."""
@@ -235,37 +226,6 @@ def _with_cluster_defaults(durable: Any, options: dict[str, Any]) -> dict[str, A
     return options
 
 
-class _ReleasedName(type):
-    """Makes isinstance() accept the ordinary objects that have replaced a class of release 0.2."""
-
-    def __instancecheck__(cls, value: Any) -> bool:
-        return isinstance(value, cls.__bases__) and getattr(value, "_key", None) is not None
-
-
-class KeyedHandle(ActorHandle, metaclass=_ReleasedName):
-    """Loads a key's handle from a pickle of release 0.2, as an ActorHandle."""
-
-    def __new__(cls, *fields: Any, **_unused: Any) -> Any:
-        actors, packed_key = fields
-        return actors._handle_of(packed_key)
-
-
-class KeyedMethod(ActorMethod, metaclass=_ReleasedName):
-    """Loads a key's method from a pickle of release 0.2, as an ActorMethod."""
-
-    __slots__ = ()
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        call: ActorMethod = state["_call"]
-        object.__setattr__(self, "__class__", ActorMethod)
-        ActorMethod.__init__(
-            self,
-            *(call._runtime, call._ref, call._route, state["_name"], call._returns, call._retries),
-            *("", state["_parameters"], call._timeout_s, call._schedule),
-            {**options_of(call._call_name), "key": state["_key"]},
-        )
-
-
 def _plain_class(cls: Any) -> type:
     plain = cls.__wrapped__ if isinstance(cls, ActorClass) else cls
     if not inspect.isclass(plain):
@@ -274,7 +234,7 @@ def _plain_class(cls: Any) -> type:
 
 
 def _shard_options(cls: Any, given: dict[str, Any]) -> dict[str, Any]:
-    """Add the options of a class's @zray.remote. Warn of those that release 0.2 has ignored."""
+    """Add the options of a class's @zray.remote. Warn of those that do not apply to keys."""
     if isinstance(cls, type) and issubclass(cls, Actor):
         cls = actor_class(cls)
     options = {**given}

@@ -70,6 +70,11 @@ def test_importing_zray_loads_no_heavy_library():
     assert not heavy, f"import zray loads {heavy}"
 
 
+def test_the_loaders_of_old_pickles_are_imported_only_by_such_a_pickle():
+    code = "import sys, zray.actors.worker_loop, zray.keyed_actors; print(*sys.modules)"
+    assert not {"zray.compat.legacy_pickles", "zray.compat.legacy_handles"} & {*run(code).split()}
+
+
 def test_every_name_that_a_stored_pickle_can_contain_still_loads():
     """Journals, lineage logs and backups outlive a release, and their pickles use these names."""
     problems = []

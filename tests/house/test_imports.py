@@ -29,7 +29,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.alias", "zray.alias.activation", "zray.alias.variables"),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
-        "zray.compat.*",
+        *("zray.compat.fingerprint", "zray.compat.legacy_[!h]*"),
         "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),
     ("zray.host*", "zray.net*", "zray.journal*"),
@@ -39,6 +39,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("zray.actor", "zray.actor.*", "zray.api", "zray.context", "zray.remote_function"),
         *("zray.decorators", "zray.signatures", "zray.state", "zray.dag", "zray.logging_config"),
         *("zray.supervision", "zray.keyed_actors", "zray.groups*", "zray.topics*"),
+        "zray.compat.legacy_handles",
     ),
     ("zray.embedding*",),
     (

@@ -42,8 +42,8 @@ SUBMISSION = (
     Fault(
         "legacy record: a negative position is an argument",
         "zray/compat/legacy_arguments.py",
-        " or each >= 0]",
-        " or each is not None]",
+        " and position < 0:",
+        " and False:",
         _RELEASE,
     ),
     Fault(

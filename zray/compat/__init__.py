@@ -2,6 +2,7 @@
 
 moved_modules.py      the current names of the modules that stored pickles refer to
 legacy_pickles.py     the functions that only such pickles call
+legacy_handles.py     the handles of keys in the pickles of release 0.2
 legacy_arguments.py   the argument formats of release 0.1
 legacy_checkpoint.py  the states and checksums in the journals of release 0.1
 legacy_calls.py       the calls to keys in the journals of release 0.2

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import copyreg
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from zray.protocol import outcome
@@ -40,7 +40,7 @@ def register_extension_codes() -> None:
 
 
 def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, bytes | None], str]:
-    """Return the fields of an ArgumentRecord for any of the old formats, or for a bare blob."""
+    """Return the fields of an ArgumentRecord for any of the old formats."""
     entries: dict[Any, Any] = {}
     nested: dict[ObjectId, bytes | None] = {}
     name, stored = "", None
@@ -55,7 +55,7 @@ def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, byte
             for position, (object_id, result, *part) in resolved.items():
                 if position == "" and not data:
                     stored = (object_id, result, *part)
-                elif not argument_positions([position]):
+                elif isinstance(position, int) and position < 0:
                     nested[object_id] = result
                 elif part:  # A copy in a shared object: the original has the same value.
                     entries[position] = (part[-1], outcome.REMOTE_OUTCOME)
@@ -64,11 +64,6 @@ def record_fields(data: bytes) -> tuple[Any, dict[Any, Any], dict[ObjectId, byte
         else:
             break  # The decoder reports that these bytes are not a blob.
     return stored or data, entries, nested, name
-
-
-def argument_positions(positions: Iterable[int | str]) -> list[int | str]:
-    """Return the positions without the negative ones, which marked nested references."""
-    return [each for each in positions if isinstance(each, str) or each >= 0]
 
 
 def references_in_pickle(values: bytes) -> list[ObjectId]:

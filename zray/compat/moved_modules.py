@@ -4,6 +4,9 @@ Journals, lineage logs and backups outlive a release. tests/house/stored_names.t
 functions and classes that they can name. zray/alias/import_hooks.py redirects the imports.
 """
 
+import importlib
+import sys
+
 MOVED = {
     "zray._decorators": "zray.decorators",
     "zray._delegation": "zray.actor.delegation",
@@ -26,3 +29,14 @@ MOVED = {
     "zray.trace": "zray.util.timeline",
     "zray.util.collective.membership": "zray.util.collective.group_manager",
 }
+
+
+def forward(module: str, target: str, *names: str) -> None:
+    """Let pickle find names of `module` that have moved to `target`, without importing that."""
+
+    def find(name: str) -> object:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(target), name)
+
+    vars(sys.modules[module])["__getattr__"] = find

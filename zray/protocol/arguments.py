@@ -91,6 +91,8 @@ def unpack_record(data: bytes) -> ArgumentRecord:
     fields: Sequence[Any]
     if data[:1] == _RECORD:
         fields = unpackb(data[1:], strict_map_key=False)
+    elif not data or data[0] in outcome.VALUES:
+        return _new(ArgumentRecord, (data, {}, {}, "", None))
     else:
         fields = legacy_arguments.record_fields(data)
     if not isinstance(fields[0], bytes):
@@ -179,6 +181,6 @@ def references_in_row(row: list[Any], payload: bytes) -> list[tuple[int, list[Ob
 def _references(record: ArgumentRecord) -> list[ObjectId]:
     object_ids = [object_id for object_id, _outcome in record.entries.values() if object_id]
     object_ids += record.nested
-    if isinstance(record.values, bytes):
+    if isinstance(record.values, bytes):  # No tag tells an old pickle from a current one.
         object_ids += legacy_arguments.references_in_pickle(record.values)
     return list(dict.fromkeys(object_ids))

@@ -12,10 +12,10 @@ import inspect
 import sys
 from collections.abc import Callable
 from functools import lru_cache, partial
-from types import CellType, CodeType, FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
-from zray.compat import legacy_pickles
+from zray.compat.moved_modules import forward
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
 
@@ -105,46 +105,12 @@ def load_closure(data: bytes) -> Any:
 def call(label: Any, closure: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Call a closure. `label` gives each family a function id of its own."""
     if type(label) is tuple:
-        closure, args = _from_stored_call(label, closure, args)
+        from zray.compat.legacy_pickles import split_closure_call
+
+        closure, args = split_closure_call(label, closure, args)
     elif type(closure) is bytes:
         closure = load_closure(closure)
     return closure(*args, **kwargs)
 
 
-# -- Loaders for the pickles of earlier releases -------------------------------------------------
-
-
-def _from_stored_call(
-    counts: tuple[int, int], names: tuple[str, ...], args: tuple[Any, ...]
-) -> tuple[FunctionType, tuple[Any, ...]]:
-    """Split a template and its cells, defaults and globals from the arguments of a call."""
-    template, *values = args
-    cells, defaults = counts[0], sum(counts)
-    end = defaults + len(names)
-    function = _from_template(template, names, values[defaults:end])
-    _fill(function, (values[:cells], tuple(values[cells:defaults])))
-    return function, tuple(values[end:])
-
-
-def one_of(digest: bytes, names: tuple[str, ...], values: list[Any], *state: Any) -> FunctionType:
-    """Return a function from a stored template, its globals, and optionally cells and defaults."""
-    function = _from_template(legacy_pickles.class_of(digest), names, values)
-    if state:
-        _fill(function, state)
-    return function
-
-
-def _from_template(template: Any, names: tuple[str, ...], values: list[Any]) -> FunctionType:
-    namespace = template.__globals__ | dict(zip(names, values, strict=True))
-    closure = tuple(CellType() for _cell in template.__closure__ or ())
-    function = FunctionType(template.__code__, namespace, None, None, closure)
-    function.__qualname__, function.__module__ = template.__qualname__, template.__module__
-    function.__annotations__ = template.__annotations__
-    return function
-
-
-def _fill(function: FunctionType, state: tuple[Any, ...]) -> None:
-    cells, defaults = state
-    for cell, value in zip(function.__closure__ or (), cells, strict=True):
-        cell.cell_contents = value
-    function.__defaults__ = defaults or None
+forward(__name__, "zray.compat.legacy_pickles", "one_of", "_fill")

@@ -19,6 +19,7 @@ from functools import cache, lru_cache, update_wrapper
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
+from zray.compat.moved_modules import forward
 from zray.errors import SerializationError
 
 from . import class_state, enum_members, main_module, sentinels, sources, tensors
@@ -289,8 +290,4 @@ def _rebuild_table(buffer: Any, is_batch: bool) -> Any:
     return reader.read_next_batch() if is_batch else reader.read_all()
 
 
-def _rebuild_tensor(  # pyright: ignore[reportUnusedFunction]
-    buffer: Any, dtype: str, shape: tuple[int, ...], requires_grad: bool
-) -> Any:
-    """Read a contiguous tensor from a pickle that an earlier release has stored."""
-    return tensors.rebuild_tensor(buffer, (dtype, shape, None, requires_grad))
+forward(__name__, "zray.compat.legacy_pickles", "_rebuild_tensor")

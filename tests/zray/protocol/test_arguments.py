@@ -87,3 +87,9 @@ def test_reading_the_name_of_malformed_arguments_never_raises(tag, rest):
     data = bytes([tag]) + rest
     assert type(arguments.task_name([data], 0)) is str
     assert type(arguments.task_name(arguments.calls_in(data), 0)) is str
+
+
+@pytest.mark.parametrize("values", [b"\x80\x05N.", b"\x01" + bytes(100_000), b""], ids=len)
+def test_bare_values_need_no_reader_of_old_formats(values: bytes, monkeypatch) -> None:
+    monkeypatch.delattr("zray.compat.legacy_arguments.record_fields")
+    assert unpack_record(values) == ArgumentRecord(values, {}, {})
