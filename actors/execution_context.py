@@ -20,6 +20,7 @@ from zray.protocol import knobs, messages
 from zray.protocol.deadlines import local_time, slack_of
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX, RESULT_DELAY_US
 from zray.protocol.method_names import MethodField
+from zray.protocol.runtime_env import ScriptModules
 from zray.session.routes import ActorRoute
 from zray.store.started_calls import StartedCallsWriter
 
@@ -154,7 +155,7 @@ class ExecutionContext(ABC):
             load_failures.add_node(error, self.runtime.connection.node)
             self.load_error = error
 
-    def use_modules(self, _row: Sequence[str], /) -> None:  # noqa: B027
+    def use_modules(self, _modules: ScriptModules, /) -> None:  # noqa: B027
         """Import from an upgrade's ScriptModules. Only a worker replaces its job's modules."""
 
     @abstractmethod

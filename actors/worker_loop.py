@@ -22,7 +22,6 @@ from zray.client.hooks import Worker
 from zray.client.task_context import Execution
 from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
-from zray.options.table import JOURNALED
 from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import node_of
@@ -292,16 +291,16 @@ class WorkerLoop(Worker):
         start = with_new_executor(start)
         exit_requests.install()
         self.runtime.allow_pipelining()
-        if start.details["isolation"] == "shared":
+        if start.spec.isolation == "shared":
             if not self.context.shared:
                 self.context.shared = True
                 self.context.values.release_ahead()  # See _accept_transfer().
                 self.actors.span = None
                 self.queue.items.appendleft(start)  # _serve_shared() will take it.
                 return
-            if self.dispatcher.switcher is None and start.details.get("recovery") in JOURNALED:
+            if self.dispatcher.switcher is None and start.spec.is_journaled:
                 self.dispatcher.switcher = ContextSwitcher(self.context, self.idempotent_calls)
-        elif start.details["async"] and not (start.details["groups"] or self.actors.loop):
+        elif start.spec.is_async and not (start.spec.concurrency_groups or self.actors.loop):
             # The actor's event loop becomes the worker's main loop, and runs __init__ too.
             self.actors.make_loop()
             self.context.values.release_ahead()

@@ -156,7 +156,7 @@ class Draining:
         lasting = [
             actor
             for actor_id, actor in self._actor_manager.actors.items()
-            if (actor.details["detached"] or actor.survives_node)
+            if (actor.spec.detached or actor.spec.survives_node)
             and not self._cluster.actor_failover.would_survive(actor_id)
         ]
         yield "drivers connected to it", len(self._processes.drivers)
@@ -209,7 +209,8 @@ class Draining:
             # A node revokes a worker only once, possibly before its actors' replicas are complete.
             manager = self._actor_manager
             for worker, actors in list(manager.by_worker.items()):
-                if node_of(worker) == node and any(manager.actors[a].survives_node for a in actors):
+                survives = any(manager.actors[each].spec.survives_node for each in actors)
+                if node_of(worker) == node and survives:
                     manager.migrate(worker)
 
     def on_stopping(self, sender: Sender, _message: peer_messages.Stopping) -> None:

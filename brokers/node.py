@@ -557,7 +557,7 @@ class Node:
             living = {job_of(worker.env) for worker in self.scheduler.workers.values()}
             living.update(job_of(claim.env) for claim in self.scheduler.worker_requests)
             living.update(
-                actor.details["env"][JOB_VARIABLE] for actor in self.actor_manager.actors.values()
+                actor.spec.env_vars[JOB_VARIABLE] for actor in self.actor_manager.actors.values()
             )
             self.processes.forget_jobs(living)
         # In a cluster, deleted code is fetched again from the job's node or from the GCS.

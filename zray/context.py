@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.actor import ActorHandle, exit_actor, named_handle, restore_handle
+from zray.actor import ActorHandle, exit_actor, named_handle
 from zray.client import global_state
 from zray.client.ray_ids import ActorID, JobID, NodeID, PlacementGroupID, TaskID, WorkerID
 from zray.client.task_context import MethodFields, stepped_method
@@ -31,6 +31,7 @@ from zray.protocol.runtime_env import (
     parts_of,
 )
 from zray.protocol.specs import GATEWAYS_NAMESPACE
+from zray.refs import restore
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -228,7 +229,7 @@ class RuntimeContext:
         execution = global_state.execution()
         if execution is None or not execution.info.actor_id:
             return None
-        return execution.info.actor_name
+        return execution.info.spec.name or ""
 
     @property
     def namespace(self) -> str:
@@ -349,14 +350,11 @@ class RuntimeContext:
         """A handle to the current actor. Raises UserError outside an actor."""
         info = self._require_actor("current_actor").info
         class_name = info.class_name + ("" if info.key is None else SHARD_SUFFIX)
-        fields = (class_name, info.methods, info.pending_calls_max)
-        return restore_handle(
-            info.actor_id,
-            *fields,
-            is_journaled=bool(info.journal_path),
-            durable=info.durable,
-            is_current=True,
-        )._of_key(info.key)
+        runtime, actor, spec = global_state.runtime(), info.actor_id, info.spec
+        flags = (False, bool(info.journal_path), True, spec.durable)
+        route = runtime.actors.route_to(actor, spec.max_pending_calls, *flags, is_current=True)
+        handle = ActorHandle(runtime, restore(actor), class_name, spec.methods, route)
+        return handle._of_key(info.key)
 
     def is_canceled(self) -> bool:
         """Return whether the current task or call was cancelled or has passed its deadline."""

@@ -190,7 +190,7 @@ class Service(ExecutionContext, Worker):
         if type(item) is Instance:
             self._dispatcher.dispatch(item, self.events.span)
         elif type(item) is ActorStart:
-            if item.details.get("data_only"):
+            if item.spec.data_only:
                 self._data_only.add(item.actor)
             actors.start(item)
             self.withdraw(item.class_id)

@@ -12,6 +12,8 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from zray.actor import METHOD_OPTIONS
 from zray.compat.legacy_calls import CALL_BY_NAME
 from zray.interrupts.reentrancy import calls_user_code
@@ -23,7 +25,6 @@ from zray.protocol.method_names import (
     CallTarget,
 )
 from zray.protocol.rows import ActorStart
-from zray.protocol.specs import MethodSpec
 
 from ..actor_call import ActorCall
 from ..methods.instance import TERMINATE, Instance, Method
@@ -44,8 +45,8 @@ class KeyMethods(Instance):
 
     def __init__(self, executor: ShardExecutor) -> None:
         shard, self._cls = executor.instance, executor.store.instance_class
-        details: Any = {**shard.details, "class": self._cls.__name__}
-        start = ActorStart(shard.actor, shard.incarnation, b"", details, b"", (b"", ""))
+        spec = replace(shard.spec, class_name=self._cls.__name__)
+        start = ActorStart(shard.actor, shard.incarnation, b"", spec, b"", (b"", ""))
         super().__init__(start, executor.dispatcher.callers)
         self._executor, self.info = executor, shard.info.for_key(b"")
         self.info.class_name = self.info.printed_name = self._cls.__name__
@@ -70,8 +71,8 @@ class KeyMethods(Instance):
         return False
 
     def retries_of(self, target: CallTarget) -> int:
-        spec = self.details["methods"].get(target.name)
-        return int(target.options.get("retries", MethodSpec(*spec).max_retries if spec else 0))
+        spec = self.spec.methods.get(target.name)
+        return int(target.options.get("retries", spec.max_retries if spec else 0))
 
     def _resolve(self, target: CallTarget) -> Method:
         method = super()._resolve(target)

@@ -62,7 +62,7 @@ class ShardStore:
         self._database = StateDatabase(
             f"{info.journal_path}.keys",
             self.anchor,
-            is_durable=info.durable is not None,
+            is_durable=info.spec.durable is not None,
             must_exist=must_exist,
         )
         self.codec = StateCodec(instance_class, bindings.active)

@@ -19,7 +19,6 @@ from zray.client.actor_client import STREAMING
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
 from zray.protocol.method_names import MethodField
-from zray.protocol.specs import RestartSpec
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.serialization.instance_state import EncodedState
 from zray.session.routes import sending_key
@@ -247,7 +246,8 @@ class TurnRunner:
         # The next attempt has the same positions.
         executor.hooks.idempotent_calls.idempotency_keys.suspend()
         turn.own_effects().thread_calls = None
-        policy = RestartSpec(*executor.instance.details.get("restart_policy", ()))
+        policy = executor.instance.spec.restart_policy
+        assert policy is not None, "only a policy's exceptions crash a key"
         backoff_s = min(policy.backoff_max_s, policy.backoff_min_s * 2 ** min(failures, 30))
         try:
             executor.fibers.park(bool, _now() + backoff_s)

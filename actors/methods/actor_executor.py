@@ -22,12 +22,11 @@ from zray import errors
 from zray.client.handover import BRIEF_S, Ending
 from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
-from zray.options.table import JOURNALED
 from zray.protocol import messages, outcome
 from zray.protocol.end_reasons import CRASHED, EXITED, JOB_ENDED, KILLED, NODE_STOPS, EndReason
 from zray.protocol.ids import number_of, object_id, owner_of
 from zray.protocol.rows import ActorStart
-from zray.protocol.specs import NEW, CodeChange, RestartSpec
+from zray.protocol.specs import NEW, CodeChange
 from zray.serialization.exceptions import encode_exception
 from zray.serialization.start_hook import START_HOOK
 
@@ -132,19 +131,19 @@ class ActorExecutor:
             context.runtime.connection.transport.connect(owner, endpoint)
         instance = Instance(start, self.dispatcher.callers, self._system_methods)
         self.creating[instance.info] = instance
-        policy = start.details.get("restart_policy")
-        if policy is not None and (classes := RestartSpec(*policy).crash_classes):
+        policy = start.spec.restart_policy
+        if policy is not None and (classes := policy.crash_classes):
             instance.crashes = CrashHandler(context, classes)
         context.runtime.hooks.check_wait = self._self_waits.check_wait
         context.runtime.hooks.check_await = self._self_waits.check_await
-        self.holds_cpu = bool(start.details["resources"].get("CPU"))
+        self.holds_cpu = bool(start.spec.resources.get("CPU"))
         context.runtime.job.captured_group = captured_group_of(instance.info.group)
         started = instance.created_at = _now()
         if self.span is not None:
             self.span.close(started)  # Otherwise it would include this __init__.
         raised = change = None
         try:
-            context.expose_resources(start.details["resources"], start.details["gpus"])
+            context.expose_resources(start.spec.resources, start.gpus)
             self._choose_executor(instance)
             make = partial(self._construct, instance, start)
             if isinstance(instance.executor, (EventLoop, GroupLoops)):
@@ -275,9 +274,9 @@ class ActorExecutor:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
     def _choose_executor(self, instance: Instance) -> None:
-        details = instance.details
-        if details["async"]:
-            if details["groups"] and not (self.loop and self.loop.is_external):
+        spec = instance.spec
+        if spec.is_async:
+            if spec.concurrency_groups and not (self.loop and self.loop.is_external):
                 instance.executor = GroupLoops(self.dispatcher, self.on_loop_exit)
                 return
             if self.loop is None:
@@ -285,7 +284,7 @@ class ActorExecutor:
             instance.executor = self.loop
         elif not instance.mailbox.is_serial:
             instance.executor = self.threads
-        elif details.get("recovery") == "state":
+        elif spec.recovery == "state":
             instance.make_loop = self._make_serial_loop
 
     def _make_serial_loop(self, instance: Instance) -> SerialLoop:
@@ -323,7 +322,7 @@ class ActorExecutor:
         running.name = f"{instance.class_name}.__init__"
         running.submitter, running.number = start.owner[0], 0
         with self.calls.entered(running):
-            if instance.details.get("recovery") in JOURNALED:
+            if instance.spec.is_journaled:
                 # Patch the clocks before the class's module can import them by name.
                 instance.recovery = Recovery(
                     self.context, instance, self._exit, switcher=self.dispatcher.switcher
@@ -334,7 +333,7 @@ class ActorExecutor:
                 changes = instance.code_changes
                 if changes.upgrade is not None and changes.current.stage == NEW:
                     self._upgrades.rename(instance, changes.upgrade)
-                if modules := instance.details.get("script_modules"):
+                if modules := instance.spec.script_modules:
                     self.context.use_modules(modules)
                 with self._switched_to(instance):
                     self._instantiate(instance, start)
@@ -348,7 +347,7 @@ class ActorExecutor:
         @calls_user_code
         def construct(cls: Any, arguments: bytes) -> Any:
             try:
-                args, kwargs = self.context.values.load_arguments(arguments, instance.writable)
+                args, kwargs = self.context.values.load_arguments(arguments, start.spec.writable)
                 loaded.append((args, kwargs))
             except errors.SerializationError as error:
                 self.context.load_failed(error)
@@ -369,7 +368,7 @@ class ActorExecutor:
             return
         if instance.code_changes.current.handover:
             starting = restore_handover(self.context, instance, start)
-            is_async = instance.details["async"]
+            is_async = instance.spec.is_async
         else:
             cls = self.context.load_code(start.class_id)
             recorder = None if instance.mailbox.is_serial else ConstructionRecorder()
@@ -652,7 +651,7 @@ class ActorExecutor:
     def ending(self, owners: Sequence[str] = ()) -> Ending:
         """Describe the exit of this worker. A detached actor owns the actors that it creates."""
         instances = list(self.instances.values())
-        is_durable = any(each.details.get("durable") for each in instances)
+        is_durable = any(each.spec.durable for each in instances)
         return Ending([*owners, *(each.actor.hex() for each in instances)], will_repeat=is_durable)
 
     def _hand_over(self) -> None:

@@ -1,7 +1,7 @@
 """The progress of one actor's change of code, as one incarnation sees it.
 
 A process never replaces the code that it has loaded. The actor *reloads* instead: its node restarts
-it in a fresh process, which uses up no restart. The node keeps a CodeChange in the actor's spec,
+it in a fresh process, which uses up no restart. The node keeps a CodeChange in its Lifecycle,
 whose stage tells the next incarnation what to load:
 
     NEW       the current modules, and the class of the actor's creator or of its upgrade
@@ -40,7 +40,7 @@ class CodeChanges:
     _is_process_used: ClassVar[bool] = False
 
     def __init__(self, start: ActorStart) -> None:
-        self.current = CodeChange(*start.details.get("code_change", ()))
+        self.current = start.lifecycle.code_change or CodeChange()
         self.next: CodeChange | None = None
         """Set if the actor reloads after the running call, or after its interrupted calls."""
         self.is_upgraded = False
@@ -54,8 +54,7 @@ class CodeChanges:
     @property
     def upgrade(self) -> UpgradeSpec | None:
         """The latest upgrade, unless it has failed."""
-        row = self.current.upgrade
-        return None if row is None or self.current.failure else UpgradeSpec(*row)
+        return None if self.current.failure else self.current.upgrade
 
     def to(self, stage: str, stored: Sequence[Source] = (), **fields: Any) -> CodeChange:
         """Return the change for the next incarnation.
@@ -63,7 +62,7 @@ class CodeChanges:
         Shared actors that take the same step get the same key, so they share a process again.
         """
         change = self.current._replace(stage=stage, **fields)
-        upgrade = None if change.upgrade is None else UpgradeSpec(*change.upgrade)
+        upgrade = change.upgrade
         code = self._class_id if upgrade is None else (upgrade.class_id, upgrade.script_modules)
         texts = sorted(each.digest for each in stored or imported.edited())
         step = packb([change.process_key, stage, code, texts])

@@ -23,7 +23,6 @@ from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import UPGRADE, CallTarget, MethodField
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
-from zray.protocol.specs import ActorSpec, DurableSpec, MethodSpec
 from zray.remote_function import with_dynamic_returns, with_one_value
 from zray.serialization import bindings
 from zray.serialization.start_hook import (
@@ -121,7 +120,6 @@ class Instance:
         "construction",
         "crashes",
         "created_at",
-        "details",
         "error",
         "executor",
         "handed_over",
@@ -130,6 +128,7 @@ class Instance:
         "info",
         "init_coroutine",
         "is_stopping",
+        "lifecycle",
         "lock",
         "loop",
         "mailbox",
@@ -139,12 +138,12 @@ class Instance:
         "running",
         "shard",
         "slots",
+        "spec",
         "start_numbers",
         "system_methods",
         "transient",
         "value",
         "version",
-        "writable",
     )
 
     def __init__(
@@ -153,11 +152,10 @@ class Instance:
         callers: Callers,
         system_methods: Mapping[str, Callable[..., Any]] = {},
     ) -> None:
-        details: ActorSpec = start.details
         self.actor = start.actor
         self.incarnation = start.incarnation
-        self.details = details
-        self.writable: bool = details.get("writable", False)
+        self.spec = spec = start.spec
+        self.lifecycle = start.lifecycle
         self.system_methods = system_methods
         """The methods that the worker implements. Each takes this object first."""
         self.value: Any = None
@@ -194,27 +192,23 @@ class Instance:
         self.methods: dict[MethodField, Method] = {}
         self.slots: dict[bytes, int] = {}
         """Each caller's slot in the record of started calls."""
-        limits = {"": details["concurrency"], **details["groups"]}
-        is_serial = limits == {"": 1} and not details["async"]
+        limits = {"": spec.max_concurrency, **spec.concurrency_groups}
+        is_serial = limits == {"": 1} and not spec.is_async
         self.mailbox = Mailbox(callers, limits, is_serial=is_serial)
-        if details["isolation"] != "service":
+        if spec.isolation != "service":
             self.mailbox.barrier_method = UPGRADE
         self.lock = threading.RLock()
         """Guards `mailbox` and `busy`. It is reentrant because a finalizer may kill the actor."""
         self.busy = False
         """Whether a thread is running the calls of this serial actor, or is blocked in one."""
-        group = group_of(details.get("where"))
-        self.info = ExecutionInfo(details["resources"], details["gpus"], group)
+        group = group_of(spec.where)
+        self.info = ExecutionInfo(spec.resources, start.gpus, group)
         self.info.actor_id = start.actor
-        self.info.actor_name = details["name"] or ""
-        self.info.class_name = self.info.printed_name = details["class"]
+        self.info.class_name = self.info.printed_name = spec.class_name
         self.info.incarnation = start.incarnation
-        planned = details.get("load_failures", 0) + details.get("reloads", 0)
+        planned = start.lifecycle.load_failures + start.lifecycle.reloads
         self.info.is_restarted = start.incarnation > planned
-        self.info.methods = details["methods"]
-        self.info.pending_calls_max = details["pending"]
-        if durable := details.get("durable"):
-            self.info.durable = DurableSpec(*durable)
+        self.info.spec = spec
         self.running = Execution(b"", 0, "", self.info)
         self.created_at = 0.0
         """The time at which its worker began to load its class and to run __init__."""
@@ -245,7 +239,7 @@ class Instance:
 
     def prepare_loop(self, cls: type) -> None:
         """Give a serial actor a loop if its class needs one. A change of code may add that need."""
-        if self.loop is None and not self.details["async"] and _is_async(cls):
+        if self.loop is None and not self.spec.is_async and _is_async(cls):
             if self.make_loop is None:
                 raise errors.OptionError(
                     f"{cls.__name__} has async methods, which run one at a time only with"
@@ -322,20 +316,19 @@ class Instance:
 
     @property
     def class_name(self) -> str:
-        name: str = self.details["class"]
-        return name
+        return self.spec.class_name
 
     @property
     def description(self) -> str:
         """Its name, class and id for messages, as in brokers/actor_manager/death_notices.py."""
-        name = self.details["name"]
+        name = self.spec.name
         label = f"actor {name!r} of class {self.class_name}" if name else f"actor {self.class_name}"
         return f"{label} ({self.actor.hex()})"
 
     @property
     def advice(self) -> str:
         """The advice for callers after the actor has died."""
-        if self.details["isolation"] == "service":
+        if self.spec.isolation == "service":
             return "zray.get_actor() finds it when a program serves it again"
         return "make a new one"
 
@@ -347,7 +340,7 @@ class Instance:
         method = self.methods.get(target.method)
         if method is None:
             method = self._resolve(target)
-            method.writable = self.writable
+            method.writable = self.spec.writable
             if len(self.methods) >= METHOD_CACHE_MAX:
                 knobs.reached("METHOD_CACHE_MAX")
                 self.methods.clear()
@@ -380,8 +373,8 @@ class Instance:
             function = with_dynamic_returns(function, retry_types)
         elif overrides.get("only", options and options.num_returns == 1):
             function = with_one_value(function)
-        spec = self.details["methods"].get(name)
-        retries = overrides.get("retries", MethodSpec(*spec).max_retries if spec else 0)
+        spec = self.spec.methods.get(name)
+        retries = overrides.get("retries", spec.max_retries if spec else 0)
         method = Method(
             target.method,
             function,
@@ -400,10 +393,10 @@ class Instance:
     def _function(self, name: str) -> Callable[..., Any]:
         if name == "__ray_ready__":
             return lambda: True
-        if self.details["isolation"] == "service" and name not in self._served_methods():
+        if self.spec.isolation == "service" and name not in self._served_methods():
             raise errors.SecurityError(
                 f"{name} cannot be called on {self.description}: it runs in an embedding program,"
-                f" which serves {', '.join(sorted(self.details['methods']))}"
+                f" which serves {', '.join(sorted(self.spec.methods))}"
             )
         if name == "__ray_call__":
             return self.on_loop(
@@ -421,8 +414,8 @@ class Instance:
 
     def _served_methods(self) -> set[str]:
         """Return the only methods that callers may invoke on a served object."""
-        terminate = () if self.details.get("data_only") else (TERMINATE,)
-        return {*self.details["methods"], *terminate}
+        terminate = () if self.spec.data_only else (TERMINATE,)
+        return {*self.spec.methods, *terminate}
 
     @staticmethod
     def _retry_types(packed: bytes | None, options: Any) -> tuple[type[BaseException], ...]:

@@ -158,7 +158,7 @@ def _holds(waiter: _Waiter, method: MethodField | None, *, is_blocking: bool) ->
     if not is_same_group:
         return False
     return instance.mailbox.groups[waiter.group].limit == 1 or (
-        is_blocking and instance.details["async"]
+        is_blocking and instance.spec.is_async
     )
 
 
@@ -175,7 +175,7 @@ def _is_unfinished(instance: Instance, caller: bytes, number: int) -> bool:
 def _error(waiter: _Waiter, timeout_s: float | None, *, is_blocking: bool) -> errors.ZrayError:
     if waiter.group is None:
         advice = "Call the method on self, or do not wait for the call"
-    elif waiter.instance.details["async"] and is_blocking:
+    elif waiter.instance.spec.is_async and is_blocking:
         advice = "Await the ObjectRef, because a blocking wait stops the actor's event loop"
     elif waiter.instance.executor is not None:
         advice = "Call the method on self, or raise the concurrency limit above 1"

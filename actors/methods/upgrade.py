@@ -18,7 +18,7 @@ from zray import errors
 from zray.protocol import knobs, messages
 from zray.protocol.rows import ActorStart
 from zray.protocol.sizes import truncated
-from zray.protocol.specs import NEW, ROLLBACK, CodeChange, MethodSpec, UpgradeSpec
+from zray.protocol.specs import NEW, ROLLBACK, CodeChange, UpgradeSpec
 from zray.serialization.exception_fields import one_line
 from zray.session.routes import ActorRoute
 
@@ -37,10 +37,10 @@ _FAILURE_LEN_MAX = knobs.counts(2000)
 
 def with_new_executor(start: ActorStart) -> ActorStart:
     """Return the start of an incarnation, with the executor that a pending upgrade needs."""
-    change = CodeChange(*start.details.get("code_change", ()))
-    if change.upgrade is None or change.failure or not change.is_pending:
+    change = start.lifecycle.code_change
+    if change is None or change.upgrade is None or change.failure or not change.is_pending:
         return start
-    return replace(start, details=UpgradeSpec(*change.upgrade).with_concurrency(start.details))
+    return replace(start, spec=change.upgrade.with_concurrency(start.spec))
 
 
 class Upgrades:
@@ -55,7 +55,7 @@ class Upgrades:
     def begin(self, instance: Instance, spec: UpgradeSpec) -> str:
         """Implement __zray_upgrade__. Return the reason if the actor cannot be upgraded."""
         recovery, changes = instance.recovery, instance.code_changes
-        groups = {MethodSpec(*each).concurrency_group for each in spec.methods.values()}
+        groups = {each.concurrency_group for each in spec.methods.values()}
         if unknown := groups - instance.mailbox.groups.keys():
             return f"it has no concurrency group {min(unknown)!r}, and an upgrade keeps its options"
         is_recovering = recovery is not None and (not recovery.is_restored or recovery.log.is_rerun)
@@ -91,7 +91,7 @@ class Upgrades:
     def failure(instance: Instance, request: bytes) -> str | None:
         """Implement __zray_upgrade_failure__. Return "" for success, and None if it is unknown."""
         change = instance.code_changes.current
-        is_known = change.upgrade is not None and UpgradeSpec(*change.upgrade).request == request
+        is_known = change.upgrade is not None and change.upgrade.request == request
         return change.failure if is_known else None
 
     # -- The start of an incarnation -------------------------------------------------------------
@@ -109,7 +109,7 @@ class Upgrades:
 
     @staticmethod
     def rename(instance: Instance, spec: UpgradeSpec) -> None:
-        instance.details, instance.info.methods = spec.applied_to(instance.details), spec.methods
+        instance.spec = instance.info.spec = spec.applied_to(instance.spec)
         instance.info.class_name = instance.info.printed_name = spec.class_name
         instance.methods.clear()
 

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -152,8 +152,8 @@ class WorkerProcess(ExecutionContext):
             )
         return functions.load(data)
 
-    def use_modules(self, row: Sequence[str]) -> None:
-        self._runtime_env.script_modules.set_upgrade(ScriptModules(*row))
+    def use_modules(self, modules: ScriptModules) -> None:
+        self._runtime_env.script_modules.set_upgrade(modules)
 
     def join_job(self, job: dict[str, Any]) -> None:
         """Adopt the working directory, sys.path and namespace of the job's driver."""

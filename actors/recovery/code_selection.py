@@ -58,7 +58,7 @@ class CodeSelection:
         stored = stored_sources(self._origin.sources, contents.code)
         self._script, self._modules = stored.pop(SCRIPT, None), [*stored.values()]
         self.is_resumed = self._origin.actor != instance.actor
-        is_created = self.is_resumed and not instance.details.get("is_revived")
+        is_created = self.is_resumed and not instance.lifecycle.is_revived
         self.has_new_creator = is_created or self._origin.is_interim
         """Whether the state has yet to move to the class of the program that resumes it."""
         self.is_changed = False
@@ -109,8 +109,7 @@ class CodeSelection:
         return version
 
     def _load_stored(self) -> ClassVersion:
-        details = self._instance.details
-        is_old = details.get("durable") or details.get("is_revived")
+        is_old = self._instance.spec.durable or self._instance.lifecycle.is_revived
         with sources.without_fetch() if is_old else nullcontext():
             return self._stored_version(self._context.load_code(self._origin.class_id))
 

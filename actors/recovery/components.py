@@ -13,7 +13,6 @@ from zray import errors
 from zray.journal.checkpoints import DatabaseAnchor
 from zray.journal.journal import DATABASE_SUFFIX, Journal, is_partial, journal_exists, journal_path
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
-from zray.protocol.specs import DurableSpec
 from zray.serialization import earlier_run
 
 from .. import current_task
@@ -61,8 +60,8 @@ class Components:
         instance.info.database = DatabaseAnchor()
         journal, self.durability = _open_journal(context, instance)
         instance.info.journal_path = journal.path
-        is_replayed = instance.details["recovery"] != "state"
-        interval = instance.details.get("checkpoint_every") or int(not is_replayed)
+        is_replayed = instance.spec.recovery != "state"
+        interval = instance.spec.checkpoint_every or int(not is_replayed)
         self.commits = commits = Commits(journal, interval, context.outbound.add_replies)
         commit = None
         if _needs_replica(instance, runtime.connection.node):
@@ -136,12 +135,12 @@ class Components:
 
 def _needs_replica(instance: Instance, node: NodeId) -> bool:
     """Return whether the actor must outlive its node. It cannot if its job dies with the node."""
-    details = instance.details
-    if details.get("survives") != "node":
+    spec = instance.spec
+    if not spec.survives_node:
         return False
-    driver = bytes.fromhex(details["env"].get(JOB_VARIABLE, ""))
+    driver = bytes.fromhex(spec.env_vars.get(JOB_VARIABLE, ""))
     owner_nodes = {node_of(instance.actor), node_of(driver)}
-    return bool(details["detached"]) or OWNER_VARIABLE in details["env"] or owner_nodes != {node}
+    return spec.detached or OWNER_VARIABLE in spec.env_vars or owner_nodes != {node}
 
 
 def _open_journal(
@@ -161,16 +160,16 @@ def _open_journal(
         time.sleep(_DISK_FULL_RETRY_S)
         instance.running.name = name
 
-    connection, details = context.runtime.connection, instance.details
+    connection = context.runtime.connection
     directory = connection.welcome.get("journal_directory") or connection.directory
     path = journal_path(directory, instance.actor)
     while is_partial(path) or is_partial(path + DATABASE_SUFFIX):
         # The node has no space for the rest of the replica.
         wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
-    if spec := details.get("durable"):
-        durability = Durability(context, instance, DurableSpec(*spec), path)
+    if durable := instance.spec.durable:
+        durability = Durability(context, instance, durable, path)
         return durability.journal, durability
-    has_journal = details.get("has_journal", False)
+    has_journal = instance.lifecycle.has_journal
     # Without that flag, an earlier incarnation may have died before it created the file.
     exists = (has_journal or instance.incarnation > 0) and journal_exists(path)
     if has_journal and not exists:

@@ -69,7 +69,7 @@ class Durability:
                 self._is_locked = True
                 self._check_namespace()
                 path = durable_directory.journal_path_of(spec)
-            if instance.details.get("has_journal") and not os.path.exists(path):
+            if instance.lifecycle.has_journal and not os.path.exists(path):
                 raise self.damage_error(f"its journal {path} is missing")
             journal = durable_files.open_journal(spec, path)
         except DamagedFileError as error:

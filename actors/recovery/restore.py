@@ -101,7 +101,7 @@ class Restorer:
     def loading(self) -> AbstractContextManager[None]:
         """Return the context in which the values of this journal are unpickled."""
         origin, instance = self._contents.origin, self._instance
-        is_revived = bool(instance.details.get("is_revived"))
+        is_revived = instance.lifecycle.is_revived
         is_earlier = origin is not None and origin.actor != instance.actor
         return earlier_run.loading(is_earlier=is_earlier, has_new_job=not is_revived)
 
@@ -115,7 +115,7 @@ class Restorer:
         stored_code.provide(contents.code)
         self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
         is_resumed = origin is not None and origin.actor != instance.actor
-        has_new_class = is_resumed and not instance.details.get("is_revived")
+        has_new_class = is_resumed and not instance.lifecycle.is_revived
         if origin is None or (has_new_class and contents.checkpoint is None):
             self._create(construct)
         else:

@@ -141,7 +141,7 @@ class TimerTable:
     def own_route(self) -> ActorRoute:
         info = self._instance.info
         return self._runtime.actors.route_to(
-            info.actor_id, -1, is_journaled=True, durable=info.durable, is_current=True
+            info.actor_id, -1, is_journaled=True, durable=info.spec.durable, is_current=True
         )
 
     # -- Inside the actor's calls ----------------------------------------------------------------
@@ -254,12 +254,12 @@ class TimerTable:
         if self._instance.ended:
             return 0
         runtime, route = self._runtime, self.own_route()
-        limit, route.pending_calls_max = route.pending_calls_max, -1
+        limit, route.max_pending_calls = route.max_pending_calls, -1
         try:
             with from_timer():
                 number = runtime.actors.call(route, name, 1, args, {}, 0, None)
         finally:
-            route.pending_calls_max = limit
+            route.max_pending_calls = limit
         runtime.garbage.append(number)
         runtime.sender.flush()
         return number

@@ -89,8 +89,8 @@ class WorkerInspector:
             if (executor := instance.shard) is not None:
                 yield ShardCounts(
                     instance.actor.hex(),
-                    instance.details["name"] or "",
-                    instance.details["namespace"] or "",
+                    instance.spec.name or "",
+                    instance.spec.namespace,
                     executor.store.instance_class.__name__,
                     keys=executor.store.anchor.key_count or 0,
                     active_keys=len(executor.activations.keys),
@@ -157,8 +157,8 @@ class WorkerInspector:
                     row = {"task": object_id(item.client, item.first + low), "actor": b""}
                     rows.append({**row, "name": item.name_of(low), "count": high - low})
             elif isinstance(item, ActorStart):
-                names[item.actor] = item.details["class"]
-                name = f"{item.details['class']}.__init__"
+                names[item.actor] = item.spec.class_name
+                name = f"{item.spec.class_name}.__init__"
                 rows.append({"task": item.actor, "name": name, "actor": item.actor, "count": 1})
         calls = actors.dispatcher.waiting_calls()
         kind_of = attrgetter("actor", "method")

@@ -64,7 +64,7 @@ def _last_start(instance: Instance, group: Group) -> float:
 def _queues_of(
     instance: Instance, arrived: list[ActorCall], executor_started_at: float
 ) -> Iterator[_Queue]:
-    mailbox, is_async = instance.mailbox, instance.details["async"]
+    mailbox, is_async = instance.mailbox, instance.spec.is_async
     unadmitted = [*mailbox.unadmitted(), *arrived]
     if mailbox.inbox and mailbox.is_filling(mailbox.inbox[0]):
         unadmitted = arrived  # The others wait for their batch to fill.
@@ -105,7 +105,7 @@ def _row(instance: Instance, queue: _Queue, now: float) -> QueueWait:
     first = queue.waiting[0]
     return QueueWait(
         instance.actor.hex(),
-        instance.details["name"] or "",
+        instance.spec.name or "",
         instance.class_name,
         key="" if queue.key is None else reprlib.repr(unpack_key(queue.key)),
         running=queue.running[0].target.name if queue.running else "",

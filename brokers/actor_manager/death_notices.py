@@ -81,8 +81,8 @@ def death_outcome(actor: ActorId, death: Death | None) -> bytes:
         limit = f"{policy.max_restarts} restarts in {policy.window_s:g} s"
         advice = f"{_RECREATE_ADVICE} (its restart_policy allows only {limit})"
     elif death.crashed:
-        used_up = f"its max_restarts={death.restarts} are used up"
-        hint = used_up if death.restarts else "with max_restarts it would come back by itself"
+        used_up = f"its max_restarts={death.max_restarts} are used up"
+        hint = used_up if death.max_restarts else "with max_restarts it would come back by itself"
         advice = f"{_RECREATE_ADVICE} ({hint})"
     return _died_outcome(actor, description, str(death.cause or "it has ended"), advice)
 
@@ -91,8 +91,8 @@ def restart_outcome(actor: Actor) -> bytes:
     """Return the error outcome for calls that had started in the previous incarnation, or b""."""
     if not actor.cause or isinstance(actor.cause, bytes):
         return actor.cause or b""
-    details = actor.details
-    description = describe_actor(details["class"], details["name"] or "")
+    spec = actor.spec
+    description = describe_actor(spec.class_name, spec.name or "")
     return _unavailable_outcome(
         actor.actor, description, actor.cause, is_sure=actor.started_calls is not None
     )
@@ -101,14 +101,14 @@ def restart_outcome(actor: Actor) -> bytes:
 def journal_lost_error(actor: Actor, journal_node: NodeId) -> errors.ReplayError:
     """Return the error for an actor that cannot recover because the node with its journal is
     lost."""
-    description = describe_actor(actor.details["class"], actor.details["name"] or "")
+    description = describe_actor(actor.spec.class_name, actor.spec.name or "")
     reason = f"its journal was lost with node {journal_node.hex()}"
     advice = (
         "no other node has an up-to-date copy"
-        if actor.survives_node
+        if actor.spec.survives_node
         else 'survives="node" keeps a copy on another node'
     )
-    if "generation" in actor.details:
+    if actor.lifecycle.generation:
         advice += ", and zray.get_actor() finds the actor again if that node returns"
     text = f"{description} ({actor.actor.hex()}) can't be recovered: {reason}; {advice}"
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)

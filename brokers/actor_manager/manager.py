@@ -47,12 +47,12 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from zray.protocol import end_reasons, knobs, messages
 from zray.protocol.end_reasons import CRASHED, EXITED, KILLED, NODE_LOST, EndReason
 from zray.protocol.ids import CODE_VARIABLE, ActorId, NodeId, ProcessId, node_of
-from zray.protocol.specs import NEW, ROLLBACK, ActorSpec, CodeChange, RestartSpec, UpgradeSpec
+from zray.protocol.specs import NEW, ROLLBACK, ActorSpec, CodeChange, Lifecycle, RestartSpec
 
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, SHARED_WORKER, Environment
 from ..processes.outbox import Outbox
@@ -156,8 +156,7 @@ class Death(Struct, frozen=True):
     cause: Cause
     class_name: str
     name: str
-    restarts: int
-    """The actor's max_restarts."""
+    max_restarts: int
     crashed: bool
     """Whether a higher max_restarts would have kept the actor alive."""
     is_served: bool = False
@@ -191,7 +190,6 @@ class Actor:
         "cause",
         "class_id",
         "crash",
-        "details",
         "ending",
         "grant",
         "has_replica",
@@ -199,6 +197,7 @@ class Actor:
         "is_reloading",
         "journal_node",
         "last_worker",
+        "lifecycle",
         "load_failures",
         "moves_from",
         "owner",
@@ -207,6 +206,7 @@ class Actor:
         "restart_at",
         "restarts",
         "restarts_left",
+        "spec",
         "started_calls",
         "state",
         "unreferenced",
@@ -219,13 +219,15 @@ class Actor:
         actor: ActorId,
         owner: ProcessId,
         class_id: bytes,
-        details: ActorSpec,
+        spec: ActorSpec,
         arguments: bytes | None,
+        lifecycle: Lifecycle,
     ) -> None:
         self.actor = actor
         self.owner = owner
         self.class_id = class_id
-        self.details: ActorSpec = details
+        self.spec = spec
+        self.lifecycle = lifecycle
         self.arguments = arguments
         """The constructor arguments: None until the creator has sent them, and b"" once no restart
         can need them."""
@@ -244,7 +246,7 @@ class Actor:
         self.has_replica = False
         """With survives="node": the owner node's copy of the journal covers every reply. The file
         alone does not prove that, because it may be left from an earlier placement."""
-        self.restarts_left: int = details["restarts"]
+        self.restarts_left = spec.max_restarts
         self.cause: Cause = b""
         """The reason why the previous incarnation ended."""
         self.reason: EndReason = CRASHED
@@ -278,21 +280,20 @@ class Actor:
     @property
     def restart_count(self) -> int:
         """The number of restarts, without reloads and incarnations that a node could not load."""
-        details = self.details
-        return self.incarnation - details.get("load_failures", 0) - details.get("reloads", 0)
+        return self.incarnation - self.lifecycle.load_failures - self.lifecycle.reloads
 
     @property
     def code_change(self) -> CodeChange:
-        return CodeChange(*self.details.get("code_change", ()))
+        return self.lifecycle.code_change or CodeChange()
 
     @code_change.setter
     def code_change(self, change: CodeChange) -> None:
-        self.details = {**self.details, "code_change": change}
+        self.lifecycle = structs.replace(self.lifecycle, code_change=change)
 
     @property
     def where(self) -> NodeConstraints:
         """The placement constraints of its options, with the nodes that could not load it."""
-        where = read_where(self.details.get("where"))
+        where = read_where(self.spec.where)
         if self.load_failures is None:
             return where
         return replace(where, failed_nodes=self.load_failures.nodes).without_failed_affinity()
@@ -300,28 +301,28 @@ class Actor:
     @property
     def ends_with(self) -> str:
         """The owner that it shares fate with, in hex: a driver, a detached ancestor, or itself."""
-        if self.details["detached"]:
+        if self.spec.detached:
             return self.actor.hex()
-        variables = self.details["env"]
+        variables = self.spec.env_vars
         return variables.get(OWNER_VARIABLE) or variables.get(JOB_VARIABLE, "")
 
     @property
     def env(self) -> Environment:
         """The environment that its worker must have: its job, its owner and its variables."""
-        variables = self.details["env"]
-        if self.details["detached"] or OWNER_VARIABLE in variables:
+        variables = self.spec.env_vars
+        if self.spec.detached or OWNER_VARIABLE in variables:
             variables = {
                 **variables,
                 OWNER_VARIABLE: SHARED_WORKER if self.shared else self.ends_with,
             }
-        if "code_change" in self.details:
+        if self.lifecycle.code_change is not None:
             variables = {**variables, CODE_VARIABLE: self.code_change.process_key}
         return tuple(sorted(variables.items()))
 
     @property
     def group(self) -> bytes:
         """The actor's placement group, or b""."""
-        match self.details.get("where"):
+        match self.spec.where:
             case [_strategy, _node, _soft, _selector, [bytes(group_id), *_], *_]:
                 return group_id
         return b""
@@ -331,45 +332,25 @@ class Actor:
         return None if self.restart_at is None or self.restart_at <= now else self.restart_at - now
 
     @property
-    def restart_policy(self) -> RestartSpec | None:
-        row = self.details.get("restart_policy")
-        return None if row is None else RestartSpec(*row)
-
-    @property
-    def is_journaled(self) -> bool:
-        """Whether the actor keeps a journal, from which a restart recovers its state."""
-        return self.details.get("recovery") in ("replay", "state")
-
-    @property
-    def survives_node(self) -> bool:
-        """Whether its journal is replicated to a second node before replies are sent."""
-        return self.details.get("survives") == "node"
-
-    @property
-    def has_journal(self) -> bool:
-        """Whether replies may depend on the journal, so that a restart needs it."""
-        return self.details.get("has_journal", False)
-
-    @property
     def can_change_node(self) -> bool:
         """Whether a restart away from the journal's node loses no acknowledged call."""
-        return self.has_replica or (self.survives_node and not self.has_journal)
+        return self.has_replica or (self.spec.survives_node and not self.lifecycle.has_journal)
 
     @property
     def outlives_owner_node(self) -> bool:
         """Whether the successor takes the actor over if its owner node dies."""
-        lasts = self.details["detached"] or self.survives_node
+        lasts = self.spec.detached or self.spec.survives_node
         return bool(lasts and self.restarts_left and self.arguments is not None)
 
     @property
     def shared(self) -> bool:
         """Whether the actor shares its worker with other actors."""
-        return bool(self.details["isolation"] == "shared")
+        return self.spec.isolation == "shared"
 
     @property
     def is_served(self) -> bool:
         """Whether the actor runs in the program that created it, which outlives the actor."""
-        return bool(self.details["isolation"] == "service")
+        return self.spec.isolation == "service"
 
 
 class ActorManager:
@@ -409,7 +390,7 @@ class ActorManager:
         self.recent_names = RecentNames()
         self.unreleased_names: set[ActorId] = set()
         """The dead actors whose names have not been released yet."""
-        self._latest_details: dict[bytes, ActorSpec] = {}
+        self._latest_specs: dict[bytes, ActorSpec] = {}
         self.fenced: dict[ProcessId, list[ActorId]] = {}
         """For each unreachable worker, the actors that restart once it has certainly stopped."""
         self.restart_reasons: dict[ProcessId, str] = {}
@@ -429,8 +410,9 @@ class ActorManager:
         owner: ProcessId,
         actor_id: ActorId,
         class_id: bytes,
-        details: ActorSpec,
+        spec: ActorSpec,
         arguments: bytes | None,
+        lifecycle: Lifecycle,
         *,
         journal_node: NodeId = b"",
         may_move: bool = False,
@@ -441,7 +423,8 @@ class ActorManager:
             journal_node: the node with a journal that the actor takes over from an earlier one.
             may_move: that is this node, and it may send the journal to another one.
         """
-        actor = Actor(actor_id, owner, class_id, self._intern_spec(class_id, details), arguments)
+        spec = self._intern_spec(class_id, spec)
+        actor = Actor(actor_id, owner, class_id, spec, arguments, lifecycle)
         actor.journal_node, actor.has_replica = journal_node, may_move
         self._add(actor)
         self.commands.append(RecordActorState(actor_id))
@@ -450,21 +433,21 @@ class ActorManager:
 
     def _add(self, actor: Actor) -> None:
         self.actors[actor.actor] = actor
-        if name := actor.details["name"]:
-            self.recent_names.add(name, actor.details.get("namespace") or "", actor.actor)
+        if name := actor.spec.name:
+            self.recent_names.add(name, actor.spec.namespace, actor.actor)
         if group := actor.group:
             self.by_group.setdefault(group, {})[actor.actor] = None
 
-    def _intern_spec(self, class_id: bytes, details: ActorSpec) -> ActorSpec:
-        """Intern the spec: actors of one class with equal specs share one dict."""
-        latest = self._latest_details.get(class_id)
-        if latest is not None and latest == details:
+    def _intern_spec(self, class_id: bytes, spec: ActorSpec) -> ActorSpec:
+        """Intern the spec: actors of one class with equal specs share one object."""
+        latest = self._latest_specs.get(class_id)
+        if latest is not None and latest == spec:
             return latest
-        if len(self._latest_details) > _CLASSES_MAX:
+        if len(self._latest_specs) > _CLASSES_MAX:
             knobs.reached("_CLASSES_MAX")
-            self._latest_details.clear()
-        self._latest_details[class_id] = details
-        return details
+            self._latest_specs.clear()
+        self._latest_specs[class_id] = spec
+        return spec
 
     def arguments_arrived(
         self, owner: ProcessId, actor_id: ActorId, arguments: bytes | None, error: bytes
@@ -498,8 +481,8 @@ class ActorManager:
         self.commands.append(
             WorkerRequest(
                 actor.actor,
-                where.amounts(read_request(actor.details["placement"])),
-                where.amounts(read_request(actor.details["resources"])),
+                where.amounts(read_request(actor.spec.placement)),
+                where.amounts(read_request(actor.spec.resources)),
                 actor.env,
                 shared_worker,
                 where,
@@ -519,7 +502,7 @@ class ActorManager:
         if actor.can_change_node and journal_node in actor.where.failed_nodes:
             return False
         is_revived = actor.has_replica and not actor.incarnation
-        if is_revived and actor.survives_node and actor.where.strategy == SPREAD:
+        if is_revived and actor.spec.survives_node and actor.where.strategy == SPREAD:
             return False  # One node may have had the replicas of all such actors.
         return bool(journal_node) and (
             not actor.can_change_node or self.is_node_available(journal_node)
@@ -530,7 +513,7 @@ class ActorManager:
         if not place and actor.load_failures is not None:
             place = self._untried_node_for(actor) or b""
         place = place or self._node_before_reload(actor)
-        kind = SharedWorkerKind(actor.env, actor.is_journaled, place)
+        kind = SharedWorkerKind(actor.env, actor.spec.is_journaled, place)
         if (shared_worker := self.shared_workers.assign(actor.actor, kind)) is not None:
             self._join_shared_worker(actor, shared_worker)
 
@@ -541,7 +524,7 @@ class ActorManager:
         )
 
     def _join_shared_worker(self, actor: Actor, shared_worker: ProcessId) -> None:
-        if read_request(actor.details["resources"]):
+        if read_request(actor.spec.resources):
             self._request_worker(actor, shared_worker)
         else:
             self._place(actor, shared_worker, None)
@@ -604,7 +587,7 @@ class ActorManager:
         actor = self.actors.get(actor_id)
         if actor is not None:
             actor.has_replica = True
-            if not actor.has_journal:
+            if not actor.lifecycle.has_journal:
                 self._require_journal(actor)
                 self.commands.append(RecordActorState(actor_id))
 
@@ -616,15 +599,13 @@ class ActorManager:
             self.commands.append(RecordActorState(actor_id))
 
     def _require_journal(self, actor: Actor) -> None:
-        # Other actors share the interned spec, so this one gets a copy.
-        details: ActorSpec = {**actor.details, "has_journal": True}
-        actor.details = self._intern_spec(actor.class_id + b"/has_journal", details)
+        actor.lifecycle = structs.replace(actor.lifecycle, has_journal=True)
 
     def _place(self, actor: Actor, worker: ProcessId, grant: Grant | None) -> None:
         actor.worker = worker
         actor.grant = grant if actor.shared else None
         actor.state = STARTING
-        if actor.is_journaled:
+        if actor.spec.is_journaled:
             executing_node = node_of(worker)
             source = actor.moves_from or actor.journal_node
             if actor.moves_from or source not in (b"", executing_node):
@@ -652,7 +633,7 @@ class ActorManager:
         actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
         actor.load_failures = None
         self._release_killed(actor_id)
-        if actor.is_journaled and not actor.survives_node:
+        if actor.spec.is_journaled and not actor.spec.survives_node:
             self._require_journal(actor)
         self.commands.append(RecordActorState(actor_id))
         if actor.restarts_left == 0:
@@ -670,7 +651,8 @@ class ActorManager:
         before = actor.load_failures or _LoadFailures(frozenset(), error, incarnation)
         nodes = before.nodes | {node_of(worker)}
         actor.load_failures = _LoadFailures(nodes, before.error, incarnation)
-        may_have_state = actor.is_journaled and (actor.has_journal or actor.restart_count)
+        has_run = actor.lifecycle.has_journal or actor.restart_count
+        may_have_state = actor.spec.is_journaled and has_run
         if (may_have_state and not actor.can_change_node) or not self._untried_node_for(actor):
             self._end(actor, before.error, CRASHED)
             return
@@ -684,14 +666,14 @@ class ActorManager:
             self._kill_for_restart(worker, _NOT_LOADED)
 
     def _untried_node_for(self, actor: Actor) -> NodeId | None:
-        where, details = actor.where, actor.details
-        needs = {} if actor.shared else {**details["placement"], **details["resources"]}
+        where, spec = actor.where, actor.spec
+        needs = {} if actor.shared else {**spec.placement, **spec.resources}
         return self.untried_node(where, where.amounts(read_request(needs)))
 
     def _skip_incarnation(self, actor: Actor) -> None:
         """Begin the next incarnation without using up a restart, because this one never ran."""
-        count = actor.details.get("load_failures", 0) + 1
-        actor.details = {**actor.details, "load_failures": count}
+        count = actor.lifecycle.load_failures + 1
+        actor.lifecycle = structs.replace(actor.lifecycle, load_failures=count)
         actor.incarnation += 1
         actor.state = RESTARTING
         actor.cause, actor.crash, actor.started_calls = actor.cause or _NOT_LOADED, None, {}
@@ -724,7 +706,7 @@ class ActorManager:
             if change == actor.code_change:
                 return False
             actor.code_change = change
-        actor.details = {**actor.details, "reloads": actor.details.get("reloads", 0) + 1}
+        actor.lifecycle = structs.replace(actor.lifecycle, reloads=actor.lifecycle.reloads + 1)
         actor.incarnation += 1
         actor.state, actor.cause, actor.is_reloading = RESTARTING, _RELOADING, False
         actor.crash = actor.reported_crash = actor.alive_since = None
@@ -734,13 +716,12 @@ class ActorManager:
     def upgraded(self, worker: ProcessId, upgrade: messages.ActorUpgraded) -> Actor | None:
         """Handle ACTOR_UPGRADED: restarts and new handles use the new class. Return the actor."""
         actor = self.actors.get(upgrade.actor)
-        if actor is None or actor.worker != worker or (row := actor.code_change.upgrade) is None:
+        if actor is None or actor.worker != worker or (new := actor.code_change.upgrade) is None:
             return None
         actor.code_change = actor.code_change.finished(upgrade.failure)
         if not upgrade.failure:
-            spec = UpgradeSpec(*row)
-            actor.class_id = spec.class_id
-            actor.details = spec.applied_to(actor.details)
+            actor.class_id = new.class_id
+            actor.spec = new.applied_to(actor.spec)
         self.commands.append(RecordActorState(upgrade.actor))
         return actor
 
@@ -785,7 +766,7 @@ class ActorManager:
     def unreferenced(self, actor_id: ActorId) -> None:
         """End an actor that has no handle left, after it has run the calls sent to it."""
         actor = self.actors.get(actor_id)
-        if actor is None or actor.details["detached"]:
+        if actor is None or actor.spec.detached:
             return
         actor.unreferenced = True
         if actor.worker is None:
@@ -814,7 +795,7 @@ class ActorManager:
         self.commands.notify(worker, messages.EndActor(actor.actor, actor.incarnation, killed))
         if killed:
             self.unconfirmed_kills.setdefault(actor.actor, {})[actor.incarnation] = worker
-            if actor.is_journaled:
+            if actor.spec.is_journaled:
                 self._retaining_workers.setdefault(actor.actor, set()).add(worker)
 
     def _release_killed(self, actor_id: ActorId) -> None:
@@ -908,7 +889,7 @@ class ActorManager:
         self._detach_from_worker(actor)
         self._send_end(actor, worker, killed=True)
         if self._restart_or_end(actor, cause, reason):
-            if actor.is_journaled:
+            if actor.spec.is_journaled:
                 self.finishing_journals[actor.actor] = worker
             else:
                 self._place_after_backoff(actor)
@@ -959,11 +940,11 @@ class ActorManager:
             if not self.by_group[group]:
                 del self.by_group[group]
         self.finishing_journals.pop(actor.actor, None)
-        details = actor.details
-        if details["name"]:
+        spec = actor.spec
+        if spec.name:
             self.unreleased_names.add(actor.actor)
         is_served = actor.is_served
-        fields = (cause, details["class"], details["name"] or "", details["restarts"])
+        fields = (cause, spec.class_name, spec.name or "", spec.max_restarts)
         self.dead[actor.actor] = Death(
             *(*fields, crashed and not is_served, is_served, actor.journal_node, lost, reason),
             is_shared=actor.shared,
@@ -1087,7 +1068,7 @@ class ActorManager:
                 end_reasons.UNREFERENCED if actor.ending else reason,
                 crashed=not actor.ending and not actor.unreferenced,
                 lost=lost,
-                exceeded_policy=actor.restart_policy if may_restart else None,
+                exceeded_policy=actor.spec.restart_policy if may_restart else None,
             )
             return False
         actor.restart_at = restart.at + restart.delay_s if restart.delay_s else None
@@ -1108,7 +1089,7 @@ class ActorManager:
         started_calls: dict[ProcessId, int] | None,
     ) -> Restart | None:
         if actor.restarts is None:
-            actor.restarts = RestartTracker(actor.actor, actor.restart_policy)
+            actor.restarts = RestartTracker(actor.actor, actor.spec.restart_policy)
         now = self.clock()
         end = IncarnationEnd(
             reason,

@@ -13,6 +13,7 @@ from typing import Any, Never
 
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId
+from zray.protocol.specs import decode_actor, encode_actor
 
 from ..processes.jobs import JOB_VARIABLE
 from ..processes.outbox import Outbox
@@ -73,13 +74,13 @@ class SpecReplication:
                     actor.actor,
                     actor.owner,
                     actor.class_id,
-                    actor.details,
+                    encode_actor(actor.spec, actor.lifecycle),
                     actor.arguments,
                     actor.incarnation,
                     actor.restarts_left,
                     None if worker is None else (worker, self._pid_of(worker)),
                     actor.moves_from or actor.journal_node,
-                    self._job_of(actor.details["env"][JOB_VARIABLE]),
+                    self._job_of(actor.spec.env_vars[JOB_VARIABLE]),
                 ),
             )
 
@@ -100,20 +101,21 @@ class SpecReplication:
         """Record that this node has a complete replica of the owner node's copy of a journal."""
         self._journals.setdefault(owner_node, set()).add(actor_id)
 
-    def store_replica(self, owner_node: NodeId, spec: peer_messages.ReplicateActor) -> Actor | None:
+    def store_replica(self, owner_node: NodeId, row: peer_messages.ReplicateActor) -> Actor | None:
         """Handle REPLICATE_ACTOR: store a replica, and return the one that it replaces."""
-        actor_id = spec.actor
-        actor = Actor(actor_id, spec.owner, spec.class_id, spec.options, spec.arguments)
-        actor.incarnation, actor.restarts_left = spec.incarnation, spec.restarts_left
-        actor.journal_node = spec.journal_at
-        if spec.worker is not None:
-            worker, pid = spec.worker
+        actor_id = row.actor
+        spec, lifecycle = decode_actor(row.options)
+        actor = Actor(actor_id, row.owner, row.class_id, spec, row.arguments, lifecycle)
+        actor.incarnation, actor.restarts_left = row.incarnation, row.restarts_left
+        actor.journal_node = row.journal_at
+        if row.worker is not None:
+            worker, pid = row.worker
             actor.worker, actor.state = worker, ALIVE
             self.pids[worker] = pid
         actor.watchers.clear()
         replicas = self.replicas.setdefault(owner_node, {})
         before = replicas.get(actor_id)
-        replicas[actor_id] = actor, spec.job
+        replicas[actor_id] = actor, row.job
         if before is not None and actor.journal_node not in (before[0].journal_node, owner_node):
             # The actor has moved, and replicates to its owner node from now on.
             self._journals.get(owner_node, set()).discard(actor_id)

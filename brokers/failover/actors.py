@@ -85,7 +85,7 @@ class ActorFailover:
         if actor is None or actor_id not in self.spec_replication.replicated:
             return False
         # Draining separately waits until a replica is complete.
-        return actor.survives_node or actor.journal_node != self._node.node_id
+        return actor.spec.survives_node or actor.journal_node != self._node.node_id
 
     def on_journal_replicated(self, actor_id: ActorId, source: NodeId) -> None:
         """Record that the replica of a journal is complete, as its owner node or the successor."""
@@ -169,23 +169,23 @@ class ActorFailover:
         to_restart = [actor.actor for actor, _details in actors if actor.worker is None]
         self._cluster.lease_enforcement.fence_taken_over(owner_node, to_restart)
         for actor, details in actors:
-            job = actor.details["env"][JOB_VARIABLE]
+            job = actor.spec.env_vars[JOB_VARIABLE]
             has_job_ended = self._has_job_ended(job)
             if details is not None:
                 node.processes.jobs.setdefault(job, details)
-                if has_job_ended and actor.details["detached"] and job not in self._jobs:
+                if has_job_ended and actor.spec.detached and job not in self._jobs:
                     self._jobs.add(job)
                     gcs.tables.put_job_details(bytes.fromhex(job), details)
-            node.local_tables.actor_created(actor.actor, actor.class_id, job, actor.details)
+            node.local_tables.actor_created(actor.actor, actor.class_id, job, actor.spec)
             gcs.tables.take_over_actor(actor)
             node.objects.actor_taken_over(actor.actor)
             if actor.journal_node == owner_node or actor.has_replica:
                 objects = self._cluster.journals.objects_of(actor.actor)
                 node.restart_pins.pin_journal_objects(actor.actor, objects)
-            node.restart_pins.pin_arguments(actor.actor, actor.details)
+            node.restart_pins.pin_arguments(actor.actor, actor.spec)
             node.fate_sharing.watch(actor.ends_with)
             node.actor_manager.take_over(actor, owner_node, cause)
-            actor.has_replica |= actor.survives_node and actor.journal_node == node.node_id
+            actor.has_replica |= actor.spec.survives_node and actor.journal_node == node.node_id
             node.revival.actor_changed(actor.actor)
             self._cluster.journal_copies.actor_changed(actor.actor)
             self._taken_over.add(actor.actor)
@@ -246,7 +246,7 @@ class ActorFailover:
         gcs = self._cluster.gcs
         if self._jobs:
             actors = self._node.actor_manager.actors.values()
-            unused_jobs = self._jobs - {actor.details["env"][JOB_VARIABLE] for actor in actors}
+            unused_jobs = self._jobs - {actor.spec.env_vars[JOB_VARIABLE] for actor in actors}
             self._jobs -= unused_jobs
             for job in unused_jobs:
                 gcs.tables.delete_job_details(bytes.fromhex(job))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from zray.protocol.ids import ActorId, ProcessId
 from zray.protocol.messages import TOPICS_NAMESPACE
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, encode_handle
 
 if TYPE_CHECKING:
     from ..node import Node
@@ -25,7 +25,7 @@ AddRef = Callable[[ActorId], None]
 alive."""
 
 FoundActor = tuple[ActorId, Mapping[str, Any]]
-"""An actor, and the details that a handle needs."""
+"""An actor, and the stored map of its HandleSpec."""
 
 SubscriptionRows = list[tuple[bytes, bytes | None]]
 """The key of each subscription, and its value unless the reader knows it."""
@@ -35,7 +35,7 @@ class SharedTables(Protocol):
     """The tables that look the same from every node."""
 
     async def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
+        self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec
     ) -> bool:
         """Register a named actor of a job (in hex). Return whether the name was free."""
         ...
@@ -46,7 +46,7 @@ class SharedTables(Protocol):
         """Record the new state or worker of an actor that this node owns."""
         ...
 
-    def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
+    def class_changed(self, actor: ActorId, spec: ActorSpec) -> None:
         """Record the new class of an upgraded actor, for lookups by name."""
         ...
 
@@ -108,7 +108,7 @@ async def find_owned_actor(
             break  # The actor is still being registered, or this node has forgotten it.
         if await node.actor_terminations.settled(actor, node.loop.now):
             add_ref(actor)
-            return actor, manager.actors[actor].details
+            return actor, encode_handle(manager.actors[actor].spec)
     return None
 
 
@@ -135,10 +135,10 @@ class StandaloneTables:
         self._node = node
 
     async def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
+        self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec
     ) -> bool:
         node = self._node
-        while holder := node.local_tables.actor_created(actor, class_id, job, details):
+        while holder := node.local_tables.actor_created(actor, class_id, job, spec):
             if await node.actor_terminations.settled(holder, node.loop.now):
                 return False
             await node.loop.sleep(_RETRY_S)  # The holder may still be claiming its journal.
@@ -149,7 +149,7 @@ class StandaloneTables:
     ) -> None:
         """Do nothing: there is no other node to inform."""
 
-    def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
+    def class_changed(self, actor: ActorId, spec: ActorSpec) -> None:
         """Do nothing: lookups read the actor manager's record."""
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:

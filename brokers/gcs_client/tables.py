@@ -24,7 +24,7 @@ from zray.protocol.codec import name_of
 from zray.protocol.ids import ActorId, NodeId, ProcessId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.roles import Role
-from zray.protocol.specs import ActorSpec, HandleSpec
+from zray.protocol.specs import ActorSpec, encode_handle
 
 from ..gcs import commands as gcs_commands
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
@@ -115,9 +115,9 @@ class GcsTables:
     # -- named actors ----------------------------------------------------------------------------
 
     async def register_actor(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
+        self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec
     ) -> bool:
-        node, record = self._node, self._record(actor, class_id, job, details)
+        node, record = self._node, self._record(actor, class_id, job, spec)
         self._registering[actor] = []
         try:
             if not await self._claim_name(record):
@@ -131,7 +131,7 @@ class GcsTables:
             # The timer lets the caller create the actor before the waiting requests look for it.
             node.loop.call_at(node.loop.now, partial(self._end_registration, actor))
         self._registered[actor] = record
-        return node.local_tables.actor_created(actor, class_id, job, details) is None
+        return node.local_tables.actor_created(actor, class_id, job, spec) is None
 
     async def _claim_name(self, record: dict[str, Any]) -> bool:
         """Register a record, and retry while a dead actor has its name."""
@@ -155,34 +155,30 @@ class GcsTables:
             self._registering[actor].append(waiter := Future[None]())
             await waiter
 
-    def _record(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
-    ) -> dict[str, Any]:
+    def _record(self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec) -> dict[str, Any]:
         return {
             "actor_id": actor,
             "class_id": class_id,
             "job_id": bytes.fromhex(job),
-            "name": details["name"],
-            "namespace": details["namespace"] or "",
-            "class_name": details["class"],
+            "name": spec.name,
+            "namespace": spec.namespace,
+            "class_name": spec.class_name,
             "node_id": self._node.node_id,
-            "restarts_left": details["restarts"],
-            "detached": details["detached"],
-            "outlives_home": bool(details["detached"] or details.get("survives") == "node"),
-            "options": {
-                name: value for name, value in details.items() if name in HandleSpec.__annotations__
-            },
+            "restarts_left": spec.max_restarts,
+            "detached": spec.detached,
+            "outlives_home": spec.detached or spec.survives_node,
+            "options": encode_handle(spec),
         }
 
     def take_over_actor(self, actor: Actor) -> None:
         """Take over the GCS's record of a dead node's actor, if it is named or detached."""
-        if actor.details["name"] is not None:
-            job = actor.details["env"][JOB_VARIABLE]
+        if actor.spec.name is not None:
+            job = actor.spec.env_vars[JOB_VARIABLE]
             self._registered[actor.actor] = self._record(
-                actor.actor, actor.class_id, job, actor.details
+                actor.actor, actor.class_id, job, actor.spec
             )
             self._update(gcs_commands.ActorUpdate(actor.actor, {"node_id": self._node.node_id}))
-        elif actor.details["detached"]:
+        elif actor.spec.detached:
             self.mark_detached(actor.actor)
 
     def mark_detached(self, actor: ActorId) -> None:
@@ -223,10 +219,10 @@ class GcsTables:
         record.update(changes)
         self._update(gcs_commands.ActorUpdate(actor, changes))
 
-    def class_changed(self, actor: ActorId, class_id: bytes, details: ActorSpec) -> None:
+    def class_changed(self, actor: ActorId, spec: ActorSpec) -> None:
         record = self._registered.get(actor)
         if record is not None:
-            record["options"] = self._record(actor, class_id, "", details)["options"]
+            record["options"] = encode_handle(spec)
             self._update(gcs_commands.ActorUpdate(actor, {"options": record["options"]}))
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:

@@ -343,9 +343,9 @@ def _started_calls_of(
     remote drivers whose calls it may keep. None means unknown, and -1 that the actor's journal
     deduplicates the calls, or that no incarnation has run any.
     """
-    if actor.is_journaled:
+    if actor.spec.is_journaled:
         return -1
-    if actor.incarnation and actor.incarnation == actor.details.get("load_failures"):
+    if actor.incarnation and actor.incarnation == actor.lifecycle.load_failures:
         return -1
     started_calls = actor.started_calls
     if started_calls is None:
@@ -375,14 +375,16 @@ def _gather_start(
             actor.actor,
             actor.incarnation,
             actor.class_id,
-            {**actor.details, "gpus": list(_gpus(node, actor))},
+            actor.spec,
             actor.arguments,
             (actor.owner, endpoint),
+            actor.lifecycle,
+            list(_gpus(node, actor)),
         )
     )
     worker = node.workers.by_process.get(actor.worker)
     if worker is not None:
-        worker.label = actor.details["class"]
+        worker.label = actor.spec.class_name
 
 
 def _gpus(node: Node, actor: manager.Actor) -> tuple[str, ...]:
@@ -441,9 +443,9 @@ def _forget_journal(node: Node, actor: bytes) -> None:
 def _request_worker(node: Node, command: scheduling.WorkerRequest) -> None:
     actor = node.actor_manager.actors.get(command.actor)
     if actor is not None:
-        node.scheduler.auto_resources.size_actor(command, actor.details)
+        node.scheduler.auto_resources.size_actor(command, actor.spec)
         command.is_restart = actor.incarnation > 0
-        command.name = actor.details["name"] or ""
+        command.name = actor.spec.name or ""
     node.scheduler.request_worker(command)
     node.scheduler.schedule()
 
@@ -457,7 +459,7 @@ def _transfer_journal(node: Node, command: manager.TransferJournal) -> None:
     if actor is None or node.cluster is None:
         return
     path = journal_path(node.journal_directory, actor.actor)
-    is_missing = actor.has_journal and not journal_exists(path)
+    is_missing = actor.lifecycle.has_journal and not journal_exists(path)
     if actor.can_change_node and not is_missing:
         node.cluster.journals.transfer(command.actor, command.executing_node)
         if command.executing_node == node.node_id:

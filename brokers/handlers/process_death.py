@@ -285,7 +285,7 @@ def _has_exited(process: Process) -> bool:
 
 
 def _keeps_references(actor: Actor) -> bool:
-    return actor.is_journaled or bool(actor.details.get("keeps_references"))
+    return actor.spec.is_journaled or actor.spec.keeps_references
 
 
 def _journaled_remote_actors(node: Node, started_calls: StartedCalls | None) -> list[ActorId]:

@@ -10,11 +10,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from msgspec.structs import replace
+
 from zray import errors
 from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, Lifecycle, decode_actor
 
 from ..actor_manager.termination import KILLED
 from ..failover import object_recovery
@@ -74,7 +76,7 @@ def _reload_actor(node: Node, worker: Process, rpc: messages.ReloadActor) -> Non
 def _actor_upgraded(node: Node, worker: Process, rpc: messages.ActorUpgraded) -> None:
     actor = node.actor_manager.upgraded(worker.process_id, rpc)
     if actor is not None:
-        node.shared_tables.class_changed(rpc.actor, actor.class_id, actor.details)
+        node.shared_tables.class_changed(rpc.actor, actor.spec)
 
 
 @_handles(messages.Journaled)
@@ -338,74 +340,74 @@ def _return_lease(node: Node, process: Process, rpc: messages.ReturnLease) -> No
 
 @_handles(messages.CreateActor)
 def _create_actor(node: Node, process: Process, rpc: messages.CreateActor) -> None:
-    actor_id, class_id, details = rpc.actor, rpc.class_id, rpc.options
-    if details["isolation"] == "service" and process.role != "driver":
+    actor_id, class_id = rpc.actor, rpc.class_id
+    spec, lifecycle = decode_actor(rpc.options)
+    if spec.isolation == "service" and process.role != "driver":
         raise errors.RemoteProtocolError("only a program of its own can serve its objects")
-    if details["name"] is not None and node.defer_rpc(process, rpc):
+    if spec.name is not None and node.defer_rpc(process, rpc):
         return  # First handle other processes' pending RPCs about this name.
     job = node.job_of(process)
-    owner = node.fate_sharing.owner_of(process, details.pop("creator", b""))
-    details["env"] = with_job_and_owner(details["env"], job, owner)
+    owner = node.fate_sharing.owner_of(process, spec.creator or b"")
+    spec = replace(spec, creator=None, env_vars=with_job_and_owner(spec.env_vars, job, owner))
     node.objects.actor_created(process.process_id, actor_id)
-    process.calls_other_owners |= bool(details["detached"])
+    process.calls_other_owners |= spec.detached
 
-    def begin(journal_node: NodeId = b"") -> None:
-        may_move = journal_node == node.node_id and details.get("survives") == "node"
+    def begin(journal_node: NodeId, lifecycle: Lifecycle) -> None:
         node.actor_manager.create(
-            *(process.process_id, actor_id, class_id, details, rpc.arguments),
+            *(process.process_id, actor_id, class_id, spec, rpc.arguments, lifecycle),
             journal_node=journal_node,
-            may_move=may_move,
+            may_move=journal_node == node.node_id and spec.survives_node,
         )
-        node.restart_pins.pin_arguments(actor_id, details)
+        node.restart_pins.pin_arguments(actor_id, spec)
 
-    if details["name"] is None:
-        node.local_tables.actor_created(actor_id, class_id, job, details)
-        if details["detached"]:
+    if spec.name is None:
+        node.local_tables.actor_created(actor_id, class_id, job, spec)
+        if spec.detached:
             node.shared_tables.mark_detached(actor_id)
-        begin()
+        begin(b"", lifecycle)
         return
 
     async def register_and_begin() -> bool:
-        begin(await _register_name(node, actor_id, class_id, job, details))
+        begin(*await _register_name(node, actor_id, class_id, job, spec, lifecycle))
         return True
 
     _reply_with(node, process, register_and_begin())
 
 
 async def _register_name(
-    node: Node, actor_id: ActorId, class_id: bytes, job: str, details: ActorSpec
-) -> NodeId:
-    """Register a new actor's name, and return the node that has its journal, or b""."""
+    node: Node, actor_id: ActorId, class_id: bytes, job: str, spec: ActorSpec, lifecycle: Lifecycle
+) -> tuple[NodeId, Lifecycle]:
+    """Register a new actor's name, as JournaledNames.register() does, or raise an error."""
     try:
-        journal_node = await node.journaled_names.register(actor_id, class_id, job, details)
-        if journal_node is None:
-            raise _name_taken(details)
-        if not _is_wanted(node, actor_id, details):
+        registered = await node.journaled_names.register(actor_id, class_id, job, spec, lifecycle)
+        if registered is None:
+            raise _name_taken(spec)
+        if not _is_wanted(node, actor_id, spec):
             node.local_tables.actor_died(actor_id)
             node.shared_tables.actor_died(actor_id, keeps_name=False)
             node.revival.given_up(actor_id)
             # An interrupted creator reads this answer before it sends its next request.
-            text = f"actor {details['name']!r} was given up by its creator or its job"
+            text = f"actor {spec.name!r} was given up by its creator or its job"
             raise errors.ActorDiedError(text, actor_id=actor_id.hex())
     except errors.ZrayError:
         node.objects.actor_ended(actor_id)
         raise
-    return journal_node
+    return registered
 
 
-def _is_wanted(node: Node, actor_id: ActorId, details: ActorSpec) -> bool:
+def _is_wanted(node: Node, actor_id: ActorId, spec: ActorSpec) -> bool:
     """Return whether an actor's creator and job still want it after its name was registered."""
     if actor_id not in node.objects.entries:
         return False  # Its creator was interrupted, or has died.
-    driver = bytes.fromhex(details["env"][JOB_VARIABLE])
+    driver = bytes.fromhex(spec.env_vars[JOB_VARIABLE])
     is_own = bool(driver) and node_of(driver) == node.node_id
-    outlives_job = bool(details["detached"]) or OWNER_VARIABLE in details["env"]
+    outlives_job = spec.detached or OWNER_VARIABLE in spec.env_vars
     return outlives_job or not is_own or driver in node.processes.drivers
 
 
-def _name_taken(details: ActorSpec) -> errors.NameTakenError:
+def _name_taken(spec: ActorSpec) -> errors.NameTakenError:
     return errors.NameTakenError(
-        f"an actor named {details['name']!r} lives in namespace {details['namespace']!r}:"
+        f"an actor named {spec.name!r} lives in namespace {spec.namespace!r}:"
         " choose another name, pass get_if_exists=True, or zray.kill() it first"
     )
 

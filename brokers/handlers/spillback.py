@@ -393,7 +393,7 @@ class SpillbackHandlers:
             header, *rest = map(bytes, payloads)
             if header.startswith(_START_ACTOR_PREFIX):
                 for each in _decode_forwarded(_START_ACTOR, header).actors:
-                    is_durable = bool(each.details.get("durable"))
+                    is_durable = each.spec.durable is not None
                     self._node.restart_pins.remote_actor_starts(each.actor, is_durable=is_durable)
             if self._cluster.lease_enforcement.buffer_message(message.worker, header, rest):
                 self._loop.is_dirty = True

@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zray import errors
 from zray.journal.durable_directory import salvage_advice
@@ -25,7 +26,6 @@ from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import JournalRecord, Manifest
 from zray.protocol.runtime_env import code_ids
-from zray.protocol.specs import ActorSpec
 
 from .disk_jobs import DiskJobs
 from .journal_catalog import Snapshot
@@ -66,8 +66,8 @@ class JournalClaims:
         node, record = self._node, claim.record
         self.busy.add(record.key)
         try:
-            spec = (record.actor, record.class_id, record.job["job"], record.details)
-            is_free = await node.shared_tables.register_actor(*spec)
+            fields = (record.actor, record.class_id, record.job["job"], record.spec)
+            is_free = await node.shared_tables.register_actor(*fields)
             return await self._take_journal(claim) if is_free else None
         finally:
             self.busy.discard(record.key)
@@ -77,8 +77,8 @@ class JournalClaims:
         if claim.source:
             problem = await self.link(claim.source, Manifest(claim.seen.catalog_id, record))
         if problem == _MISSING and previous and may_lack_journal(previous):
-            details: ActorSpec = {**record.details, "has_journal": False}
-            problem, record = "", record._replace(details=details, holders=())
+            lifecycle = replace(record.lifecycle, has_journal=False)
+            problem, record = "", record._replace(lifecycle=lifecycle, holders=())
         elif problem == _MISSING:
             problem = (
                 f"{_MISSING} ({record.previous.hex()}.journal on node {claim.source.hex()}). Put it"
@@ -152,7 +152,7 @@ class JournalClaims:
         code_of = self._node.local_tables.code_of
         try:
             code = self._store.read_code(record.actor)
-            for code_id in (record.class_id, *code_ids(record.details["env"], code_of)):
+            for code_id in (record.class_id, *code_ids(record.spec.env_vars, code_of)):
                 if (blob := code_of(code_id)) is not None:
                     code[code_id] = blob
             self._store.write_code(record.actor, code)

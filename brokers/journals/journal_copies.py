@@ -35,7 +35,7 @@ class JournalCopies:
         if actor is None:
             if self._owned.pop(actor_id, None) is not None:
                 self._replication.stop(actor_id)
-        elif actor.survives_node:
+        elif actor.spec.survives_node:
             self._owned[actor_id] = actor
             if not (is_source := self._is_source(actor)):
                 self._replication.stop(actor_id)  # The successor must not get a stale copy.
@@ -93,9 +93,9 @@ class JournalCopies:
         """Yield the actors that this node would take over, each with its owner node."""
         for owner_node, replicas in self._specs.replicas.items():
             for actor, _job in replicas.values():
-                if actor.survives_node:
+                if actor.spec.survives_node:
                     yield owner_node, actor
 
 
 def _has_state(actor: Actor) -> bool:
-    return actor.state == ALIVE or actor.has_journal
+    return actor.state == ALIVE or actor.lifecycle.has_journal

@@ -429,7 +429,7 @@ class JournalReplication:
         """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
 
         If there is no replica, no reply of an earlier incarnation was released, so the actor starts
-        fresh. The caller checks that (Actor.has_journal).
+        fresh. The caller checks that (Lifecycle.has_journal).
         """
         path, previous = journal_path(self._directory, actor), self._transfers.pop(actor, None)
         self._unacknowledged.pop(actor, None)

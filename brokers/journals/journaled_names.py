@@ -20,7 +20,7 @@ from zray.protocol.journal_records import (
     is_revivable,
     record_key,
 )
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 from ..gcs_client.shared_tables import AddRef, FoundActor
 from . import revival_policy as policy
@@ -107,33 +107,34 @@ class JournaledNames:
     # -- creation --------------------------------------------------------------------------------
 
     async def register(
-        self, actor: ActorId, class_id: bytes, job: str, details: ActorSpec
-    ) -> NodeId | None:
-        """Register a named actor, and give it the name's journal. This may add to `details`.
+        self, actor: ActorId, class_id: bytes, job: str, spec: ActorSpec, lifecycle: Lifecycle
+    ) -> tuple[NodeId, Lifecycle] | None:
+        """Register a named actor, and give it the name's journal. Return None if the name is taken.
 
-        Returns the node that has the journal, b"" for no journal, or None if the name is taken.
+        Otherwise return the node that has the journal, or b"", and the actor's new lifecycle.
         """
-        if is_node_durable(details) and (refusal := self._why_not_durable(details)):
+        if is_node_durable(spec) and (refusal := self._why_not_durable(spec)):
             raise errors.OptionError(refusal, option="durable")
-        revival, key = self._revival, catalog_key_of(details)
-        if self._is_undecided(key) or key in revival.catalog.records or self._is_cataloged(details):
-            seen = await self._read_when_decided(details)
+        revival, key = self._revival, catalog_key_of(spec)
+        if self._is_undecided(key) or key in revival.catalog.records or self._is_cataloged(spec):
+            seen = await self._read_when_decided(spec)
             if seen is None:
                 return None
-            source = self._source_node(seen.record, details)
-            if source or self._is_cataloged(details):
+            source = self._source_node(seen.record, spec)
+            if source or self._is_cataloged(spec):
                 record = policy.next_record(
                     seen.record if source else None,
-                    *(actor, class_id, details, revival.job_details(job)),
+                    *(actor, class_id, spec, lifecycle, revival.job_details(job)),
                     holder=revival.present().get(source),
                 )
-                return source if await self._claim(Claim(seen, record, source), details) else None
-        is_free = await self._node.shared_tables.register_actor(actor, class_id, job, details)
-        return b"" if is_free else None
+                claimed = await self._claim(Claim(seen, record, source))
+                return None if claimed is None else (source, claimed.lifecycle)
+        is_free = await self._node.shared_tables.register_actor(actor, class_id, job, spec)
+        return (b"", lifecycle) if is_free else None
 
-    def _why_not_durable(self, details: ActorSpec) -> str:
+    def _why_not_durable(self, spec: ActorSpec) -> str:
         node, store = self._node, self._revival.store
-        if not is_revivable(details):
+        if not is_revivable(spec):
             return 'durable=True needs a name, lifetime="detached" and a journal'
         if store is None or node.embedded:
             return (
@@ -148,21 +149,21 @@ class JournaledNames:
             )
         return ""
 
-    def _is_cataloged(self, details: ActorSpec) -> bool:
+    def _is_cataloged(self, spec: ActorSpec) -> bool:
         revival = self._revival
-        return is_revivable(details) and revival.store is not None and revival.catalog.is_loaded
+        return is_revivable(spec) and revival.store is not None and revival.catalog.is_loaded
 
-    async def _read_when_decided(self, details: ActorSpec) -> Snapshot | None:
+    async def _read_when_decided(self, spec: ActorSpec) -> Snapshot | None:
         """Return a name's catalog entry once no revival is pending, or None if its actor lives."""
-        node, revival, key = self._node, self._revival, catalog_key_of(details)
-        name, namespace = details["name"] or "", details["namespace"] or ""
+        node, revival, key = self._node, self._revival, catalog_key_of(spec)
+        name, namespace = spec.name or "", spec.namespace
         deadline = self._new_deadline()
         while True:
             seen = await revival.catalog.read(key)
             is_foreign = seen.record is None and bool(revival.foreign_copies(key))
             has_changed = False
             if not self._is_undecided(key) and not is_foreign:
-                if policy.on_creation(seen.record, details, revival.present()) is not Creation.WAIT:
+                if policy.on_creation(seen.record, spec, revival.present()) is not Creation.WAIT:
                     return seen
                 with contextlib.suppress(errors.ZrayError):  # The owner node may be lost.
                     if await node.shared_tables.find_actor(name, namespace, lambda _actor: None):
@@ -172,13 +173,13 @@ class JournaledNames:
                 has_changed = cached is None or cached.state == ENDED
             if node.loop.now >= deadline or not (has_changed or self._may_return_soon(key)):
                 reason = self.why_missing(name, namespace) or "the GCS does not answer"
-                raise _not_created_error(details, reason)
+                raise _not_created_error(spec, reason)
             await revival.changed.wait()
 
-    def _source_node(self, record: JournalRecord | None, details: ActorSpec) -> NodeId:
+    def _source_node(self, record: JournalRecord | None, spec: ActorSpec) -> NodeId:
         """Return the node with the journal that a new actor resumes, or b"" for a fresh start."""
         present = self._revival.present()
-        creation = policy.on_creation(record, details, present)
+        creation = policy.on_creation(record, spec, present)
         if creation is Creation.FRESH:
             return b""
         assert record is not None
@@ -190,17 +191,16 @@ class JournaledNames:
             raise errors.OptionError(text, option="durable")
         if nodes := policy.usable_nodes(record, present):
             return nodes[0]
-        raise _not_created_error(details, why_away(record, present))
+        raise _not_created_error(spec, why_away(record, present))
 
-    async def _claim(self, claim: Claim, details: ActorSpec) -> bool:
+    async def _claim(self, claim: Claim) -> JournalRecord | None:
         revival = self._revival
         assert revival.claims is not None
         record = await revival.claims.claim(claim)
         if record is not None:
-            details.update(record.details)
             revival.track(record)
         revival.changed.notify_all()
-        return record is not None
+        return record
 
     # -- ending and deleting ---------------------------------------------------------------------
 
@@ -236,6 +236,6 @@ class JournaledNames:
             raise errors.DurabilityError(f"the state of {name!r} is not deleted: {error}") from None
 
 
-def _not_created_error(details: ActorSpec, reason: str) -> errors.ActorUnavailableError:
-    text = f"actor {details['name']!r} is not created, to protect its state: {reason}"
+def _not_created_error(spec: ActorSpec, reason: str) -> errors.ActorUnavailableError:
+    text = f"actor {spec.name!r} is not created, to protect its state: {reason}"
     return errors.ActorUnavailableError(text, reason=reason)

@@ -37,6 +37,7 @@ from zray.protocol.journal_records import (
 )
 from zray.protocol.packing import unpackb
 from zray.protocol.roles import Role
+from zray.protocol.specs import encode_actor
 
 from ..actor_manager.manager import Actor, Start
 from ..processes.loop import SWEEP_S, Condition
@@ -122,7 +123,8 @@ class Revival:
     def track(self, record: JournalRecord) -> None:
         """Keep the record that this node has just claimed up to date."""
         self._keys[record.actor] = record.key
-        fields = {"holders": record.holders, "class_id": record.class_id, "details": record.details}
+        stored = encode_actor(record.spec, record.lifecycle)
+        fields = {"holders": record.holders, "class_id": record.class_id, "details": stored}
         self._sets.track(record.actor, fields)
 
     def given_up(self, actor: ActorId) -> None:
@@ -135,11 +137,12 @@ class Revival:
         """Record a changed spec, a failover or a death, before the actor's name is released."""
         manager = self._node.actor_manager
         actor = manager.actors.get(actor_id)
-        if actor is not None and "generation" in actor.details:
+        if actor is not None and actor.lifecycle.generation:
             if actor_id not in self._keys:
-                self._keys[actor_id] = catalog_key_of(actor.details)
+                self._keys[actor_id] = catalog_key_of(actor.spec)
                 self._sets.track(actor_id, {})
-            self._sets.set_fields(actor_id, class_id=actor.class_id, details={**actor.details})
+            stored = encode_actor(actor.spec, actor.lifecycle)
+            self._sets.set_fields(actor_id, class_id=actor.class_id, details=stored)
         elif actor_id in self._keys:
             death = manager.dead.get(actor_id)
             is_lost = death is None or death.is_lost
@@ -187,17 +190,16 @@ class Revival:
             return False
         # The GCS has lost its tables while the actor was running.
         self._sets.invalidate()
-        record = self._record_of(actors[actor])._replace(**changes)
+        record = self._record_of(actors[actor]).with_changes(changes)
         return await self.catalog.swap(key, seen, record)
 
     def job_details(self, job: str) -> dict[str, Any]:
         return self._node.processes.jobs.get(job) or {"job": job, "cwd": None, "path": []}
 
     def _record_of(self, actor: Actor) -> JournalRecord:
-        details = actor.details
-        job = self.job_details(details["env"][JOB_VARIABLE])
-        generation = details["generation"]
-        return JournalRecord(actor.actor, generation, b"", LIVE, (), actor.class_id, details, job)
+        job = self.job_details(actor.spec.env_vars[JOB_VARIABLE])
+        fields = (actor.class_id, actor.spec, actor.lifecycle, job)
+        return JournalRecord(actor.actor, actor.lifecycle.generation, b"", LIVE, (), *fields)
 
     def when_recorded(
         self, actor: ActorId, nodes: Iterable[NodeId], release: Callable[[], None]
@@ -217,7 +219,7 @@ class Revival:
         """
         if (cluster := self._node.cluster) is not None and cluster.journals.delays_start(actor):
             return False
-        if actor.survives_node or actor.actor not in self._sets:
+        if actor.spec.survives_node or actor.actor not in self._sets:
             return True
         node, holder = self._node, self.present().get(actor.journal_node)
         if holder is None:
@@ -455,9 +457,9 @@ class Revival:
             return
         # The old job belongs to a dead node, so the actor gets a new one that has no driver.
         job = external_process_id(node.node_id, node.random_bytes(4))
-        details = policy.revived_spec(source, job.hex())
-        spec = (object_id(job, 1), source.class_id, details, {**source.job, "job": job.hex()})
-        claim = Claim(seen, policy.next_record(source, *spec, holder=store.holder), node.node_id)
+        revived = policy.revived_spec(source, job.hex())
+        fields = (object_id(job, 1), source.class_id, *revived, {**source.job, "job": job.hex()})
+        claim = Claim(seen, policy.next_record(source, *fields, holder=store.holder), node.node_id)
         assert self.claims is not None
         claimed = await self.claims.claim(claim)
         attempts.problem = ""
@@ -484,13 +486,14 @@ class Revival:
                 node.shared_tables.put_function(code_id, code)
         self.track(record)
         node.objects.actor_revived(record.actor)
-        request = {**record.details["resources"], **record.details["placement"]}
+        request = {**record.spec.resources, **record.spec.placement}
         fits = all(node.resources.total.get(name, 0) >= units for name, units in request.items())
         node.actor_manager.create(
-            *(bytes.fromhex(job), record.actor, record.class_id, record.details),
+            *(bytes.fromhex(job), record.actor, record.class_id, record.spec),
             _arguments_of(store.path(record.actor)),
+            record.lifecycle,
             journal_node=node.node_id,
-            may_move=record.details.get("survives") == "node" or not fits or attempts.count > 2,
+            may_move=record.spec.survives_node or not fits or attempts.count > 2,
         )
         _log.info(f"{record.label} is revived from its journal as {record.actor.hex()}")
         self.changed.notify_all()

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto
-from typing import Any, cast
+from typing import Any
+
+from msgspec.structs import replace
 
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, ActorId, NodeId
 from zray.protocol.journal_records import (
@@ -22,7 +24,7 @@ from zray.protocol.journal_records import (
     is_node_durable,
     is_revivable,
 )
-from zray.protocol.specs import ActorSpec, CodeChange
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 Present = Mapping[NodeId, Holder]
 """The directories of the reachable nodes."""
@@ -66,14 +68,14 @@ def has_state(record: JournalRecord | None, present: Present) -> bool:
     )
 
 
-def on_creation(record: JournalRecord | None, details: ActorSpec, present: Present) -> Creation:
+def on_creation(record: JournalRecord | None, spec: ActorSpec, present: Present) -> Creation:
     if record is None or not has_state(record, present):
         return Creation.FRESH
     if record.state != ENDED:
         return Creation.WAIT
-    if is_node_durable(details):
+    if is_node_durable(spec):
         return Creation.RESUME
-    return Creation.REFUSE if is_revivable(details) else Creation.FRESH
+    return Creation.REFUSE if is_revivable(spec) else Creation.FRESH
 
 
 def is_obsolete(copy: Manifest, catalog_id: str, record: JournalRecord | None) -> bool:
@@ -89,7 +91,7 @@ def is_obsolete(copy: Manifest, catalog_id: str, record: JournalRecord | None) -
 def is_sole_copy(copy: Manifest, own: Holder) -> bool:
     """Return whether no other directory can have a newer state than this copy."""
     is_standalone = copy.catalog_id == own.directory_id
-    return is_standalone or copy.record.details.get("survives") != "node"
+    return is_standalone or not copy.record.spec.survives_node
 
 
 def newest(copies: Iterable[Manifest]) -> Manifest | None:
@@ -100,34 +102,34 @@ def next_record(
     previous: JournalRecord | None,
     actor: ActorId,
     class_id: bytes,
-    details: ActorSpec,
+    spec: ActorSpec,
+    lifecycle: Lifecycle,
     job: dict[str, Any],
     *,
     holder: Holder | None,
 ) -> JournalRecord:
     """Return the record of an actor that takes over the holder's copy, or starts a new journal."""
     if previous is None or holder is None:
-        details = {**details, "generation": 1}
-        return JournalRecord(actor, 1, b"", LIVE, (), class_id, details, job)
+        lifecycle = replace(lifecycle, generation=1)
+        return JournalRecord(actor, 1, b"", LIVE, (), class_id, spec, lifecycle, job)
     generation = previous.generation + 1
-    details = {**details, "generation": generation, "has_journal": True}
-    return JournalRecord(actor, generation, previous.actor, LIVE, (holder,), class_id, details, job)
+    fields = (class_id, spec, replace(lifecycle, generation=generation, has_journal=True), job)
+    return JournalRecord(actor, generation, previous.actor, LIVE, (holder,), *fields)
 
 
 def may_lack_journal(record: JournalRecord) -> bool:
     """Return whether an actor may have died before it created its journal, and so never replied."""
-    return not record.details.get("has_journal") and record.details.get("survives") != "node"
+    return not (record.lifecycle.has_journal or record.spec.survives_node)
 
 
-def revived_spec(record: JournalRecord, job: str) -> ActorSpec:
+def revived_spec(record: JournalRecord, job: str) -> tuple[ActorSpec, Lifecycle]:
     """Return the spec of a revived actor, without ties to its former nodes, job and objects."""
-    details: dict[str, Any] = {**record.details, "is_revived": True, "pins": []}
-    variables = {**details["env"], JOB_VARIABLE: job}
+    spec, lifecycle = record.spec, record.lifecycle
+    variables = {**spec.env_vars, JOB_VARIABLE: job}
     variables.pop(OWNER_VARIABLE, None)
-    details["env"] = variables
-    if details.pop("reloads", 0):
-        details["code_change"] = CodeChange(*details["code_change"]).interrupted()
-    if details.get("where") is not None:
-        strategy, _node, _soft, selector, *_group = details["where"]
-        details["where"] = [strategy, b"", False, selector]
-    return cast("ActorSpec", details)
+    if spec.where is not None:
+        strategy, _node, _soft, selector, *_group = spec.where
+        spec = replace(spec, where=[strategy, b"", False, selector])
+    if lifecycle.reloads and lifecycle.code_change is not None:
+        lifecycle = replace(lifecycle, reloads=0, code_change=lifecycle.code_change.interrupted())
+    return replace(spec, env_vars=variables, pins=[]), replace(lifecycle, is_revived=True)

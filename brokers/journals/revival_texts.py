@@ -8,7 +8,7 @@ from .revival_policy import Present, absent_holders, usable_nodes
 
 
 def delete_advice(record: JournalRecord) -> str:
-    name, namespace = record.details["name"], record.details["namespace"]
+    name, namespace = record.spec.name, record.spec.namespace
     return f"`zray-node delete-state {name!r} --namespace {namespace!r}` gives its state up"
 
 

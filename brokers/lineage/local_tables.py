@@ -206,21 +206,21 @@ class LocalTables:
     # -- actors ----------------------------------------------------------------------------------
 
     def actor_created(
-        self, actor: bytes, class_id: bytes, job: str, details: ActorSpec
+        self, actor: bytes, class_id: bytes, job: str, spec: ActorSpec
     ) -> bytes | None:
         """Record an actor of a job (in hex). Return the holder of its name if that is taken."""
         record: dict[str, Any] = {
             "actor_id": actor,
             "class_id": class_id,
             "job_id": bytes.fromhex(job),
-            "name": details["name"] or "",
-            "namespace": details["namespace"] or "",
-            "class_name": details["class"],
+            "name": spec.name or "",
+            "namespace": spec.namespace,
+            "class_name": spec.class_name,
             "node_id": self.node,
-            "restarts_left": details["restarts"],
-            "detached": details["detached"],
+            "restarts_left": spec.max_restarts,
+            "detached": spec.detached,
         }
-        if details["name"] is not None:
+        if spec.name is not None:
             holder: bytes | None = self._run_command(gcs_commands.ActorRegister(record))
             if holder is not None:
                 return holder

@@ -62,10 +62,10 @@ class RestartPins:
 
     def pin_arguments(self, actor: ActorId, spec: ActorSpec) -> None:
         """Reference the objects that an actor's constructor needs, until unpin_arguments()."""
-        if pins := spec.get("pins"):
+        if pins := spec.pins:
             self._arguments[actor] = pins
             self._objects.add_refs(RESTART_HOLDER, pins)
-            if spec["restarts"] and (spec["detached"] or spec.get("survives") == "node"):
+            if spec.max_restarts and (spec.detached or spec.survives_node):
                 self._objects.replication.replicate(pins)  # It may restart after this node is lost.
 
     def unpin_arguments(self, actor: ActorId) -> list[tuple[ObjectId, int]]:

@@ -27,7 +27,7 @@ from zray.protocol.limits import (
     HELLO_TIMEOUT_S,
     UNNAMED_CONNECTIONS_MAX,
 )
-from zray.protocol.specs import ScriptModulesRow
+from zray.protocol.runtime_env import ScriptModules
 
 from .loop import Loop
 from .registry import Processes
@@ -53,7 +53,7 @@ class _Details(Struct):
     parent_job: str | None = None
     for_job: Annotated[str, Meta(pattern=r"\A([0-9a-f]{16})?\Z")] = ""
     path: list[str] = []
-    script_modules: ScriptModulesRow | None = None
+    script_modules: ScriptModules | None = None
     env_vars: dict[str, str] = {}
 
 

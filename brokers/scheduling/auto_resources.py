@@ -8,8 +8,8 @@ that the user has given explicitly never changes.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
+from zray.protocol.specs import ActorSpec
 from zray.protocol.units import CPU, MEMORY
 
 from ..resources.node_resources import read_request
@@ -60,10 +60,10 @@ class AutoResources:
         for each in self._auto_classes.get(name, ()):
             self._resize(each)
 
-    def size_actor(self, request: WorkerRequest, details: Mapping[str, Any]) -> None:
+    def size_actor(self, request: WorkerRequest, spec: ActorSpec) -> None:
         """Size an actor's request by the measured usage of its class."""
-        name, auto_resources = details["class"], tuple(details.get("learns", ()))
-        self.usage.record_request(name, details["placement"], auto_resources, is_class=True)
+        name, auto_resources = spec.class_name, tuple(spec.auto_resources)
+        self.usage.record_request(name, spec.placement, auto_resources, is_class=True)
         if not auto_resources:
             return
         estimates = self._estimate(

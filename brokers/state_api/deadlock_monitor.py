@@ -145,7 +145,7 @@ class DeadlockMonitor:
             if actor is not None and not request.is_remote:
                 yield _QueuedWork(
                     job_of(request.env),
-                    f"actor {actor.details['class']}",
+                    f"actor {actor.spec.class_name}",
                     tuple(sorted(request.needs.items())),
                     request.actor,
                     request.where,

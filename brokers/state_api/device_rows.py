@@ -80,7 +80,7 @@ def _work(node: Node) -> Iterator[tuple[str, Row]]:
 
 
 def _actor_columns(actor: Actor) -> Row:
-    class_name, name = actor.details["class"], actor.details["name"]
+    class_name, name = actor.spec.class_name, actor.spec.name
     return {
         "kind": "actor",
         "name": f'{class_name} "{name}"' if name else class_name,

@@ -274,7 +274,7 @@ def _sent(node: Node, object_id: bytes, about: Mapping[str, Any]) -> Row:
     text = f"sent to {kind} {worker.hex()}, where its actor lives{behind}"
     actor = node.actor_manager.actors.get(about["actor"])
     if actor is not None and actor.state == STARTING:
-        start = "recovery" if actor.is_journaled and actor.incarnation else "__init__"
+        start = "recovery" if actor.spec.is_journaled and actor.incarnation else "__init__"
         text = f"waits for its actor's {start} at {kind} {worker.hex()}{behind}"
     return row(
         "call",
@@ -314,13 +314,13 @@ def _unready_actor(actor: Actor, about: Mapping[str, Any] | None) -> Row:
         "DEPENDENCIES_UNREADY",
         f"its constructor waits for {_count(count, 'argument')}, in process"
         f" {actor.owner.hex()}, which created it",
-        name=actor.details["class"],
+        name=actor.spec.class_name,
         next=_next_steps(awaited),
     )
 
 
 def _placed_actor(node: Node, actor: Actor) -> Row:
-    name = actor.details["class"]
+    name = actor.spec.class_name
     state = "RESTARTING" if actor.incarnation else "PENDING_CREATION"
     if actor.worker is not None:
         place = f"worker {actor.worker.hex()} of node {node_of(actor.worker).hex()}"
@@ -332,7 +332,7 @@ def _placed_actor(node: Node, actor: Actor) -> Row:
             return row("actor", "ALIVE", text, name=name, next=next_steps)
         if actor.state == STARTING:
             text = f"its __init__ is queued or running at {place}"
-            if actor.is_journaled and actor.incarnation:
+            if actor.spec.is_journaled and actor.incarnation:
                 text = f"it is recovering at {place}: its finished calls are being replayed"
             return row("actor", state, text, name=name, next=next_steps)
         assert actor.state == ALIVE

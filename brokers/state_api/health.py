@@ -112,7 +112,7 @@ def _work(node: Node) -> Iterator[str]:
 def _crash_loops(node: Node) -> Iterator[str]:
     actors = node.actor_manager.backing_off()
     for actor in actors[:_ACTORS_SHOWN]:
-        description = describe_actor(actor.details["class"], actor.details["name"] or "")
+        description = describe_actor(actor.spec.class_name, actor.spec.name or "")
         yield (
             f"{description} ({actor.actor.hex()}) crashes repeatedly, and restart"
             f" {actor.incarnation} is due in {actor.backoff_left_s(node.loop.now) or 0:.1f} s"
@@ -259,7 +259,7 @@ def _python(node: Node) -> Iterator[str]:
 
 def _journals(cluster: Cluster) -> Iterator[str]:
     if actors := cluster.journal_copies.under_replicated():
-        names = [actor.details["name"] or actor.actor.hex() for actor in actors[:_ACTORS_SHOWN]]
+        names = [actor.spec.name or actor.actor.hex() for actor in actors[:_ACTORS_SHOWN]]
         more = ", ..." if len(actors) > _ACTORS_SHOWN else ""
         yield (
             f'{len(actors)} actors with survives="node" have fewer than two copies of their'

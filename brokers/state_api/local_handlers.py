@@ -123,8 +123,8 @@ def _matches(node: Node, text: str) -> Any:
         if process.role != "observer" and candidate.hex().startswith(text):
             yield [candidate.hex(), process.role, ""]
     for candidate, actor in node.actor_manager.actors.items():
-        if candidate.hex().startswith(text) or actor.details["name"] == text:
-            yield [candidate.hex(), "actor", actor.details["name"] or actor.details["class"]]
+        if candidate.hex().startswith(text) or actor.spec.name == text:
+            yield [candidate.hex(), "actor", actor.spec.name or actor.spec.class_name]
     scheduler = node.scheduler
     for work in scheduler.queues.all_ranges():
         for number in _numbers_in(work, text)[: MATCHES_MAX + 1]:

@@ -88,8 +88,8 @@ def _status(node: Node, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
         "under_replicated_actors": [
             {
                 "actor_id": actor.actor.hex(),
-                "class_name": actor.details["class"],
-                "name": actor.details["name"] or "",
+                "class_name": actor.spec.class_name,
+                "name": actor.spec.name or "",
             }
             for actor in ([] if copies is None else copies.under_replicated())
         ],

@@ -133,7 +133,7 @@ def actor(node: Node, waiting: Actor, state: str) -> Row:
                 )
     if waiting.actor in node.actor_manager.shared_workers.waiting:
         reason = "a shared worker is about to be started"
-    name = waiting.details["class"]
+    name = waiting.spec.class_name
     if left_s := waiting.backoff_left_s(node.loop.now):
         cause = waiting.cause if isinstance(waiting.cause, str) else "it has crashed"
         text = f"it backs off for {left_s:.1f} s more before restart {waiting.incarnation}: {cause}"

@@ -21,7 +21,6 @@ from zray.protocol.ids import (
     object_id,
     owner_of,
 )
-from zray.protocol.specs import DurableSpec
 from zray.protocol.units import RESOURCE_UNITS
 
 from ..gcs.records import ActorRecord
@@ -160,30 +159,30 @@ def _actors(node: Node, query: StateQuery, _states: ProcessStates) -> Iterator[B
 def _actor_row(node: Node, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     worker = actor.worker
     process = None if worker is None else node.sender.process_of(worker)
-    spec = actor.details
+    spec = actor.spec
     lacks_arguments = actor.arguments is None
     return {
         "actor_id": actor.actor.hex(),
-        "class_name": spec["class"],
+        "class_name": spec.class_name,
         "state": "DEPENDENCIES_UNREADY" if lacks_arguments else _ACTOR_STATES[actor.reported_state],
-        "name": spec["name"] or "",
-        "ray_namespace": spec["namespace"] or "",
-        "job_id": spec["env"].get(JOB_VARIABLE, ""),
+        "name": spec.name or "",
+        "ray_namespace": spec.namespace,
+        "job_id": spec.env_vars.get(JOB_VARIABLE, ""),
         "node_id": "" if worker is None else node_of(worker).hex(),
         "pid": 0 if process is None else process.pid,
         "home_id": node.node_id.hex(),
         "worker_id": "" if worker is None else worker.hex(),
-        "is_detached": spec["detached"],
+        "is_detached": spec.detached,
         "is_served": actor.is_served,
-        "isolation": spec["isolation"],
+        "isolation": spec.isolation,
         "num_restarts": actor.restart_count,
         "restarts_left": actor.restarts_left,
         "restarts": _restart_rows(node, () if actor.restarts is None else actor.restarts.history),
         "restart_in_s": actor.backoff_left_s(node.loop.now),
         "end_reason": "",
         "death_cause": "",
-        "journal": _journal(node, actor, other_copy) if actor.is_journaled else None,
-        "required_resources": amounts(spec["placement"]),
+        "journal": _journal(node, actor, other_copy) if actor.spec.is_journaled else None,
+        "required_resources": amounts(spec.placement),
     }
 
 
@@ -205,10 +204,10 @@ def _journal(node: Node, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     linked = () if node.cluster is None else node.cluster.members
     holders = (actor.journal_node, node.node_id if actor.has_replica else b"", other_copy)
     copies = [each for each in dict.fromkeys(holders) if each == node.node_id or each in linked]
-    durable = DurableSpec(*spec) if (spec := actor.details.get("durable")) else None
+    durable = actor.spec.durable
     return {
-        "recovery": actor.details.get("recovery"),
-        "survives": actor.details.get("survives") or "process",
+        "recovery": actor.spec.recovery,
+        "survives": actor.spec.survives or "process",
         "durable": durable is not None and (durable.directory or True),
         "node_id": actor.journal_node.hex(),
         "copies": [each.hex() for each in copies],

@@ -19,6 +19,7 @@ from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
 from zray.protocol import peer_messages
 from zray.protocol.ids import node_id, process_id
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 OWN, OTHER = node_id(b"ours"), node_id(b"them")
 DRIVER = process_id(OWN, b"prog")
@@ -169,11 +170,9 @@ def test_the_lower_id_leaves_first_if_both_nodes_of_a_journal_drain(
 
 def test_an_actor_leaves_a_draining_node_once_its_replica_is_complete(world: World) -> None:
     manager, worker = world.manager, process_id(OTHER, b"work")
-    details: Any = {"name": None, "restarts": 2, "isolation": "process", "detached": False}
-    details |= {"env": {}, "placement": {}, "resources": {}}
-    details |= {"recovery": "state", "survives": "node", "has_journal": True}
+    spec = ActorSpec(max_restarts=2, recovery="state", survives="node")
     manager.is_node_available = lambda _node: False
-    manager.create(DRIVER, b"actor", b"class", details, b"")
+    manager.create(DRIVER, b"actor", b"class", spec, b"", Lifecycle(has_journal=True))
     manager.worker_assigned(b"actor", worker, None, in_shared_worker=False)
     manager.started(worker, b"actor", 0, None)
     world.draining.on_leaving(OTHER, peer_messages.Leaving([]))

@@ -236,8 +236,8 @@ RECOVERY = (
     Fault(
         "callers fail the started calls of a recoverable actor",
         "brokers/handlers/commands.py",
-        "    if actor.is_journaled:\n        return -1\n",
-        "    if actor.is_journaled:\n        return None\n",
+        "    if actor.spec.is_journaled:\n        return -1\n",
+        "    if actor.spec.is_journaled:\n        return None\n",
         _RECOVERY + "test_an_interrupted_call_takes_effect_exactly_once",
     ),
     Fault(
@@ -257,7 +257,7 @@ RECOVERY = (
     Fault(
         "a killed actor restarts while its last call still writes the journal",
         "brokers/actor_manager/manager.py",
-        "            if actor.is_journaled:\n                self.finishing",
+        "            if actor.spec.is_journaled:\n                self.finishing",
         "            if False:\n                self.finishing",
         "tests/brokers/actor_manager/test_manager.py",
     ),

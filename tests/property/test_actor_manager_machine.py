@@ -7,8 +7,6 @@ lookup by name must keep an actor alive.
 
 from __future__ import annotations
 
-from typing import Any
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -21,6 +19,7 @@ from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
 from zray.protocol import messages
 from zray.protocol.ids import node_of, object_id
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 OWNER, FRIEND = b"an-owner", b"a-friend"
 _PROGRAM = b"prog"
@@ -28,27 +27,24 @@ _PROGRAM = b"prog"
 ONE = 10_000
 
 
-def details(
+def spec(
     *,
     shared: bool,
     restarts: int,
     seats: int,
     detached: bool = False,
     recovery: str = "none",
-) -> dict[str, Any]:
-    """Return an actor's options, as CREATE_ACTOR carries them."""
+) -> ActorSpec:
     resources = {"seat": seats * ONE} if seats else {}
-    return {
-        "class": "C",
-        "name": "n" if detached or restarts else None,
-        "restarts": restarts,
-        "isolation": "shared" if shared else "process",
-        "env": {},
-        "placement": resources,
-        "resources": resources,
-        "detached": detached,
-        "recovery": recovery,
-    }
+    return ActorSpec(
+        name="n" if detached or restarts else None,
+        max_restarts=restarts,
+        isolation="shared" if shared else "process",
+        placement=resources,
+        resources=resources,
+        detached=detached,
+        recovery=recovery,
+    )
 
 
 class ActorManagerMachine(RuleBasedStateMachine):
@@ -137,8 +133,9 @@ class ActorManagerMachine(RuleBasedStateMachine):
             OWNER,
             identity,
             b"class",
-            details(shared=shared, restarts=restarts, seats=seats, recovery=recovery),
+            spec(shared=shared, restarts=restarts, seats=seats, recovery=recovery),
             arguments,
+            Lifecycle(),
         )
         self.perform()
 
@@ -156,8 +153,8 @@ class ActorManagerMachine(RuleBasedStateMachine):
         self.restarts[identity], self.budgets[identity] = 0, 0
         self.held.add(identity)
         self.workers.setdefault(self.program, set())
-        its = {**details(shared=False, restarts=0, seats=0), "isolation": "service"}
-        self.manager.create(self.program, identity, b"class", its, b"")
+        its = ActorSpec(isolation="service")
+        self.manager.create(self.program, identity, b"class", its, b"", Lifecycle())
         self.perform()
         assert (identity, 0) in self.workers[self.program], (
             "the served actor is in another worker, or is pending"
@@ -366,7 +363,7 @@ class ActorManagerMachine(RuleBasedStateMachine):
             if actor.worker is None and actor.arguments is None:
                 assert identity not in asked, "the actor could not start there"
             elif actor.worker is None and identity in self.manager.finishing_journals:
-                assert actor.is_journaled, (
+                assert actor.spec.is_journaled, (
                     "only a journaled actor waits for its previous incarnation to end"
                 )
             elif actor in self.manager.backing_off():
@@ -384,7 +381,7 @@ class ActorManagerMachine(RuleBasedStateMachine):
     @invariant()
     def journaled_actors_share_workers_only_with_each_other(self) -> None:
         for worker, hosted in self.manager.by_worker.items():
-            kinds = {self.manager.actors[each].is_journaled for each in hosted}
+            kinds = {self.manager.actors[each].spec.is_journaled for each in hosted}
             assert len(kinds) <= 1, worker
             for each in hosted:
                 assert self.manager.actors[each].journal_node in (b"", node_of(worker))

@@ -263,7 +263,7 @@ class SimExecutionContext(ExecutionContext):
         worker.raise_if_killed()
         instance = self.actors.instances.get(start.actor)
         if instance is not None and instance.error is None:
-            if name := start.details["name"]:
+            if name := start.spec.name:
                 worker.world.reply_oracle.holds_name(start.actor, name)
             worker.world.reply_oracle.begins(start.actor, instance.value.rows)
         worker.reaches("start: after")

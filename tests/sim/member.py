@@ -68,8 +68,8 @@ class NodesWorld(World):
             if alive.get(member.node_id) != member.cluster.membership.incarnation:
                 continue  # A node that was declared dead will fence itself.
             for actor in member.actor_manager.actors.values():
-                if actor.details["name"] is not None:
-                    name = (actor.details["namespace"], actor.details["name"])
+                if actor.spec.name is not None:
+                    name = (actor.spec.namespace, actor.spec.name)
                     other = holders.setdefault(name, actor.actor)
                     assert other == actor.actor, f"two actors have the name {name}"
 

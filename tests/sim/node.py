@@ -31,6 +31,7 @@ from zray.net.tokens import SECRET_BYTES
 from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import node_id, node_of, process_id
 from zray.protocol.rows import Batch
+from zray.protocol.specs import ActorSpec
 from zray.store.started_calls import StartedCalls
 
 if TYPE_CHECKING:
@@ -345,11 +346,11 @@ class SimLocalTables:
         self.lineage.drop(job)
 
     def actor_created(
-        self, actor: bytes, _class_id: bytes, _owner: bytes, details: dict[str, Any]
+        self, actor: bytes, _class_id: bytes, _owner: bytes, spec: ActorSpec
     ) -> bytes | None:
-        if details["name"] is None:
+        if spec.name is None:
             return None
-        key = (details["namespace"], details["name"])
+        key = (spec.namespace, spec.name)
         if key in self.names:
             return self.names[key]
         self.names[key] = actor

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from tests.sim.scripts import PURE, kind_of
 from zray.brokers.actor_manager.manager import UNREFERENCED
 from zray.protocol.ids import node_of
+from zray.protocol.specs import ActorSpec
 
 if TYPE_CHECKING:
     from tests.sim.worker import SimWorker
@@ -37,7 +38,7 @@ class PlacementOracle:
         self._begun: dict[tuple[bytes, int], list[SimWorker]] = {}
         """By task, the workers that have run it, not counting reconstruction."""
         self._superseded: set[tuple[SimWorker, bytes, int]] = set()
-        self._details: dict[bytes, dict[str, Any]] = {}
+        self._specs: dict[bytes, ActorSpec] = {}
         self._killed: set[bytes] = set()
         self._instances: dict[bytes, dict[SimWorker, int]] = {}
         """By actor, the workers that have an instance, with its incarnation."""
@@ -116,7 +117,7 @@ class PlacementOracle:
         for actor, instances in self._instances.items():
             for worker in instances:
                 if worker.node == node and not worker.dead:
-                    _add(held, self._details[actor]["resources"])
+                    _add(held, self._specs[actor].resources)
         node_resources = self.world.nodes[node].resources
         total = dict(node_resources.total)
         # An unblocked task resumes at once, so the node may be oversubscribed for a while. The same
@@ -129,8 +130,8 @@ class PlacementOracle:
 
     # -- actors ----------------------------------------------------------------------------------
 
-    def actor_created(self, actor: bytes, details: dict[str, Any]) -> None:
-        self._details[actor] = details
+    def actor_created(self, actor: bytes, spec: ActorSpec) -> None:
+        self._specs[actor] = spec
 
     def actor_killed(self, actor: bytes) -> None:
         self._killed.add(actor)
@@ -166,12 +167,12 @@ class PlacementOracle:
 
     def actor_started(self, worker: SimWorker, actor: bytes, incarnation: int) -> None:
         """Check an actor whose constructor is about to run."""
-        details = self._details[actor]
-        self._check_place(worker, details.get("where"), self.world.name(actor))
+        spec = self._specs[actor]
+        self._check_place(worker, spec.where, self.world.name(actor))
         self._instances.setdefault(actor, {})[worker] = incarnation
         self._executing_nodes.setdefault(actor, set()).add(worker.node)
         self.actor_runs(worker, actor)
-        self._check_name(worker, actor, details)
+        self._check_name(worker, actor, spec)
         self._check_load(worker.node)
 
     def executing_nodes(self, actor: bytes) -> set[bytes]:
@@ -180,24 +181,20 @@ class PlacementOracle:
 
     def actor_runs(self, worker: SimWorker, actor: bytes) -> None:
         """Assert that no other worker can run this actor's code now."""
-        if actor in self._killed and self._details[actor]["isolation"] in _OUTLIVES_ACTOR:
+        if actor in self._killed and self._specs[actor].isolation in _OUTLIVES_ACTOR:
             return  # The process is not killed, so a running call finishes.
         for other in self._instances.get(actor, {}):
             assert other is worker or other.dead or other.stopped, (
                 f"{self.world.name(actor)} runs in {worker.name} and in {other.name}"
             )
 
-    def _check_name(self, worker: SimWorker, actor: bytes, details: dict[str, Any]) -> None:
+    def _check_name(self, worker: SimWorker, actor: bytes, spec: ActorSpec) -> None:
         for other, instances in self._instances.items():
-            other_details = self._details[other]
-            if (
-                other == actor
-                or details["name"] is None
-                or other_details["name"] != details["name"]
-            ):
+            other_spec = self._specs[other]
+            if other == actor or spec.name is None or other_spec.name != spec.name:
                 continue
             running = [each.name for each in instances if not each.dead and not each.stopped]
-            assert not running or other_details["isolation"] in _OUTLIVES_ACTOR, (
+            assert not running or other_spec.isolation in _OUTLIVES_ACTOR, (
                 f"{self.world.name(actor)} starts in {worker.name} with the name of "
                 f"{self.world.name(other)}, which still runs in {running}"
             )

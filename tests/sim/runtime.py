@@ -25,7 +25,7 @@ from zray.brokers.gcs.records import code_hash
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues
 from zray.protocol.ids import object_id, return_number, task_number_of
-from zray.protocol.specs import TaskSpec
+from zray.protocol.specs import TaskSpec, decode_actor
 from zray.session.batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass
 from zray.session.dependency_resolver import RefArgs
 from zray.session.generators import Stream
@@ -292,7 +292,7 @@ class SimRuntime(SimProcess):
         session = self.session
         number = session.tasks.take_numbers()
         actor = object_id(self.identity, number)
-        self.world.placement_oracle.actor_created(actor, details)
+        self.world.placement_oracle.actor_created(actor, decode_actor(details)[0])
         route = session.actors.route(actor, -1)
         route.watched = True
         session.references.actor_created(number)

@@ -317,7 +317,7 @@ class Cluster:
             left = [each for node in self.nodes for each in node.leaks()]
         actors = itertools.chain(*(node.actor_manager.actors.values() for node in self.nodes))
         # A detached actor keeps its resources, its objects and the actors that it has created.
-        return [] if any(each.details["detached"] for each in actors) else left
+        return [] if any(each.spec.detached for each in actors) else left
 
 
 class _Output(io.TextIOBase):

@@ -547,10 +547,10 @@ class SimWorker(SimRuntime):
 
     def _start(self, start: ActorStart) -> Program:
         incarnation = (start.actor, start.incarnation)
-        if start.details.get("is_revived"):
-            self.world.placement_oracle.actor_created(start.actor, start.details)
+        if start.lifecycle.is_revived:
+            self.world.placement_oracle.actor_created(start.actor, start.spec)
             self.world.coverage["start of a revived actor"] += 1
-        if start.details.get("recovery"):
+        if start.spec.recovery:
             try:
                 yield from self._load_code(start.class_id)
             except SimError as error:  # The job has ended.

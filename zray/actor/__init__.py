@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import inspect
 import time
-from functools import cached_property
+from functools import cached_property, partial
 from types import FunctionType, GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
+
+from msgspec.structs import replace
 
 from zray import errors
 from zray.actor.handle import (
@@ -32,14 +34,13 @@ from zray.actor.special_methods import is_remote
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import parameters_of
-from zray.client.name_lookup import is_ordered
 from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.errors import ActorExit
-from zray.options.table import JOURNALED, ActorOptions, MethodOptions, holds_devices
+from zray.options.table import ActorOptions, MethodOptions, holds_devices
 from zray.protocol import knobs
 from zray.protocol.method_names import SHARD_CODE
-from zray.protocol.specs import ActorSpec, MethodSpec, RestartSpec
+from zray.protocol.specs import JOURNALED, ActorSpec, Lifecycle, MethodSpec, RestartSpec
 from zray.remote_function import (
     CalledWithOptions,
     packed_retry_types,
@@ -119,6 +120,7 @@ class ActorClass(CalledWithOptions):
     """
 
     __class_getitem__: Any = classmethod(GenericAlias)
+    _first_lifecycle = Lifecycle()
 
     def __init__(self, cls: type, options: ActorOptions, facts: ClassInfo | None = None) -> None:
         self._cls = cls
@@ -132,7 +134,7 @@ class ActorClass(CalledWithOptions):
                 option="recovery",
             )
         self._variants: dict[Any, ActorClass] = {}
-        self._details: ActorSpec
+        self._actor_spec: ActorSpec
         self._runtime: CoreWorker | None = None
         self._group: list[Any] | None = None
         """The placement group that the job had captured when _prepare() ran."""
@@ -227,13 +229,13 @@ class ActorClass(CalledWithOptions):
             or runtime.job.captured_group is not self._group
         ):
             runtime = self._prepare()
-        options, details = self._options, self._details
+        options = self._options
         if type(options.durable) is str and runtime.is_remote_driver:
             running = options.get_if_exists and named_handle(options.name or "", options.namespace)
             if isinstance(running, ActorHandle):
                 return self._checked(running)
             return self._in_cluster_directory().remote(*args, **kwargs)
-        if details["detached"] and runtime.is_remote_driver:
+        if self._actor_spec.detached and runtime.is_remote_driver:
             return self._create_in_cluster(args, kwargs)
         if options.get_if_exists:
             return self._get_or_create(runtime, args, kwargs)
@@ -290,32 +292,32 @@ class ActorClass(CalledWithOptions):
     def _create(
         self, runtime: CoreWorker, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> ActorHandle:
-        facts, details = self._facts, self._details
+        facts, spec = self._facts, self._actor_spec
         if kwargs or not facts.args_min <= len(args) <= facts.args_max:
             signature_of(self._cls).bind(*args, **kwargs)
         assert facts.exported is not None
         _runtime, class_id, refs = facts.exported
-        if details["resources"] and runtime.session.tasks.open:
+        if spec.resources and runtime.session.tasks.open:
             runtime.sender.flush()  # Earlier tasks go first: the actor may take their resources.
+        create = runtime.actors.create
         if self._options.durable:
-            from zray.actor.durable import create  # Few programs need it.
+            from zray.actor import durable  # Few programs need it.
 
-            ref, route = create(runtime, self._options, (class_id, details, args, kwargs, refs))
-        else:
-            ref, route = runtime.actors.create(class_id, details, args, kwargs, keepalive=refs)
-        route.is_journaled = details.get("recovery") in JOURNALED
-        route.has_order = is_ordered(details)
-        if details["name"] is not None:
-            route.name = details["namespace"] or "", details["name"]
-        return ActorHandle(runtime, ref, self.__name__, details["methods"], route)
+            create = partial(durable.create, runtime, self._options)
+        ref, route = create(class_id, spec, args, kwargs, refs, self._first_lifecycle)
+        route.is_journaled = spec.is_journaled
+        route.has_order = spec.has_order
+        if spec.name is not None:
+            route.name = spec.namespace, spec.name
+        return ActorHandle(runtime, ref, self.__name__, spec.methods, route)
 
     def _in_cluster_directory(self) -> ActorClass:
         """Return this class with its `durable` directory resolved, for a remote driver."""
-        from dataclasses import replace
+        import dataclasses
 
         from zray.actor.remote_durable import locate
 
-        options = replace(self._options, durable=locate(self._options))
+        options = dataclasses.replace(self._options, durable=locate(self._options))
         return ActorClass(self._cls, options, self._facts)
 
     def _create_in_cluster(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorHandle:
@@ -340,12 +342,12 @@ class ActorClass(CalledWithOptions):
             facts.exported = (runtime, *runtime.functions.export(code))
             facts.has_catalog = bool(options.durable)
         detached = options.lifetime == "detached"
-        self._details = options.spec(
+        self._actor_spec = options.spec(
             self.__name__,
             facts.method_specs(options),
             is_async=facts.asynchronous and options.recovery not in JOURNALED,  # It stays serial.
             namespace=runtime.job.namespace,
-            env=env_vars_for(
+            env_vars=env_vars_for(
                 runtime,
                 options.runtime_env,
                 has_devices=holds_devices(options),
@@ -355,8 +357,8 @@ class ActorClass(CalledWithOptions):
         )
         if (policy := options.restart_policy) is not None:
             classes = packed_retry_types(policy.on or False) or b""
-            spec = RestartSpec(policy.max_restarts, policy.window, *policy.backoff, classes)
-            self._details["restart_policy"] = spec
+            restarts = RestartSpec(policy.max_restarts, policy.window, *policy.backoff, classes)
+            self._actor_spec = replace(self._actor_spec, restart_policy=restarts)
         self._runtime, self._group = runtime, runtime.job.captured_group
         return runtime
 
@@ -371,7 +373,7 @@ class ActorClass(CalledWithOptions):
 
 _OWN_FIELDS = frozenset(
     (
-        *("_cls", "_options", "_facts", "_variants", "_details", "_runtime", "_group"),
+        *("_cls", "_options", "_facts", "_variants", "_actor_spec", "_runtime", "_group"),
         *("__doc__", "__name__", "__qualname__", "__module__", "__wrapped__"),
     )
 )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from msgspec.structs import replace
+
 from zray import errors
 from zray.actor import remote_durable
 from zray.client.core_worker import CoreWorker
@@ -17,27 +19,22 @@ from zray.session.routes import ActorRoute
 
 
 def create(
-    runtime: CoreWorker, options: ActorOptions, creation: tuple[Any, ...]
+    runtime: CoreWorker, options: ActorOptions, class_id: bytes, spec: ActorSpec, *rest: Any
 ) -> tuple[ObjectRef[Any], ActorRoute]:
-    """Do as ActorClient.create() does with the arguments `creation`, for a durable actor."""
-    class_id, shared_details, *rest = creation
-    details: ActorSpec = shared_details.copy()
-    name, namespace = details["name"] or "", details["namespace"] or ""
+    """Do as ActorClient.create() does, for a durable actor."""
     if isinstance(options.durable, str):
-        spec, node = _locate(runtime, options.durable, namespace, name)
-        if details["where"] is None and options.isolation == "process":
+        durable, node = _locate(runtime, options.durable, spec.namespace, spec.name or "")
+        if spec.where is None and spec.isolation == "process":
             # A preference suffices, because a machine without the directory passes the actor on.
-            details["where"] = ["DEFAULT", node, True, {}]
+            spec = replace(spec, where=["DEFAULT", node, True, {}])
     else:
-        spec = DurableSpec("", namespace, name, "")
-    details["durable"] = spec
-    if options.recovery == "replay":
-        details["env"] = {"PYTHONHASHSEED": spec.hash_seed, **details["env"]}
-    ref, created = runtime.actors.create(class_id, details, *rest)
-    route = runtime.actors.route_to(
-        created.actor, details["pending"], durable=spec, is_current=True
-    )
-    if not details["detached"] and runtime.connection.role == "driver":
+        durable = DurableSpec("", spec.namespace, spec.name or "", "")
+    if spec.recovery == "replay":
+        spec = replace(spec, env_vars={"PYTHONHASHSEED": durable.hash_seed, **spec.env_vars})
+    spec = replace(spec, durable=durable)
+    ref, created = runtime.actors.create(class_id, spec, *rest)
+    route = runtime.actors.route_of(created.actor, spec)
+    if not spec.detached and runtime.connection.role == "driver":
         runtime.actors.durable.created[route.identity] = route
     return ref, route
 

@@ -14,11 +14,12 @@ from zray.actor.special_methods import SHADOWED, with_special_methods
 from zray.client import global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.method_signature import ANY, check_arguments, positional_range
-from zray.client.name_lookup import find_actor, route_flags
+from zray.client.name_lookup import find_actor
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.client.ray_ids import ActorID
 from zray.options.table import MethodOptions
 from zray.protocol import knobs, method_names
+from zray.protocol.codec import convert
 from zray.protocol.deadlines import Deadline
 from zray.protocol.method_names import MethodField
 from zray.protocol.packing import packb, unpackb
@@ -339,7 +340,7 @@ class ActorMethod(CalledWithOptions):
     def _reduce(self) -> tuple[Any, ...]:
         """Return the __reduce__ value, which preserves the method's options."""
         route = self._route
-        route_fields = [route.actor, route.pending_calls_max, *route.flags()]
+        route_fields = [route.actor, route.max_pending_calls, *route.flags()]
         rebuild = _restore_weak_method if self._ref is None else _restore_method
         return rebuild, (route_fields, self._spec(), self._call_name)
 
@@ -358,7 +359,7 @@ class ActorHandle:
     _ref: ObjectRef[Any]
     """Actors use the reference counting of objects: a handle holds a ref to the actor's id."""
     _class_name: str
-    _specs: Mapping[str, Sequence[Any]]
+    _specs: Mapping[str, MethodSpec]
     _route: ActorRoute
     _packed: bytes | None = None
     _key: bytes | None = None
@@ -369,7 +370,7 @@ class ActorHandle:
         runtime: CoreWorker,
         ref: ObjectRef[Any],
         class_name: str,
-        specs: Mapping[str, Sequence[Any]],
+        specs: Mapping[str, MethodSpec],
         route: ActorRoute,
     ) -> None:
         # Through __dict__, because __setattr__ would double the cost of receiving a handle.
@@ -394,7 +395,8 @@ class ActorHandle:
         return name if self._key is None else name.removesuffix(method_names.SHARD_SUFFIX)
 
     def __getattr__(self, name: str) -> ActorMethod:
-        spec: Any = self.__dict__.get("_specs", {}).get(name) or _SYSTEM_METHODS.get(name)
+        specs: Mapping[str, MethodSpec] = self.__dict__.get("_specs", {})
+        spec = specs.get(name) or _SYSTEM_METHODS.get(name)
         if spec is None and name[:1] != "_" and "_route" in self.__dict__:
             spec = _current_spec(self._runtime, self._route, name)
         if spec is None:
@@ -402,14 +404,8 @@ class ActorHandle:
             raise AttributeError(
                 text if name[:1] == "_" else f"{text}: {self._missing_method_hint(name)}"
             )
-        method = ActorMethod(
-            self._runtime,
-            self._ref,
-            self._route,
-            name,
-            *MethodSpec(*spec),
-            overrides=None if self._key is None else {"key": self._key},
-        )
+        overrides = None if self._key is None else {"key": self._key}
+        method = ActorMethod(self._runtime, self._ref, self._route, name, *spec, None, overrides)
         if name not in SHADOWED:
             self.__dict__[name] = method  # Later lookups find it there, which saves 1 us per call.
         return method
@@ -463,7 +459,7 @@ class ActorHandle:
         """Return the __reduce__ value. The description of the class is packed only once."""
         route = self._route
         if self._packed is None:
-            parts: tuple[Any, ...] = (self._class_name, self._specs, route.pending_calls_max)
+            parts: tuple[Any, ...] = (self._class_name, self._specs, route.max_pending_calls)
             if route.data_only or route.is_journaled or route.name or not route.has_order:
                 parts = (*parts, *route.flags())
             self._packed = packb(parts)
@@ -516,7 +512,8 @@ def restore_handle(
     runtime = global_state.runtime()
     flags = (data_only, is_journaled, has_order, durable, served_name, name)
     route = runtime.actors.route_to(actor, pending_calls_max, *flags, is_current=is_current)
-    return ActorHandle(runtime, restore(actor), class_name, specs, route)
+    methods = convert(specs, Mapping[str, MethodSpec]) if specs else {}
+    return ActorHandle(runtime, restore(actor), class_name, methods, route)
 
 
 def _restore_method(
@@ -554,14 +551,17 @@ reducers_of_refs[ActorMethod] = _reduce_in_value
 
 def restore_packed(actor: bytes, packed: bytes, key: bytes | None = None) -> ActorHandle:
     """Unpickle an ActorHandle."""
-    handle = restore_handle(actor, *_unpack_class_fields(packed))
+    runtime = global_state.runtime()
+    class_name, specs, route_fields = _unpack_class_fields(packed)
+    route = runtime.actors.route_to(actor, *route_fields)
+    handle = ActorHandle(runtime, restore(actor), class_name, specs, route)
     return handle if key is None else handle._of_key(key)
 
 
 @functools.lru_cache(maxsize=knobs.memoized(256))
-def _unpack_class_fields(packed: bytes) -> tuple[Any, ...]:
-    """Return the arguments of restore_handle() that describe the class and its options."""
-    return tuple(unpackb(packed))
+def _unpack_class_fields(packed: bytes) -> tuple[str, Mapping[str, MethodSpec], Sequence[Any]]:
+    class_name, specs, *route_fields = unpackb(packed)
+    return class_name, convert(specs, Mapping[str, MethodSpec]), route_fields
 
 
 ActorProxy = ActorHandle
@@ -578,11 +578,10 @@ def named_handle(name: str, namespace: str | None) -> ActorHandle | None:
         reply = find_actor(runtime.rpc, effective_namespace, name, reply_ref)
         if reply is None:
             return None
-        actor, details = reply
-        class_fields = (details["class"], details["methods"], details["pending"])
-        flags = route_flags(details, effective_namespace, name)
-        handle = restore_handle(actor, *class_fields, *flags, is_current=True)
-    handle._route.name = effective_namespace, name
+        actor, spec = reply
+        route = runtime.actors.route_of(actor, spec, (effective_namespace, name))
+        handle = ActorHandle(runtime, restore(actor), spec.class_name, spec.methods, route)
+    route.name = effective_namespace, name
     return handle
 
 
@@ -598,8 +597,7 @@ def _current_spec(runtime: CoreWorker, route: ActorRoute, method: str) -> Method
         return None
     own = global_state.execution()
     if own is not None and own.info.identity == route.identity:
-        spec = own.info.methods.get(method)
-        return None if spec is None else MethodSpec(*spec)
+        return own.info.spec.methods.get(method)
     runtime.hooks.on_unreplayable()
     namespace, name = (
         (durable.stable_namespace, durable.name) if durable else route.name or ("", "")
@@ -608,8 +606,7 @@ def _current_spec(runtime: CoreWorker, route: ActorRoute, method: str) -> Method
     if current is None or (durable and current._route is not route):
         # The call waits for an absent durable actor, which then checks the name.
         return MethodSpec(1, -1, "") if durable else None
-    spec = current._specs.get(method)
-    return None if spec is None else MethodSpec(*spec)
+    return current._specs.get(method)
 
 
 def _is_replaced(runtime: CoreWorker) -> bool:

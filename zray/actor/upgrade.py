@@ -14,7 +14,7 @@ from zray.options.table import ActorOptions
 from zray.options.timeout import FOREVER_S, seconds
 from zray.protocol import knobs
 from zray.protocol.method_names import SHARD_CODE, UPGRADE
-from zray.protocol.specs import WORKER_DIED, MethodSpec, UpgradeSpec
+from zray.protocol.specs import WORKER_DIED, UpgradeSpec
 from zray.serialization import script_catalog
 
 _ATTEMPTS_MAX = knobs.raises(3)
@@ -51,7 +51,7 @@ def prepare_upgrade(
     runtime.connection.check_usable()
     runtime.hooks.on_unreplayable()
     # A handle does not have the actor's max_task_retries, but most of its methods do.
-    retries = [MethodSpec(*spec).max_retries for spec in actor._specs.values()] or [0]
+    retries = [spec.max_retries for spec in actor._specs.values()] or [0]
     default = ActorOptions.parse({"max_task_retries": max(retries, key=retries.count)})
     methods = info.method_specs(default)
     class_id, captured = runtime.functions.export(script_catalog.attach(cls))

@@ -176,11 +176,9 @@ def _read_node_directory(path: str) -> StoredDirectory:
             actor.problems.append(f"{actor.path}{MANIFEST_SUFFIX} is damaged: {error}")
             is_listed = True
         else:
-            details, is_listed = record.details, record.is_durable
-            commit = int(details.get("has_journal", False))
-            actor.entry = Entry(
-                actor.entry.stem, details["namespace"], details["name"], commit=commit
-            )
+            spec, is_listed = record.spec, record.is_durable
+            commit = int(record.lifecycle.has_journal)
+            actor.entry = Entry(actor.entry.stem, spec.namespace, spec.name or "", commit=commit)
         if is_listed:
             actor.is_running = exists and is_open(actor.path)
             directory.actors.append(actor)

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec.structs import replace
+
 from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments, reference_arguments
 from zray.client.deadlines import Deadlines
@@ -21,12 +23,12 @@ from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.method_names import MethodField, is_pinned
-from zray.protocol.specs import ActorSpec, DurableSpec
+from zray.protocol.specs import ActorSpec, DurableSpec, HandleSpec, Lifecycle, encode_actor
 from zray.refs import ObjectRef, drop_returns
 from zray.serialization import blob, earlier_run
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
-from zray.session.routes import ActorCall, ActorRoute, HeldCall
+from zray.session.routes import ActorCall, ActorName, ActorRoute, HeldCall
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -70,7 +72,7 @@ class ActorClient:
         self.after_interrupt = client.connection.after_interrupt
         self._lineage = lineage
         self.names = NameResolver(
-            client, self.reply_holder, self.route_to, lambda route: self.durable.serve(route)
+            client, self.reply_holder, self.route_of, lambda route: self.durable.serve(route)
         )
         client.connection.control_handlers[messages.IncarnationsEnded] = self._on_incarnations_ended
 
@@ -118,10 +120,11 @@ class ActorClient:
     def create(
         self,
         class_id: bytes,
-        details: ActorSpec,
+        spec: ActorSpec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         keepalive: Sequence[ObjectRef[Any]],
+        lifecycle: Lifecycle,
     ) -> tuple[ObjectRef[Any], ActorRoute]:
         """Ask the node to create an actor. Raise NameTakenError if its name is taken."""
         self._connection.refuse_reentry()
@@ -134,25 +137,25 @@ class ActorClient:
         with self._lock:
             number = session.tasks.take_numbers()
             actor = object_id(self._connection.process, number)
-            route = session.actors.route(actor, details["pending"])
+            route = session.actors.route(actor, spec.max_pending_calls)
             route.watched = True
-            route.owner = (actor if details["detached"] else self._connection.job).hex()
+            route.owner = (actor if spec.detached else self._connection.job).hex()
             session.references.actor_created(number)
             data = record.pack() if session.resolver.resolve_now(record, ref_args, actor) else None
             if pinned := [*keepalive, *arguments.keepalive]:
                 for pin in pinned:
                     session.references.share(pin.key)
-                details = {**details, "pins": [pin.id for pin in pinned]}
+                spec = replace(spec, pins=[pin.id for pin in pinned])
             if creator := self.current_actor:
-                details = {**details, "creator": creator}
-            creation = messages.CreateActor(actor, class_id, details, data)
-            if details["name"] is None:
+                spec = replace(spec, creator=creator)
+            creation = messages.CreateActor(actor, class_id, encode_actor(spec, lifecycle), data)
+            if spec.name is None:
                 session.outbox.call(creation)
-        if details["name"] is not None:
+        if spec.name is not None:
             self._create_named(route, number, creation)
         ref: ObjectRef[Any] = ObjectRef(self._client, number)
         if dependencies:
-            self._lineage.record_call(number, details["class"], dependencies)
+            self._lineage.record_call(number, spec.class_name, dependencies)
         if data is None:
             with self._lock:
                 session.defer_actor_arguments(route, record, ref_args, pinned)
@@ -186,19 +189,25 @@ class ActorClient:
             self._client.garbage.append(number)
 
     @interrupt_safe
-    def watch(self, actor: bytes, pending_calls_max: int) -> ActorRoute:
+    def watch(self, actor: bytes, max_pending_calls: int) -> ActorRoute:
         """Return the route to an actor of another process, and subscribe to its state."""
         with self._lock:
-            route = self._session.actors.route(actor, pending_calls_max)
+            route = self._session.actors.route(actor, max_pending_calls)
             if not route.watched:
                 route.watched = True
                 self._session.outbox.call(messages.WatchActor(actor))
         return route
 
+    def route_of(self, actor: bytes, spec: HandleSpec, name: ActorName | None = None) -> ActorRoute:
+        """Return the route to a live actor, which has just been created or found under `name`."""
+        flags = (spec.data_only, spec.is_journaled, spec.has_order, spec.durable)
+        served_name = name if spec.isolation == "service" else None
+        return self.route_to(actor, spec.max_pending_calls, *flags, served_name, is_current=True)
+
     def route_to(
         self,
         actor: bytes,
-        pending_calls_max: int,
+        max_pending_calls: int,
         data_only: bool = False,
         is_journaled: bool = False,
         has_order: bool = True,
@@ -215,10 +224,10 @@ class ActorClient:
         """
         if durable:
             route = self.durable.route(DurableSpec(*durable), actor, is_current=is_current)
-            route.pending_calls_max = pending_calls_max
+            route.max_pending_calls = max_pending_calls
             return route
         with self._lock:  # The route has its name before the notice of a death arrives.
-            route = self.watch(actor, pending_calls_max)
+            route = self.watch(actor, max_pending_calls)
             if full_name := served_name or name:
                 namespace, own_name = full_name
                 is_earlier = not is_current and earlier_run.is_loading()

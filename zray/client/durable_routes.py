@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from zray import errors
+from zray.client.name_lookup import find_named
 from zray.journal import durable_directory
 from zray.protocol import messages, outcome
 from zray.protocol.limits import HANDOVER_WAIT_S
@@ -77,11 +78,11 @@ class DurableRoutes:
             namespaces[self._job.namespace] = None  # init() resumes the state of embed().
         for namespace in namespaces:
             with self._reply_holder() as holder:
-                reply = self._client.rpc.request(messages.NamedActor(spec.name, namespace, holder))
+                reply = find_named(self._client.rpc, namespace, spec.name, holder)
                 if reply is None:
                     continue
-                actor, details = reply
-                found = DurableSpec(*details["durable"]) if details.get("durable") else None
+                actor, running = reply
+                found = running.durable
                 if found is not None and found.identity == spec.identity:
                     # The handles keep only the id alive that they were created with.
                     # A route without handles, such as a subscriber's, keeps nothing alive.
@@ -147,7 +148,7 @@ class DurableRoutes:
         for route in self.created.values():
             if route.state != UNBOUND:
                 deadline = started_at + (_BUSY_EXIT_S if route.work_count else _IDLE_EXIT_S)
-                route.pending_calls_max = -1
+                route.max_pending_calls = -1
                 number = self._call(route, "__zray_checkpoint__", 1, (), {}, 0, None)
                 requests.append((route, ObjectRef(self._client, number), deadline))
         for route, ref, deadline in requests:

@@ -47,16 +47,9 @@ class _DataOnlyActors(ActorClient):
     sends_data_only = True
     call = ActorClient.call_with_data
 
-    def create(
-        self,
-        class_id: bytes,
-        details: ActorSpec,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        keepalive: object,
-    ) -> NoReturn:
+    def create(self, class_id: bytes, spec: ActorSpec, *_args: Any, **_kwargs: Any) -> NoReturn:
         """Refuse to serve an object. Other actors already fail when their class is exported."""
-        _refuse(f"{details['class']} would be an actor")
+        _refuse(f"{spec.class_name} would be an actor")
 
     def call_packed(
         self, route: ActorRoute, method: MethodField, returns: int, data: bytes, **rest: Any

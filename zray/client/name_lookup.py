@@ -12,14 +12,14 @@ import queue
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.net.retry import start_thread
-from zray.options.table import JOURNALED
 from zray.protocol import knobs, messages, outcome
+from zray.protocol.codec import convert
 from zray.protocol.replicas import replica_namespace
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import HandleSpec
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception, report_of
 from zray.session.routes import DEAD, UNBOUND, ActorRoute
@@ -33,55 +33,46 @@ _POLL_MAX_S = knobs.tunes(0.5)
 """The first and the longest pause between two lookups of a name."""
 
 
-def find_actor(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> list[Any] | None:
-    """Return the reply to NAMED_ACTOR for a live actor, or None. `holder` then references it."""
-    reply: list[Any] | None = rpc.request(messages.NamedActor(name, namespace, holder))
-    if reply is not None:
-        return reply
+Found = tuple[bytes, HandleSpec]
+
+
+def find_named(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> Found | None:
+    """Return the live actor that has a name, or None. `holder` then references it."""
+    reply = rpc.request(messages.NamedActor(name, namespace, holder))
+    return None if reply is None else (reply[0], convert(reply[1], HandleSpec))
+
+
+def find_actor(rpc: RpcClient, namespace: str, name: str, holder: bytes) -> Found | None:
+    """Do as find_named() does, and fall back on the name's replicas."""
+    if found := find_named(rpc, namespace, name, holder):
+        return found
     replicas = rpc.request(messages.ListNamed(replica_namespace(namespace, name)))
     # A random order spreads the callers. The random module's state belongs to the program.
     replicas.sort(key=lambda _replica: os.urandom(4))
     unreachable = None
     for space, replica in replicas:
         try:
-            reply = rpc.request(messages.NamedActor(replica, space, holder))
+            if found := find_named(rpc, space, replica, holder):
+                return found
         except errors.ClusterError as error:
             unreachable = error
-        if reply is not None:
-            return reply
     if unreachable is not None:
         raise unreachable
     return None
 
 
-def is_ordered(details: ActorSpec) -> bool:
-    """Return whether the actor runs each caller's calls in order, within each concurrency group."""
-    return not details.get("async") and details.get("concurrency", 1) == 1
-
-
-def route_flags(details: ActorSpec, namespace: str, name: str) -> tuple[Any, ...]:
-    """Return ActorRoute.flags() for an actor that find_actor() has found."""
-    return (
-        details.get("data_only", False),
-        details.get("recovery") in JOURNALED,
-        is_ordered(details),
-        details.get("durable"),
-        (namespace, name) if details.get("isolation") == "service" else None,
-    )
-
-
 class NameResolver:
-    """Looks up the names of unbound routes. `reply_holder` and `route_to` are ActorClient's."""
+    """Looks up the names of unbound routes. `reply_holder` and `route_of` are ActorClient's."""
 
     def __init__(
         self,
         client: CoreWorker,
         reply_holder: Callable[[], AbstractContextManager[bytes]],
-        route_to: Callable[..., ActorRoute],
+        route_of: Callable[..., ActorRoute],
         serve_durable: Callable[[ActorRoute], None],
     ) -> None:
         self._serve_durable = serve_durable
-        self._client, self._reply_holder, self._route_to = client, reply_holder, route_to
+        self._client, self._reply_holder, self._route_of = client, reply_holder, route_of
         self._submitter = client.session.actors
         self._thread: threading.Thread | None = None
         self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -191,9 +182,8 @@ class NameResolver:
             reply = find_actor(client.rpc, *route.name, holder)
             if reply is None:
                 return None
-            actor, details = reply
+            actor, spec = reply
             with client.lock:  # The handles keep only their original actor alive.
                 references.restore(key := references.ref_key_of(actor))
                 route.keepalive = ObjectRef(client, key)
-        flags = route_flags(details, *route.name)
-        return self._route_to(actor, details["pending"], *flags, is_current=True)
+        return self._route_of(actor, spec, route.name)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from zray.protocol.ids import object_id
 from zray.protocol.method_names import MethodField
-from zray.protocol.specs import DurableSpec
+from zray.protocol.specs import ActorSpec
 
 if TYPE_CHECKING:
     import asyncio
@@ -22,6 +22,7 @@ MethodFields = MethodField | list[MethodField]
 
 stepped_method: ContextVar[MethodFields] = ContextVar("zray_stepped_method", default="")
 """That of the call which `zray-node replay` runs. No worker runs it, so it has no Execution."""
+_NO_ACTOR = ActorSpec()
 
 
 class ExecutionInfo:
@@ -29,10 +30,8 @@ class ExecutionInfo:
 
     __slots__ = (
         "actor_id",
-        "actor_name",
         "class_name",
         "database",
-        "durable",
         "fencing_token",
         "gpus",
         "group",
@@ -42,10 +41,9 @@ class ExecutionInfo:
         "is_restarted",
         "journal_path",
         "key",
-        "methods",
-        "pending_calls_max",
         "printed_name",
         "resources",
+        "spec",
         "tasks",
     )
 
@@ -57,7 +55,6 @@ class ExecutionInfo:
         self.group = group
         """The placement group as [id, bundle index, whether it captures child tasks], or None."""
         self.actor_id = b""
-        self.actor_name = ""
         self.class_name = ""
         self.printed_name = ""
         """The prefix of the actor's output in the driver: its class name or its repr()."""
@@ -69,9 +66,7 @@ class ExecutionInfo:
         """Whether this incarnation of the actor has ended, which its timers then do too."""
         self.tasks: WeakSet[Any] | None = None
         """The asyncio tasks that this incarnation has created."""
-        self.methods: Mapping[str, Sequence[Any]] = {}
-        self.pending_calls_max = -1
-        self.durable: DurableSpec | None = None
+        self.spec = _NO_ACTOR
         self.journal_path = ""
         self.key: bytes | None = None
         """The packed key, if the actor is one of KeyedActors."""
@@ -89,7 +84,7 @@ class ExecutionInfo:
     @property
     def identity(self) -> bytes:
         """The actor's identity, as in ActorRoute."""
-        return self.actor_id if self.durable is None else self.durable.identity
+        return self.actor_id if self.spec.durable is None else self.spec.durable.identity
 
 
 class _KeyInfo(ExecutionInfo):

@@ -10,7 +10,7 @@ from zray.protocol.specs import MethodSpec
 def add_methods(shards: list[ActorHandle], methods: dict[str, MethodSpec]) -> None:
     """Give the handles of shards the methods of their keys, which they lacked."""
     for shard in shards:
-        own = MethodSpec(*shard._specs["call"])
+        own = shard._specs["call"]
         specs = {
             name: spec._replace(max_retries=own.max_retries, concurrency_group="")
             for name, spec in methods.items()

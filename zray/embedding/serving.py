@@ -11,13 +11,15 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from zray import errors
 from zray.actor import ActorClass, ActorHandle, ClassInfo
 from zray.client.core_worker import CoreWorker
 from zray.options.table import ActorOptions
 from zray.protocol.method_names import DISCONNECT_HOOK
 from zray.protocol.replicas import replica_name, replica_namespace
-from zray.protocol.specs import ActorSpec, MethodSpec
+from zray.protocol.specs import ActorSpec, Lifecycle, MethodSpec
 from zray.refs import ObjectRef
 
 if TYPE_CHECKING:
@@ -57,10 +59,9 @@ class ServedObject:
             self.methods,
             is_async=self.is_async,
             namespace=namespace,
-            env=env_vars,
+            env_vars=env_vars,
         )
-        spec["name"], spec["isolation"], spec["data_only"] = name, "service", self.data_only
-        return spec
+        return replace(spec, name=name, isolation="service", data_only=self.data_only)
 
 
 class ServedObjects:
@@ -111,7 +112,7 @@ class ServedObjects:
         spec = served.spec(runtime.job.env_vars)
         class_id = service.offer(served.value)
         try:
-            ref, route = runtime.actors.create(class_id, spec, (), {}, keepalive=())
+            ref, route = runtime.actors.create(class_id, spec, (), {}, (), Lifecycle())
         except BaseException as error:
             service.withdraw(class_id)
             if isinstance(error, errors.NameTakenError):
@@ -123,7 +124,7 @@ class ServedObjects:
             raise
         route.data_only, route.is_served = served.data_only, True
         route.name = served.namespace, served.name
-        handle = ActorHandle(runtime, ref, spec["class"], served.methods, route)
+        handle = ActorHandle(runtime, ref, spec.class_name, served.methods, route)
         service.keep_alive(route.actor, handle)
         self._actors[served] = route.actor, class_id
         return handle

@@ -17,6 +17,8 @@ import time
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from zray import errors
 from zray.actor import ActorClass, ActorHandle, named_handle
 from zray.actor.upgrade import apply_upgrade
@@ -25,8 +27,9 @@ from zray.client.core_worker import CoreWorker
 from zray.groups.fan_out import Table
 from zray.groups.views import call
 from zray.protocol import knobs
+from zray.protocol.codec import convert
 from zray.protocol.packing import packb, unpackb
-from zray.protocol.specs import CodeChange, UpgradeSpec
+from zray.protocol.specs import CodeChange, Lifecycle, UpgradeSpec
 from zray.refs import ObjectRef, restore
 from zray.supervision import watch
 
@@ -111,8 +114,8 @@ class CoordinatorClass(ActorClass):
 
     def _prepare(self) -> CoreWorker:
         runtime = super()._prepare()
-        self._details["class"] = self.__name__
-        self._details["keeps_references"] = True
+        spec = self._actor_spec
+        self._actor_spec = replace(spec, class_name=self.__name__, keeps_references=True)
         return runtime
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -132,8 +135,8 @@ class _UpgradedClass(ActorClass):
         self._facts.exported = runtime, spec.class_id, captured
         self._facts.has_catalog = True
         super()._prepare()
-        self._details = spec.applied_to(self._details)
-        self._details["code_change"] = CodeChange(process_key=spec.request.hex())
+        self._actor_spec = spec.applied_to(self._actor_spec)
+        self._first_lifecycle = Lifecycle(code_change=CodeChange(process_key=spec.request.hex()))
         return runtime
 
 
@@ -151,8 +154,8 @@ class Coordinator:
         if stored is not None:
             self._size, self._size_max, _name, _namespace, *upgrades = unpackb(stored)
             for row, captured in upgrades:
-                self._remember(UpgradeSpec(*row), [*map(restore, captured)])
-        self._own_name = execution.info.actor_name, spec.namespace
+                self._remember(convert(row, UpgradeSpec), [*map(restore, captured)])
+        self._own_name = execution.info.spec.name or "", spec.namespace
         self._positions: list[_Position] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._resizing, self._changed = asyncio.Lock(), asyncio.Event()

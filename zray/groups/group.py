@@ -241,7 +241,7 @@ class GroupMethod(CalledWithOptions):
             methods = [method.options(**self._options) for method in methods]
         if self._choice is not all_members:
             return methods[0].remote(*args, **kwargs)
-        if methods[0]._route.pending_calls_max >= 0:
+        if methods[0]._route.max_pending_calls >= 0:
             for method in methods:  # Call all members or none.
                 method._route.check_limits()
         is_later = methods[0]._schedule is not None or is_interrupting(runtime)

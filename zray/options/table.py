@@ -10,16 +10,16 @@ from __future__ import annotations
 
 import reprlib
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cache
-from typing import Any, ClassVar, Self, TypeVar, cast
+from typing import Any, ClassVar, Literal, Self, TypeVar
 
 from zray.errors import OptionError, OptionTypeError
 from zray.protocol.accelerators import DEVICE_RESOURCES
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 from zray.protocol.sizes import check_option_size, size_of
-from zray.protocol.specs import ActorSpec, default_concurrency
+from zray.protocol.specs import JOURNALED, ActorSpec, MethodSpec, default_concurrency
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
 from . import placement, timeout, validators
@@ -36,7 +36,6 @@ class Option:
 
     `defaults` has an entry for each of "task", "actor" and "method" that accepts the option.
     `is_stored` is False for an option that has no effect, and thus no field in the records.
-    `spec_key` is the key of ActorSpec under which an actor's option travels unchanged.
     """
 
     name: str
@@ -46,7 +45,6 @@ class Option:
     doc: str
     alias: str = ""
     is_stored: bool = True
-    spec_key: str = ""
 
     @property
     def field(self) -> str:
@@ -87,7 +85,6 @@ def _ignored_with_warning(name: str, value: Any) -> bool:
 AUTO = "auto"
 """The amount that requests automatic resource sizing from the usage of earlier runs."""
 
-JOURNALED = ("replay", "state")
 """The recovery modes that restore an actor's state from its journal."""
 
 _NO_FALLBACK = "a request that fits no node waits for one"
@@ -156,7 +153,6 @@ _ROWS = (
         "name", "string", {"task": None, "actor": None, "method": None}, validators.text,
         "For a task or method, its name in events and errors. For an actor, the name that"
         " get_actor looks up.",
-        spec_key="name",
     ),
     Option(
         "namespace", "string", {"actor": None}, validators.text,
@@ -248,14 +244,12 @@ _ROWS = (
         "How to recover an actor whose process has died. restart runs __init__ again."
         " replay restores the actor's state by replaying its calls, and state restores it"
         " from a saved copy.",
-        spec_key="recovery",
     ),
     Option(
         "survives", '"process" or "node"', {"actor": None}, validators.one_of("process", "node"),
         'The failure that an actor with recovery="replay" or "state" survives without'
         " losing an answered call: the death of its process, or also the loss of its node."
         " None means process.",
-        spec_key="survives",
     ),
     Option(
         "durable", "directory or True", {"actor": None}, validators.directory_or_true,
@@ -267,7 +261,6 @@ _ROWS = (
         "checkpoint_every", "integer >= 1", {"actor": None}, validators.integer_from(1),
         'The number of calls between the checkpoints of an actor with recovery="replay" or'
         ' "state". None means an automatic interval for replay, and every call for state.',
-        spec_key="checkpoint_every",
     ),
     Option(
         "max_restarts", "integer >= -1", {"actor": None}, validators.integer_from(-1),
@@ -291,7 +284,6 @@ _ROWS = (
         "writable", "bool", {"task": False, "actor": False}, validators.boolean,
         "Copy array arguments up front, including those that were read-only when they were"
         " sent. Otherwise pages are copied only when they are written to.",
-        spec_key="writable",
     ),
     Option(
         "max_concurrency", "integer >= 1", {"actor": None}, validators.integer_from(1),
@@ -312,14 +304,12 @@ _ROWS = (
         validators.integer_from(-1, but_not=0),
         "The number of pending calls that one caller may have before it gets"
         " PendingCallsLimitError; -1 means no limit.",
-        spec_key="pending",
     ),
     Option(
         "isolation", '"process" or "shared"', {"actor": "process"},
         validators.one_of("process", "shared"),
         "Whether the actor gets its own process, or shares one with up to thousands of"
         " other actors.",
-        spec_key="isolation",
     ),
 )  # fmt: skip
 
@@ -470,14 +460,11 @@ class _PlacedOptions(_Options):
         return options.placement_group is not None and options.placement_group != "default"
 
     @property
-    def auto_resources(self) -> list[str]:
+    def auto_resources(self) -> list[Any]:
         """The resources whose amount is "auto"."""
         options: Any = self
-        return [
-            name
-            for name, amount in ((CPU, options.num_cpus), (MEMORY, options.memory))
-            if amount == AUTO
-        ]
+        amounts = ((CPU, options.num_cpus), (MEMORY, options.memory))
+        return [name for name, amount in amounts if amount == AUTO]
 
     @property
     def constraints(self) -> list[Any] | None:
@@ -598,7 +585,7 @@ class ActorOptions(_PlacedOptions):
     max_concurrency: int | None
     concurrency_groups: Mapping[str, int] | None
     max_pending_calls: int
-    isolation: str
+    isolation: Literal["process", "shared"]
     writable: bool
     checkpoint_every: int | None
     survives: str | None
@@ -608,33 +595,37 @@ class ActorOptions(_PlacedOptions):
     def spec(
         self,
         class_name: str,
-        methods: Mapping[str, Sequence[Any]],
+        methods: Mapping[str, MethodSpec],
         *,
         is_async: bool,
         namespace: str,
-        env: dict[str, str],
+        env_vars: dict[str, str],
         where: list[Any] | None = None,
     ) -> ActorSpec:
         """Return the spec of an actor with these options. `namespace` is the job's."""
-        unchanged = {row.spec_key: getattr(self, row.field) for row in _ROWS if row.spec_key}
-        derived = {
-            "class": class_name,
-            "methods": methods,
-            "async": is_async,
-            "namespace": self.namespace or namespace,
-            "env": env,
-            "where": where,
-            "resources": self.resource_request(),
-            "placement": self.placement_request(),
-            "learns": self.auto_resources,
-            "restarts": self.restarts,
-            "concurrency": self.max_concurrency or default_concurrency(is_async),
-            "groups": dict(self.concurrency_groups or {}),
-            "detached": self.lifetime == "detached",
-        }
-        if self.max_concurrency:
-            derived["has_max_concurrency"] = True
-        return cast("ActorSpec", unchanged | derived)
+        return ActorSpec(
+            class_name=class_name,
+            methods=methods,
+            is_async=is_async,
+            name=self.name,
+            namespace=self.namespace or namespace,
+            detached=self.lifetime == "detached",
+            env_vars=env_vars,
+            where=where,
+            resources=self.resource_request(),
+            placement=self.placement_request(),
+            auto_resources=self.auto_resources,
+            isolation=self.isolation,
+            recovery=self.recovery,
+            survives=self.survives,
+            checkpoint_every=self.checkpoint_every,
+            max_restarts=self.restarts,
+            max_concurrency=self.max_concurrency or default_concurrency(is_async),
+            has_max_concurrency=bool(self.max_concurrency),
+            concurrency_groups=dict(self.concurrency_groups or {}),
+            max_pending_calls=self.max_pending_calls,
+            writable=self.writable,
+        )
 
     def resource_request(self) -> dict[str, int]:
         """Return the nonzero amounts that the actor reserves for its lifetime, in units of 1/10000.

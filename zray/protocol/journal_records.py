@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Self
 
 from .ids import ActorId
 from .packing import packb, unpackb
-from .specs import ActorSpec
+from .specs import ActorSpec, Lifecycle, decode_actor, encode_actor
 
 VERSION = 1
 CATALOG_PREFIX = b"journal"
@@ -30,21 +30,19 @@ def record_key(namespace: str, name: str) -> bytes:
     return RECORD_PREFIX + blake2b(packb([namespace, name]), digest_size=16).digest()
 
 
-def catalog_key_of(details: ActorSpec) -> bytes:
-    return record_key(details["namespace"] or "", details["name"] or "")
+def catalog_key_of(spec: ActorSpec) -> bytes:
+    return record_key(spec.namespace, spec.name or "")
 
 
-def is_node_durable(details: ActorSpec) -> bool:
+def is_node_durable(spec: ActorSpec) -> bool:
     """Return whether an actor has durable=True, so that the node keeps its files."""
-    durable = details.get("durable")
-    return durable is not None and not durable[0]
+    return spec.durable is not None and not spec.durable.directory
 
 
-def is_revivable(details: ActorSpec) -> bool:
+def is_revivable(spec: ActorSpec) -> bool:
     """Return whether an actor belongs in the catalog."""
-    is_journaled = details.get("recovery") in ("replay", "state")
-    is_on_node = details.get("durable") is None or is_node_durable(details)
-    return bool(details["name"] and details["detached"] and is_journaled and is_on_node)
+    is_on_node = spec.durable is None or is_node_durable(spec)
+    return bool(spec.name and spec.detached and spec.is_journaled and is_on_node)
 
 
 class Holder(NamedTuple):
@@ -69,24 +67,25 @@ class JournalRecord(NamedTuple):
     holders: tuple[Holder, ...]
     """The in-sync set: the directories whose copy covers every reply that has been released."""
     class_id: bytes
-    details: ActorSpec
+    spec: ActorSpec
+    lifecycle: Lifecycle
     job: dict[str, Any]
     """The details of the actor's job, such as its import path."""
 
     @property
     def key(self) -> bytes:
-        return catalog_key_of(self.details)
+        return catalog_key_of(self.spec)
 
     @property
     def is_durable(self) -> bool:
-        return is_node_durable(self.details)
+        return is_node_durable(self.spec)
 
     @property
     def label(self) -> str:
-        return f"actor {self.details['name']!r} in namespace {self.details['namespace']!r}"
+        return f"actor {self.spec.name!r} in namespace {self.spec.namespace!r}"
 
     def pack(self) -> bytes:
-        return packb([VERSION, *self])
+        return packb([VERSION, *self[:6], encode_actor(self.spec, self.lifecycle), self.job])
 
     @classmethod
     def unpack(cls, packed: bytes) -> Self:
@@ -94,12 +93,21 @@ class JournalRecord(NamedTuple):
         version, *fields = unpackb(packed)
         if version != VERSION:
             raise ValueError(f"it has format {version}, and this release reads format {VERSION}")
-        record = cls(*fields)
-        return record._replace(holders=tuple(Holder(*row) for row in record.holders))
+        actor, generation, previous, state, rows, class_id, stored, job = fields
+        holders = tuple(Holder(*row) for row in rows)
+        spec, lifecycle = decode_actor(stored)
+        return cls(actor, generation, previous, state, holders, class_id, spec, lifecycle, job)
+
+    def with_changes(self, changes: dict[str, Any]) -> Self:
+        """Apply the changes of a JOURNAL_UPDATE, in which "details" is encode_actor()'s map."""
+        fields = dict(changes)
+        if "details" in fields:
+            fields["spec"], fields["lifecycle"] = decode_actor(fields.pop("details"))
+        return self._replace(**fields)
 
     def updated(self, changes: dict[str, Any]) -> Self | None:
         """Return the record with changed fields, or None if its journal is to be deleted."""
-        record = self._replace(**changes)
+        record = self.with_changes(changes)
         if self.state == ENDED:
             return record._replace(state=ENDED)
         is_wanted = record.holders and (record.is_durable or record.state == LOST)

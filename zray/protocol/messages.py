@@ -40,7 +40,6 @@ from .rows import (
 )
 from .specs import (
     CodeChange,
-    OpenActorSpec,
     TaskSpec,
     check_actor_spec,
     check_task_spec,
@@ -593,7 +592,7 @@ class CreateActor(Rpc, tag=46):
     sender = "client"
     actor: ActorId
     class_id: bytes
-    options: OpenActorSpec
+    options: dict[str, Any]
     arguments: bytes | None
 
     def __post_init__(self) -> None:

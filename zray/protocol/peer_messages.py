@@ -35,7 +35,7 @@ from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
 from .rows import ActorStatus, CallsToKeep, MethodCall
-from .specs import OpenActorSpec, check_actor_spec
+from .specs import check_actor_spec
 
 OwnedNodes = Collection[NodeId]
 """A node and the dead nodes that it has taken over."""
@@ -585,7 +585,7 @@ class ReplicateActor(PeerMessage, tag=185):
     actor: ActorId
     owner: ProcessId
     class_id: bytes
-    options: OpenActorSpec
+    options: dict[str, Any]
     arguments: bytes
     incarnation: Count
     restarts_left: CountOrMinusOne

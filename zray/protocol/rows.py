@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from .codec import Row
 from .deadlines import Deadline
@@ -18,7 +18,7 @@ from .limits import (
     MAP_CHUNK_TASKS,
     USAGE_ROWS_MAX,
 )
-from .specs import OpenActorSpec
+from .specs import ActorSpec, Lifecycle
 
 # -- tasks -----------------------------------------------------------------------------------------
 
@@ -163,9 +163,11 @@ class ActorStart(Row):
     actor: ActorId
     incarnation: Count
     class_id: bytes
-    details: OpenActorSpec
+    spec: ActorSpec
     arguments: bytes
     owner: tuple[bytes, str]
+    lifecycle: Lifecycle = Lifecycle()
+    gpus: list[str] = field(default_factory=list[str])
 
 
 class CrashedCalls(Row):

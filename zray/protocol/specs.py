@@ -2,15 +2,16 @@
 
 Specs appear in messages, lineage logs, journals and the GCS. TaskSpec and MethodSpec are packed as
 msgpack arrays, so a new field goes at the end and needs a default: ``TaskSpec(*row)`` then reads
-the shorter rows of older releases. ActorSpec is packed as a map.
+the shorter rows of older releases. encode_actor() packs an ActorSpec and its Lifecycle as one map.
 """
 
 import re
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct
+from msgspec.structs import astuple, replace
 
 from zray.errors import OptionError
 
@@ -19,6 +20,7 @@ from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
 from .ids import PROCESS_ID_BYTES
 from .labels import parse_selector
 from .limits import BUNDLES_MAX, UPGRADE_DRAIN_S
+from .runtime_env import ScriptModules
 
 BRIDGES_NAMESPACE = "zray-bridges"
 """The namespace of the served objects that subscribe to topics for a gateway."""
@@ -26,6 +28,8 @@ GATEWAYS_NAMESPACE = "zray-gateways"
 """The namespace in which each gateway serves an object under its id."""
 GROUP_CLASS_PREFIX = "ActorGroup["
 """The start of the class name of a group's coordinator. No class statement can produce it."""
+JOURNALED = ("replay", "state")
+"""The values of `recovery` with which an actor keeps a journal."""
 
 
 class TaskSpec(NamedTuple):
@@ -108,12 +112,11 @@ class UpgradeSpec(NamedTuple):
 
     class_id: bytes
     class_name: str
-    methods: Any
-    """The rows of MethodSpec by name."""
+    methods: Mapping[str, MethodSpec]
     request: bytes
     """The random id of one call of zray.upgrade()."""
-    script_modules: Sequence[str] | None = None
-    """A row of ScriptModules with the caller's current source files."""
+    script_modules: ScriptModules | None = None
+    """The caller's current source files."""
     is_async: bool | None = None
     """Whether the class has async methods. It is None in the rows of release 0.3."""
     drain_timeout_s: float = UPGRADE_DRAIN_S
@@ -121,24 +124,17 @@ class UpgradeSpec(NamedTuple):
 
     def with_concurrency(self, old: "ActorSpec") -> "ActorSpec":
         """Return the spec with the executor that this class needs. A journal keeps it serial."""
-        if self.is_async in (None, old["async"]) or old.get("recovery") in ("replay", "state"):
+        if self.is_async in (None, old.is_async) or old.is_journaled:
             return old
-        limit = old["concurrency"]
-        if not old.get("has_max_concurrency") and limit == default_concurrency(old["async"]):
-            limit = default_concurrency(not old["async"])
-        new = old.copy()
-        new["async"] = not old["async"]
-        new["concurrency"] = limit
-        return new
+        limit = old.max_concurrency
+        if not old.has_max_concurrency and limit == default_concurrency(old.is_async):
+            limit = default_concurrency(not old.is_async)
+        return replace(old, is_async=not old.is_async, max_concurrency=limit)
 
     def applied_to(self, old: "ActorSpec") -> "ActorSpec":
         """Return the spec of an actor that runs this class."""
-        new = self.with_concurrency(old).copy()
-        new["class"] = self.class_name
-        new["methods"] = self.methods
-        if self.script_modules is not None:
-            new["script_modules"] = self.script_modules
-        return new
+        new = replace(self.with_concurrency(old), class_name=self.class_name, methods=self.methods)
+        return replace(new, script_modules=self.script_modules or old.script_modules)
 
 
 NEW, REPLAY, ROLLBACK = "new", "replay", "rollback"
@@ -151,8 +147,8 @@ class CodeChange(NamedTuple):
     process_key: str = ""
     """The actor's worker runs nothing but actors with this key."""
     stage: str = NEW
-    upgrade: Sequence[Any] | None = None
-    """A row of UpgradeSpec, for the latest upgrade."""
+    upgrade: UpgradeSpec | None = None
+    """The latest upgrade."""
     revision: int = 0
     """The journal's revision after that upgrade."""
     failure: str = ""
@@ -176,75 +172,128 @@ class CodeChange(NamedTuple):
 class RestartSpec(NamedTuple):
     """An actor's RestartPolicy."""
 
-    max_restarts: int
-    window_s: float | None
-    backoff_min_s: float
-    backoff_max_s: float
+    max_restarts: Integer
+    window_s: Seconds | None
+    backoff_min_s: Seconds
+    backoff_max_s: Seconds
     crash_classes: bytes
     """The pickled exception classes that count as a crash, or b"". Only workers load it."""
 
 
-HandleSpec = TypedDict(
-    "HandleSpec",
-    {
-        "class": str,
-        "isolation": str,
-        "recovery": NotRequired[str | None],
-        "async": bool,
-        "concurrency": int,
-        "methods": Mapping[str, Sequence[Any]],  # Rows of MethodSpec.
-        "pending": int,  # max_pending_calls.
-        "durable": NotRequired[Sequence[Any] | None],  # A row of DurableSpec.
-        "data_only": NotRequired[bool],
-    },
+_AutoResources = Annotated[Sequence[Literal["CPU", "memory"]], Meta(max_length=2)]
+
+_STORED_KEYS = {
+    "class_name": "class",
+    "is_async": "async",
+    "max_concurrency": "concurrency",
+    "max_pending_calls": "pending",
+    "max_restarts": "restarts",
+    "concurrency_groups": "groups",
+    "env_vars": "env",
+    "auto_resources": "learns",
+}
+"""The fields that are stored under another name. All keys are a stored format."""
+
+
+class HandleSpec(Struct, frozen=True, omit_defaults=True, rename=_STORED_KEYS):
+    """The part of ActorSpec that a handle needs, and that the GCS stores with the actor's name."""
+
+    class_name: str = ""
+    isolation: Literal["process", "shared", "service"] = "process"
+    recovery: str | None = None
+    is_async: bool = False
+    max_concurrency: int = 1
+    methods: Mapping[str, MethodSpec] = {}
+    max_pending_calls: int = -1
+    durable: DurableSpec | None = None
+    data_only: bool = False
+
+    @property
+    def is_journaled(self) -> bool:
+        return self.recovery in JOURNALED
+
+    @property
+    def has_order(self) -> bool:
+        """Whether the actor runs each caller's calls in order, within each concurrency group."""
+        return not self.is_async and self.max_concurrency == 1
+
+
+class ActorSpec(HandleSpec, frozen=True):
+    """The effective options of one actor. Only an upgrade or a revival changes them."""
+
+    name: str | None = None
+    namespace: str = ""
+    detached: bool = False
+    resources: Amounts = {}  # Held for the actor's lifetime.
+    placement: Amounts = {}  # Must be free for the actor to start.
+    env_vars: dict[str, str] = {}
+    max_restarts: Integer = 0
+    where: list[Any] | None = None  # As TaskSpec.where.
+    auto_resources: _AutoResources = []
+    restart_policy: RestartSpec | None = None
+    concurrency_groups: dict[str, int] = {}
+    has_max_concurrency: bool = False  # The option was set, so an upgrade keeps its value.
+    writable: bool = False
+    checkpoint_every: int | None = None
+    survives: str | None = None
+    script_modules: ScriptModules | None = None  # Those of an upgrade.
+    keeps_references: bool = False  # Across a restart, as if it had a journal.
+    pins: list[ObjectId] = []  # The objects that the node holds for the constructor.
+    creator: ObjectId | None = None  # The actor that creates this one; the node removes it.
+    unknown: Mapping[str, Any] = {}  # The keys of other releases. It must be the last field.
+
+    @property
+    def survives_node(self) -> bool:
+        """Whether its journal is replicated to a second node before replies are sent."""
+        return self.survives == "node"
+
+
+class Lifecycle(Struct, frozen=True, omit_defaults=True):
+    """The state that nodes keep for an actor across its incarnations."""
+
+    load_failures: Count = 0  # The incarnations that a node could not load.
+    reloads: Count = 0  # The incarnations that a change of code has ended.
+    code_change: CodeChange | None = None
+    is_revived: bool = False  # The node has created it again, from its journal.
+    generation: Count = 0  # Positive if the actor is in the journal catalog.
+    has_journal: bool = False  # Replies may depend on the journal, so a restart needs it.
+
+
+# -- the stored form, and what a node requires of a spec -------------------------------------------
+
+_KEYS = ActorSpec.__struct_encode_fields__[:-1] + Lifecycle.__struct_encode_fields__
+_KNOWN_KEYS = frozenset(_KEYS)
+_REQUIRED_KEYS = frozenset(("class", "name", "namespace", "isolation", "detached")).union(
+    ("restarts", "env", "placement", "resources")
 )
-"""The part of ActorSpec that a handle needs, and that the GCS stores with the actor's name. The
-functional form allows the keys "class" and "async"."""
+_SPARSE_KEYS = frozenset(Lifecycle.__struct_encode_fields__).union(
+    ("durable", "data_only", "restart_policy", "has_max_concurrency"),
+    ("script_modules", "keeps_references", "pins", "creator"),
+)
+"""The keys that are stored only if they are set."""
 
 
-class ActorSpec(HandleSpec):
-    """The options of one actor, from ActorOptions.spec(). The keys are a stored format."""
-
-    name: str | None
-    namespace: str
-    detached: bool
-    resources: dict[str, int]  # Held for the actor's lifetime.
-    placement: dict[str, int]  # Must be free for the actor to start.
-    where: list[Any] | None
-    env: dict[str, str]
-    restarts: int
-    restart_policy: NotRequired[Sequence[Any]]  # A row of RestartSpec.
-    groups: dict[str, int]
-    has_max_concurrency: NotRequired[bool]  # The option was set, so an upgrade keeps its value.
-    writable: bool
-    checkpoint_every: NotRequired[int | None]
-    survives: NotRequired[str | None]
-    script_modules: NotRequired[Sequence[str]]  # As UpgradeSpec has it, after an upgrade.
-    learns: NotRequired[Sequence[str]]  # As TaskSpec.auto_resources.
-    keeps_references: NotRequired[bool]  # Across a restart, as if it had a journal.
-    pins: NotRequired[list[bytes]]  # The objects that the node holds for the constructor.
-    creator: NotRequired[bytes]  # The actor that creates this one; the node removes it.
-    gpus: NotRequired[list[str]]  # Added by the node that starts the actor.
-    load_failures: NotRequired[int]  # The incarnations that a node could not load.
-    reloads: NotRequired[int]  # The incarnations that a change of code has ended.
-    code_change: NotRequired[Sequence[Any]]  # A row of CodeChange.
-    is_revived: NotRequired[bool]  # The node has created it again, from its journal.
-    generation: NotRequired[int]  # Set by the owner node if it is in the journal catalog.
-    has_journal: NotRequired[bool]  # Set by the owner node: a restart needs the journal.
+def _to_map(keys: Sequence[str], values: Sequence[Any]) -> dict[str, Any]:
+    pairs = zip(keys, values, strict=False)
+    return {key: value for key, value in pairs if value or key not in _SPARSE_KEYS}
 
 
-# msgspec drops the unknown keys of a TypedDict, but a node must pass on and store all of them.
-if TYPE_CHECKING:
-    OpenActorSpec = ActorSpec
-else:
-    OpenActorSpec = dict[str, Any]
-
-ScriptModulesRow = Annotated[Sequence[str], Meta(min_length=3, max_length=3)]
+def encode_handle(spec: HandleSpec) -> dict[str, Any]:
+    """Return the stored map of a spec's HandleSpec part. convert() decodes it."""
+    return _to_map(HandleSpec.__struct_encode_fields__, astuple(spec))
 
 
-# -- what a node requires of a spec ----------------------------------------------------------------
+def encode_actor(spec: ActorSpec, lifecycle: Lifecycle) -> dict[str, Any]:
+    """Return the map in which an actor's spec and lifecycle are stored and sent to a node."""
+    return {**spec.unknown, **_to_map(_KEYS, astuple(spec)[:-1] + astuple(lifecycle))}
 
-_AutoResources = Annotated[list[Literal["CPU", "memory"]], Meta(max_length=2)]
+
+def decode_actor(stored: dict[str, Any]) -> tuple[ActorSpec, Lifecycle]:
+    """Parse the map of any release. Raise ValueError if a value has the wrong type."""
+    lifecycle = convert(stored, Lifecycle)
+    if not _KNOWN_KEYS.issuperset(stored):
+        stored = {**stored, "unknown": {k: v for k, v in stored.items() if k not in _KNOWN_KEYS}}
+    return convert(stored, ActorSpec), lifecycle
 
 
 class _Placement(Row, forbid_unknown_fields=True):
@@ -267,36 +316,16 @@ class _Placement(Row, forbid_unknown_fields=True):
             raise ValueError(str(error)) from None
 
 
-class _ActorRequirements(Struct):
-    """The keys of an ActorSpec on which a node's state machines rely."""
-
-    class_name: str = field(name="class")
-    name: str | None
-    namespace: str | None
-    restarts: Integer
-    detached: bool
-    isolation: Literal["process", "shared", "service"]
-    env: dict[str, str]
-    placement: Amounts
-    resources: Amounts
-    where: _Placement | None = None
-    learns: _AutoResources = []
-    pins: list[ObjectId] = []
-    load_failures: Count = 0
-    durable: DurableSpec | None = None
-    restart_policy: tuple[Integer, Seconds | None, Seconds, Seconds, bytes] | None = None
-    creator: ObjectId = b""
-    data_only: bool = False
-
-    def __post_init__(self) -> None:
-        is_managed = self.restarts or self.detached or self.placement or self.resources
-        if self.isolation == "service" and (is_managed or self.where is not None):
-            raise ValueError("no node places or restarts an object that a program serves")
-
-
-def check_actor_spec(spec: object) -> None:
-    """Raise ValueError unless a node can place and restart an actor with this ActorSpec."""
-    convert(spec, _ActorRequirements)
+def check_actor_spec(stored: dict[str, Any]) -> None:
+    """Raise ValueError unless a node can place and restart an actor with this map."""
+    spec, _lifecycle = decode_actor(stored)
+    if missing := _REQUIRED_KEYS.difference(stored):
+        raise ValueError(f"the actor's spec lacks the key {min(missing)!r}")
+    if spec.where is not None:
+        convert(spec.where, _Placement)
+    is_managed = spec.max_restarts or spec.detached or spec.placement or spec.resources
+    if spec.isolation == "service" and (is_managed or spec.where is not None):
+        raise ValueError("no node places or restarts an object that a program serves")
 
 
 def check_task_spec(spec: TaskSpec) -> None:

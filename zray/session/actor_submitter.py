@@ -119,11 +119,11 @@ class ActorSubmitter:
             route.watch_calls.discard(number)
             del self.watch_calls[number]
 
-    def route(self, actor: ActorId, pending_calls_max: int = -1) -> ActorRoute:
+    def route(self, actor: ActorId, max_pending_calls: int = -1) -> ActorRoute:
         """Return the route of an actor, creating it on first use."""
         route = self.routes.get(actor)
         if route is None:
-            route = self.routes[actor] = ActorRoute(actor, pending_calls_max)
+            route = self.routes[actor] = ActorRoute(actor, max_pending_calls)
         return route
 
     def route_of(self, identity: bytes) -> ActorRoute | None:

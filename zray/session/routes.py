@@ -131,12 +131,12 @@ class ActorRoute:
         "keepalive",
         "key_calls",
         "last_dead_incarnation",
+        "max_pending_calls",
         "name",
         "outgoing",
         "owner",
         "pending",
         "pending_bytes",
-        "pending_calls_max",
         "process",
         "reconnected",
         "resent",
@@ -149,7 +149,7 @@ class ActorRoute:
         "watched",
     )
 
-    def __init__(self, actor: ActorId, pending_calls_max: int) -> None:
+    def __init__(self, actor: ActorId, max_pending_calls: int) -> None:
         self.actor = actor
         self.durable: DurableSpec | None = None
         self.identity: bytes = actor
@@ -179,7 +179,7 @@ class ActorRoute:
         self.cause = b""
         self.end_reason: EndReason | None = None
         """Why the actor has ended, once this process knows."""
-        self.pending_calls_max = pending_calls_max
+        self.max_pending_calls = max_pending_calls
         self.data_only = False
         """The actor accepts only plain data as arguments, not pickles."""
         self.is_journaled = False
@@ -243,15 +243,15 @@ class ActorRoute:
         if len(self.key_calls) > 2 * len(pending):
             self.key_calls = {k: v for k, v in self.key_calls.items() if not pending.isdisjoint(v)}
         calls = self.key_calls.setdefault(key, set())
-        if len(calls) >= self.pending_calls_max:
+        if len(calls) >= self.max_pending_calls:
             calls = self.key_calls[key] = pending & calls
-        if (count := len(calls)) < self.pending_calls_max:
+        if (count := len(calls)) < self.max_pending_calls:
             calls.add(number)
         return count
 
     def check_limits(self, method: MethodField = "", number: int = 0) -> None:
         """Raise PendingCallsLimitError if another call would exceed a limit."""
-        limit = self.pending_calls_max
+        limit = self.max_pending_calls
         if limit >= 0 and (count := self._count_ahead(method, number)) >= limit:
             raise PendingCallsLimitError(
                 f"{count} calls wait for this actor and max_pending_calls is"

@@ -66,7 +66,7 @@ class Replayer:
         attempts.earlier.load(self._contents.attempt_records)
         is_restarted = instance.info.is_restarted
         # An actor that can always restart has ended with its program, which is no call's fault.
-        if crash.is_excused or not (is_restarted or instance.details["restarts"] >= 0):
+        if crash.is_excused or not (is_restarted or instance.spec.max_restarts >= 0):
             return
         logged = self._call_at(crash.number)
         if crash.is_in_call:

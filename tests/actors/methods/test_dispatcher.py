@@ -19,13 +19,10 @@ from zray.actors.work_queue import ActorEnd
 from zray.errors import ActorUnavailableError
 from zray.protocol import outcome
 from zray.protocol.rows import ActorStart, QueueWait
+from zray.protocol.specs import ActorSpec
 from zray.serialization.exceptions import report_or_error_of
 
 ACTOR = b"a" * 16
-DETAILS = {
-    **{"class": "Log", "name": None, "isolation": "process", "async": False, "groups": {}},
-    **{"resources": {}, "gpus": [], "methods": {}, "pending": -1},
-}
 
 
 class Log:
@@ -37,8 +34,8 @@ class Log:
         runtime.wake_reader = lambda: None
         self.context = workplace_of(runtime)
         self.actors = actors = ActorExecutor(self.context)
-        details = {**DETAILS, "concurrency": concurrency}
-        start = ActorStart(ACTOR, 0, b"class", details, b"", (CALLER, ""))
+        spec = ActorSpec(class_name="Log", max_concurrency=concurrency)
+        start = ActorStart(ACTOR, 0, b"class", spec, b"", (CALLER, ""))
         self.instance = Instance(start, actors.dispatcher.callers)
         self.instance.value = self
         actors._choose_executor(self.instance)

@@ -32,7 +32,7 @@ from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import Kill, WorkerRequest
 from zray.protocol import messages
 from zray.protocol.ids import node_of
-from zray.protocol.specs import ROLLBACK, CodeChange
+from zray.protocol.specs import ROLLBACK, ActorSpec, CodeChange, Lifecycle
 
 OWNER, FRIEND, W1, W2 = b"an-owner", b"a-friend", b"worker-1", b"worker-2"
 A, B, C = (OWNER + bytes(7) + bytes([number]) for number in (1, 2, 3))
@@ -58,18 +58,16 @@ class Actors:
         isolation: str = "",
         **options: Any,
     ) -> None:
-        details: dict[str, Any] = {
-            "class": "C",
-            "name": name,
-            "restarts": restarts,
-            "isolation": isolation or ("shared" if shared else "process"),
-            "env": {},
-            "placement": resources or {},
-            "resources": resources or {},
-            "detached": False,
+        spec = ActorSpec(
+            class_name="C",
+            name=name,
+            max_restarts=restarts,
+            isolation=isolation or ("shared" if shared else "process"),
+            placement=resources or {},
+            resources=resources or {},
             **options,
-        }
-        self.dispatcher.create(OWNER, actor, b"class", details, arguments)
+        )
+        self.dispatcher.create(OWNER, actor, b"class", spec, arguments, Lifecycle())
 
     def place(self, actor: bytes, worker: bytes = W1, *, alive: bool = True) -> None:
         self.dispatcher.worker_assigned(actor, worker, EMPTY, in_shared_worker=False)
@@ -441,9 +439,9 @@ def test_actors_of_one_class_share_equal_options() -> None:
     actors = Actors()
     for actor, restarts in ((A, 0), (B, 0), (C, 3)):
         actors.create(actor, restarts=restarts)
-    first, second, other = (actors.dispatcher.actors[each].details for each in (A, B, C))
+    first, second, other = (actors.dispatcher.actors[each].spec for each in (A, B, C))
     assert first is second
-    assert other["restarts"] == 3
+    assert other.max_restarts == 3
 
 
 def test_a_served_actor_starts_in_its_program_and_a_kill_spares_the_process(actors: Actors) -> None:
@@ -514,20 +512,20 @@ def test_a_restart_needs_the_journal_once_replies_may_depend_on_it(
     first, second = actors.dispatcher.actors.values()
     actors.place(A)
     if survives == "node":
-        assert "has_journal" not in first.details
+        assert not first.lifecycle.has_journal
         actors.commands()
         actors.dispatcher.journal_replicated(A)
         assert actors.commands(RecordActorState) == [RecordActorState(A)]
-    assert first.details["has_journal"]
-    assert not second.has_journal
+    assert first.lifecycle.has_journal
+    assert not second.lifecycle.has_journal
 
 
 @pytest.mark.reaches("brokers.actor_manager.manager._CLASSES_MAX")
 def test_the_cache_of_class_specs_is_bounded() -> None:
     dispatcher = ActorManager(shared_workers_max=1)
     for number in range(3000):
-        dispatcher._intern_spec(b"class %d" % number, {"class": "C"})
-    assert len(dispatcher._latest_details) < 1500
+        dispatcher._intern_spec(b"class %d" % number, ActorSpec())
+    assert len(dispatcher._latest_specs) < 1500
 
 
 def test_a_reload_and_its_rollback_use_no_restart_but_a_further_crash_does(actors: Actors) -> None:

@@ -13,6 +13,7 @@ from zray.brokers.resources.node_resources import Grant
 from zray.brokers.scheduling.types import WorkerRequest
 from zray.protocol.ids import node_id, object_id, worker_id
 from zray.protocol.peer_messages import ForgetActor, ReplicateActor
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 HOME, HEIR, THIRD = (node_id(each) for each in (b"home", b"heir", b"thrd"))
 OWNER, WORKER = worker_id(HOME, 1), worker_id(THIRD, 2)
@@ -31,18 +32,8 @@ class World:
         self.leaves.set_successor(HEIR, ())
 
     def create(self, *, restarts: int = -1, arguments: bytes | None = b"", **more: Any) -> None:
-        details: dict[str, Any] = {
-            "class": "C",
-            "name": None,
-            "restarts": restarts,
-            "isolation": "process",
-            "env": {JOB_VARIABLE: "job"},
-            "placement": {},
-            "resources": {},
-            "detached": False,
-            **more,
-        }
-        self.home.create(OWNER, ACTOR, b"class", details, arguments)
+        spec = ActorSpec(max_restarts=restarts, env_vars={JOB_VARIABLE: "job"}, **more)
+        self.home.create(OWNER, ACTOR, b"class", spec, arguments, Lifecycle())
         self.changed()
 
     def changed(self) -> None:
@@ -91,10 +82,10 @@ def test_the_successor_restarts_an_actor_after_the_old_incarnation_has_stopped(
     assert job == JOB
     heir = ActorManager(shared_workers_max=1)
     heir.take_over(actor, HOME, "its home is dead")
-    assert (actor.state, actor.incarnation, actor.details) == (
+    assert (actor.state, actor.incarnation, actor.spec) == (
         RESTARTING,
         1,
-        world.home.actors[ACTOR].details,
+        world.home.actors[ACTOR].spec,
     )
     assert not [each for each in heir.commands.take() if isinstance(each, WorkerRequest)]
     heir.worker_stopped(HOME)

@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from tests.brokers.virtual_loop import outcome
 from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.termination import CONFIRM_TIMEOUT_S, ActorTerminations
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 ACTOR, OWNER = b"a" * 16, b"o" * 8
-DETAILS: dict[str, Any] = {
-    "name": None,
-    "class": "Class",
-    "restarts": -1,
-    "detached": False,
-    "isolation": "process",
-    "env": {},
-    "placement": {},
-    "resources": {},
-}
 
 
 def test_a_kill_is_answered_after_its_notifications_are_sent() -> None:
     actors = ActorManager(shared_workers_max=1)
     ends = ActorTerminations(actors)
-    actors.create(OWNER, ACTOR, b"class", DETAILS, b"arguments")
+    actors.create(OWNER, ACTOR, b"class", ActorSpec(max_restarts=-1), b"arguments", Lifecycle())
     answers = []
     outcome(ends.published(ACTOR, 0.0), answers)
     ends.check()
@@ -40,8 +29,8 @@ def test_a_kill_is_answered_after_its_notifications_are_sent() -> None:
 def test_a_kill_waits_at_most_one_second_for_a_busy_serving_program() -> None:
     actors = ActorManager(shared_workers_max=1)
     ends = ActorTerminations(actors)
-    served = {**DETAILS, "isolation": "service", "restarts": 0}
-    actors.create(OWNER, ACTOR, b"class", served, b"")
+    served = ActorSpec(isolation="service")
+    actors.create(OWNER, ACTOR, b"class", served, b"", Lifecycle())
     actors.kill(ACTOR, "killed", no_restart=True)
     answers = []
     outcome(ends.published(ACTOR, 10.0), answers)

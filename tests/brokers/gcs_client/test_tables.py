@@ -33,6 +33,7 @@ from zray.brokers.resources.node_resources import Grant
 from zray.errors import ClusterError, GcsError, GcsUnavailableError
 from zray.protocol.ids import object_id, process_id
 from zray.protocol.roles import Role
+from zray.protocol.specs import ActorSpec, Lifecycle, MethodSpec
 
 A, B = b"AAAA" + bytes(4), b"BBBB" + bytes(4)
 
@@ -89,31 +90,25 @@ class Side:
         self.told.clear()
         return told
 
-    def details(self, name: str) -> dict[str, Any]:
-        return {
-            "name": name,
-            "namespace": "space",
-            "class": "Class",
-            "methods": {"add": [1]},
-            "pending": -1,
-            "restarts": 0,
-            "detached": False,
-            "isolation": "process",
-            "env": {JOB_VARIABLE: self.driver.hex()},
-            "placement": {},
-            "resources": {},
-        }
+    def spec(self, name: str) -> ActorSpec:
+        return ActorSpec(
+            name=name,
+            namespace="space",
+            class_name="Class",
+            methods={"add": MethodSpec(1, 0, "")},
+            env_vars={JOB_VARIABLE: self.driver.hex()},
+        )
 
     def register(self, name: str) -> bytes:
         """Register a named actor as brokers/handlers/process_rpc.py does, and return its id."""
         self.made += 1
         actor = object_id(self.driver, self.made)
-        details = self.details(name)
+        spec = self.spec(name)
 
         async def create():
-            is_free = await self.tables.register_actor(actor, b"class", self.driver.hex(), details)
+            is_free = await self.tables.register_actor(actor, b"class", self.driver.hex(), spec)
             if is_free:
-                self.node.actor_manager.create(self.driver, actor, b"class", details, b"")
+                self.node.actor_manager.create(self.driver, actor, b"class", spec, b"", Lifecycle())
             return is_free
 
         outcome(create(), self.told)
@@ -160,8 +155,9 @@ def test_a_name_is_free_again_when_its_actor_has_ended(sides: tuple[Side, Side])
     actor = one.register("n")
     assert one.answer() is True
     two.find("n")
-    details = {"class": "Class", "methods": {"add": [1]}, "pending": -1, "isolation": "process"}
-    assert two.answer() == (actor, details)
+    stored = {"class": "Class", "methods": {"add": [1, 0, "", "*_ **__", None]}, "pending": -1}
+    stored |= {"isolation": "process", "recovery": None, "async": False, "concurrency": 1}
+    assert two.answer() == (actor, stored)
     one.ends(actor)
     two.find("n")
     assert two.answer() is None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -13,6 +12,7 @@ from zray.brokers.journals.journal_copies import JournalCopies
 from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.scheduling.types import WorkerRequest
 from zray.protocol.ids import node_id, object_id, worker_id
+from zray.protocol.specs import ActorSpec, Lifecycle
 
 OWNER, SUCCESSOR, THIRD = NODES = [node_id(each) for each in (b"ownr", b"succ", b"thrd")]
 CREATOR = worker_id(OWNER, 1)
@@ -54,10 +54,9 @@ class World:
 
     def __init__(self) -> None:
         self.owner, self.successor = Node(OWNER), Node(SUCCESSOR)
-        details: Any = {"class": "C", "name": None, "restarts": -1, "isolation": "process"}
-        details |= {"env": {JOB_VARIABLE: "job"}, "placement": {}, "resources": {}}
-        details |= {"detached": True, "recovery": "state", "survives": "node"}
-        self.owner.manager.create(CREATOR, ACTOR, b"class", details, b"")
+        options = {"detached": True, "recovery": "state", "survives": "node", "max_restarts": -1}
+        spec = ActorSpec(env_vars={JOB_VARIABLE: "job"}, **options)
+        self.owner.manager.create(CREATOR, ACTOR, b"class", spec, b"", Lifecycle())
         self.actor = self.owner.manager.actors[ACTOR]
         self.owner.specs.set_successor(SUCCESSOR, ())
 
@@ -174,4 +173,4 @@ def test_the_successor_restarts_an_actor_only_from_an_up_to_date_replica(
 def test_a_complete_replica_is_required_even_if_the_spec_does_not_say_so_yet(world: World) -> None:
     world.start_on(OWNER, is_replicated=False)
     world.successor.specs.journal_replicated(OWNER, ACTOR)
-    assert world.fail_over().has_journal
+    assert world.fail_over().lifecycle.has_journal

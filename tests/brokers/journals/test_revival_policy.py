@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -14,22 +14,23 @@ from zray.journal.journal_store import JournalStore, pack_manifest, unpack_manif
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest
 from zray.protocol.runtime_env import code_ids, merge_runtime_env
-from zray.protocol.specs import ActorSpec
+from zray.protocol.specs import ActorSpec, DurableSpec, Lifecycle
 
 FORMAT_1 = Path(__file__).with_name("format_1.manifest")
 A, B = Holder("a", b"boot", "one:/a"), Holder("b", b"boot", "two:/b")
 REBOOTED_A = A._replace(boot_id=b"next")
 FIRST, SECOND, THIRD = (bytes([number]) * 16 for number in (1, 2, 3))
-DURABLE = ["", "shop", "visits", ""]
+DURABLE = DurableSpec("", "shop", "visits", "")
 
 
 def spec(**fields: Any) -> ActorSpec:
-    base = {"name": "visits", "namespace": "shop", "detached": True, "recovery": "state", "env": {}}
-    return cast("ActorSpec", {**base, **fields})
+    base = {"name": "visits", "namespace": "shop", "detached": True, "recovery": "state"}
+    return ActorSpec(**base | fields)
 
 
 def record(state: str = LOST, *holders: Holder, **fields: Any) -> JournalRecord:
-    return JournalRecord(FIRST, 1, b"", state, holders, b"class", spec(**fields), {"job": "00"})
+    rest = (b"class", spec(**fields), Lifecycle(), {"job": "00"})
+    return JournalRecord(FIRST, 1, b"", state, holders, *rest)
 
 
 def test_only_a_member_of_the_in_sync_set_is_usable() -> None:
@@ -46,7 +47,7 @@ def test_only_a_durable_copy_is_usable_after_a_reboot() -> None:
 
 
 @pytest.mark.parametrize(
-    ("earlier", "details", "present", "expected"),
+    ("earlier", "new", "present", "expected"),
     [
         (None, spec(), [A], Creation.FRESH),
         (record(LIVE), spec(), [A], Creation.FRESH),
@@ -60,10 +61,10 @@ def test_only_a_durable_copy_is_usable_after_a_reboot() -> None:
     ],
 )
 def test_a_creation_never_replaces_state_that_may_be_usable(
-    earlier: JournalRecord | None, details: ActorSpec, present: list[Holder], expected: Creation
+    earlier: JournalRecord | None, new: ActorSpec, present: list[Holder], expected: Creation
 ) -> None:
     nodes = {holder.directory_id.encode(): holder for holder in present}
-    assert policy.on_creation(earlier, details, nodes) is expected
+    assert policy.on_creation(earlier, new, nodes) is expected
 
 
 def test_a_copy_is_obsolete_only_if_its_own_catalog_says_so() -> None:
@@ -103,10 +104,11 @@ def test_an_end_is_final_and_only_durable_state_outlives_it() -> None:
 def test_a_revived_actor_keeps_its_labels_and_variables_but_not_its_node_or_job() -> None:
     where = ["DEFAULT", b"old node", False, {"zone": "a"}, [b"group", 0, False], {}]
     env = {JOB_VARIABLE: "old", OWNER_VARIABLE: "owner", "MODE": "fast"}
-    revived = policy.revived_spec(record(LOST, A, where=where, env=env, pins=[FIRST]), "new")
-    assert revived["where"] == ["DEFAULT", b"", False, {"zone": "a"}]
-    assert revived["env"] == {JOB_VARIABLE: "new", "MODE": "fast"}
-    assert (revived["pins"], revived["is_revived"]) == ([], True)
+    lost = record(LOST, A, where=where, env_vars=env, pins=[FIRST])
+    revived, lifecycle = policy.revived_spec(lost, "new")
+    assert revived.where == ["DEFAULT", b"", False, {"zone": "a"}]
+    assert revived.env_vars == {JOB_VARIABLE: "new", "MODE": "fast"}
+    assert (revived.pins, lifecycle.is_revived) == ([], True)
 
 
 def test_the_code_of_a_runtime_env_includes_the_parts_of_its_archives() -> None:

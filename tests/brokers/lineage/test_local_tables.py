@@ -17,12 +17,10 @@ from zray.brokers.storage.write_batch import write
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol import outcome
 from zray.protocol.rows import Batch
+from zray.protocol.specs import ActorSpec
 
 NODE, DRIVER, ACTOR = b"the-node", b"a-driver", b"a-driver-actor-1"
-DETAILS = {
-    **{"name": None, "namespace": "", "class": "Actor", "restarts": 0, "detached": True},
-    "entrypoint": "main.py",
-}
+DETAILS = {"namespace": "", "entrypoint": "main.py"}
 
 
 def opened(folder: Path, *, durable: bool = True) -> LocalTables:
@@ -85,7 +83,7 @@ def test_large_arguments_are_recorded_only_if_reconstruction_is_possible(tmp_pat
 def test_non_durable_tables_are_not_written_at_close(tmp_path, durable, monkeypatch):
     catalog = opened(tmp_path, durable=durable)
     catalog.job_started(DRIVER, 1, DETAILS, time.time())
-    catalog.actor_created(ACTOR, b"class", DRIVER.hex(), DETAILS)
+    catalog.actor_created(ACTOR, b"class", DRIVER.hex(), ActorSpec(detached=True))
     written: list[int] = []
     write = catalog.write
     monkeypatch.setattr(catalog, "write", lambda: (written.append(1), write()))
@@ -110,7 +108,7 @@ def test_only_the_latest_dead_actors_are_kept_even_across_a_restart(tmp_path):
     def lives(catalog: LocalTables, numbers: range) -> list[int]:
         for number in numbers:
             name = f"named {number}" if number % 2 else None
-            catalog.actor_created(bytes([number]), b"", "00", DETAILS | {"name": name})
+            catalog.actor_created(bytes([number]), b"", "00", ActorSpec(name=name, detached=True))
             catalog.write()
             catalog.actor_died(bytes([number]))
         catalog.write()
@@ -201,8 +199,10 @@ def test_only_user_kv_writes_fail_while_the_disk_is_full(tmp_path, monkeypatch):
         assert catalog.kv("get", ["", b"key"]) is None
         catalog.store_function(code_hash(code), code)
         assert catalog.function(code_hash(code)) == code
-        assert catalog.actor_created(ACTOR, b"", "00", DETAILS | {"name": "a"}) is None
-        assert catalog.actor_created(b"other", b"", "00", DETAILS | {"name": "a"}) == ACTOR
+        assert catalog.actor_created(ACTOR, b"", "00", ActorSpec(name="a", detached=True)) is None
+        assert (
+            catalog.actor_created(b"other", b"", "00", ActorSpec(name="a", detached=True)) == ACTOR
+        )
         assert catalog.actor_named("a", "") == ACTOR
         assert catalog.statistics()["unwritten_keys"] == 3
     assert catalog.kv("put", ["", b"key", b"1", True])
@@ -215,9 +215,9 @@ def test_only_user_kv_writes_fail_while_the_disk_is_full(tmp_path, monkeypatch):
 
 def test_a_name_is_freed_if_its_actor_record_was_lost_to_corruption(tmp_path):
     catalog = opened(tmp_path)
-    catalog.actor_created(ACTOR, b"", "00", DETAILS | {"name": "a"})
+    catalog.actor_created(ACTOR, b"", "00", ActorSpec(name="a", detached=True))
     write(catalog.store, [Delete("actors", ACTOR)])
     catalog.close(time.time())
     again = opened(tmp_path)
-    assert again.actor_created(b"other", b"", "00", DETAILS | {"name": "a"}) is None
+    assert again.actor_created(b"other", b"", "00", ActorSpec(name="a", detached=True)) is None
     again.close(time.time())

@@ -57,7 +57,7 @@ GREETING = {
 }
 ACTOR = {
     "name": None,
-    "namespace": None,
+    "namespace": "",
     "class": "Class",
     "restarts": -1,
     "detached": True,

@@ -31,6 +31,7 @@ from zray.journal.journal_files import JournalPart
 from zray.journal.journal_reader import CALLS
 from zray.protocol.events import EVENT_FIELDS
 from zray.protocol.ids import object_id
+from zray.protocol.specs import ActorSpec
 
 OWN = b"node" + bytes(4)
 WORKER = b"nodework"
@@ -138,9 +139,8 @@ def test_a_query_that_reads_only_a_part_of_a_gcs_table_is_truncated(node, monkey
 
 @pytest.mark.reaches("brokers.state_api.health._ACTORS_SHOWN", 1)
 def test_status_counts_the_crashing_actors_that_it_does_not_name(node):
-    actor = Mock(
-        details={"class": "C", "name": ""}, actor=OBJECTS[0], backoff_left_s=lambda _now: 1.0
-    )
+    actor = Mock(actor=OBJECTS[0], backoff_left_s=lambda _now: 1.0)
+    actor.spec = ActorSpec(class_name="C")
     node.actor_manager.backing_off.return_value = [actor] * 3
     _first, rest = health._crash_loops(node)
     assert rest.startswith("2 more actors crash")
