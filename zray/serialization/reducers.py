@@ -15,7 +15,7 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable
 from enum import Enum
-from functools import cache, lru_cache, update_wrapper
+from functools import cache, lru_cache, partial, update_wrapper
 from types import CodeType, FunctionType
 from typing import Any, ClassVar
 
@@ -233,36 +233,18 @@ def install_reducers_for(inband: bytes) -> bool:
     return (b"starlette.datastructures" in inband and _install_state_reducer()) or installed
 
 
-def install_tensor_reducer() -> bool:
-    """Install the reducer of tensors if torch is imported; return whether it was missing."""
-    kind = getattr(sys.modules.get("torch"), "Tensor", None)
+def _install(module: str, name: str, reducer: Reducer) -> bool:
+    """Install a class's reducer if its module is imported; return whether it was missing."""
+    kind = getattr(sys.modules.get(module), name, None)
     if kind is None or kind in custom_reducers:
         return False
-    custom_reducers[kind] = tensors.reduce_tensor
-    return True
-
-
-def install_frame_reducer() -> bool:
-    """Install the reducer of zmq.Frame if pyzmq is imported; return whether it was missing."""
-    kind = getattr(sys.modules.get("zmq"), "Frame", None)
-    if kind is None or kind in custom_reducers:
-        return False
-    custom_reducers[kind] = _reduce_frame
+    custom_reducers[kind] = reducer
     return True
 
 
 def _reduce_frame(frame: Any) -> Any:
     """Reduce a frame to bytes. The sender does not copy a large one before it is stored."""
     return bytes, (pickle.PickleBuffer(frame.buffer),)
-
-
-def _install_state_reducer() -> bool:
-    """Install the reducer for starlette's State; return whether it was missing."""
-    kind = getattr(sys.modules.get("starlette.datastructures"), "State", None)
-    if kind is None or kind in custom_reducers:
-        return False
-    custom_reducers[kind] = _reduce_state
-    return True
 
 
 def _reduce_state(state: Any) -> Any:
@@ -290,4 +272,7 @@ def _rebuild_table(buffer: Any, is_batch: bool) -> Any:
     return reader.read_next_batch() if is_batch else reader.read_all()
 
 
+install_tensor_reducer = partial(_install, "torch", "Tensor", tensors.reduce_tensor)
+install_frame_reducer = partial(_install, "zmq", "Frame", _reduce_frame)
+_install_state_reducer = partial(_install, "starlette.datastructures", "State", _reduce_state)
 forward(__name__, "zray.compat.legacy_pickles", "_rebuild_tensor")
