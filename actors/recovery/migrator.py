@@ -60,7 +60,7 @@ class Migrator:
     def running(self) -> Generator[None]:
         """Return the context in which the journal's values load and its calls run."""
         for name, class_id in self._origin.main_classes.items():
-            bindings.legacy_names[class_id] = name
+            bindings.unlabelled_names[class_id] = name
         self._parts.outgoing.call_form = old_form
         yield
         self._parts.outgoing.call_form = None

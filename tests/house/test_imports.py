@@ -29,7 +29,8 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("zray.alias", "zray.alias.activation", "zray.alias.variables"),
     (
         *("zray.session*", "zray.options*", "zray.serialization*", "zray.store*"),
-        *("zray.compat.fingerprint", "zray.compat.legacy_[!h]*"),
+        *("zray.compat.fingerprint", "zray.compat.legacy_calls", "zray.compat.legacy_checkpoint"),
+        "zray.compat.legacy_pickles",
         "zray.util.scheduling_strategies",  # Option values, at Ray's import path.
     ),
     ("zray.host*", "zray.net*", "zray.journal*"),

@@ -85,8 +85,8 @@ catalogs: WeakKeyDictionary[type, Catalog] = WeakKeyDictionary()
 labels: WeakKeyDictionary[type, Label | None] = WeakKeyDictionary()
 rebound: WeakSet[Any] = WeakSet()
 """The classes and functions that the pickle of another one has been bound to."""
-legacy_names: dict[str, str] = {}
-"""The names of the classes in a journal of release 0.2, by cloudpickle's ids."""
+unlabelled_names: dict[str, str] = {}
+"""The names of the classes that a journal has stored without a Label, by cloudpickle's ids."""
 _pinned: WeakSet[type] = WeakSet()
 _scopes = itertools.count()
 
@@ -285,8 +285,8 @@ def label_reduction(cls: type, make: Any, arguments: Any, *, is_local: bool) -> 
     if label is None and is_local and resolve(module, cls.__qualname__) is cls:
         label = labels[cls] = Label(cls.__module__, cls.__qualname__, script_name(), _RUN)
     *_rest, class_id, _extra = arguments
-    if label is None and class_id in legacy_names:
-        label = labels[cls] = Label("__main__", legacy_names[class_id], "", b"")
+    if label is None and class_id in unlabelled_names:
+        label = labels[cls] = Label("__main__", unlabelled_names[class_id], "", b"")
     if label is None:
         return make, arguments
     script = None
