@@ -8,10 +8,11 @@ still gets a private copy-on-write view, so no call sees the writes of an earlie
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from threading import get_ident
 from typing import Any
 
@@ -398,18 +399,28 @@ class ValueIO:
         runtime.waiter.locate(list(ref_keys.values()), Purpose.ARGUMENT)
         return ref_keys
 
-    def find_lost(self, object_ids: list[bytes]) -> tuple[BaseException | None, object]:
-        """Fetch objects. Return the error if one is lost, and references that keep the others."""
-        runtime, ref_keys = self.runtime, self.acquire(object_ids)
-        refs: list[ObjectRef[Any]] = [ObjectRef(runtime, ref_key) for ref_key in ref_keys.values()]
-        if len(ref_keys) < len(object_ids):
-            return errors.ObjectLostError("an argument is gone, because its owner has ended"), refs
-        runtime.waiter.await_keys([*ref_keys.values()], None, Purpose.ARGUMENT)
-        for ref_key in filter(runtime.waiter.has_error, ref_keys.values()):
-            error = runtime.objects.error(ref_key, runtime.results[ref_key])
-            if isinstance(error, errors.ObjectLostError):
-                return error, refs
-        return None, refs
+    def find_lost(
+        self, object_ids: Collection[bytes], timeout_s: float | None
+    ) -> tuple[dict[bytes, BaseException], list[ObjectRef[Any]]]:
+        """Fetch objects. Return the errors of the lost or late ones, and refs to the others."""
+        runtime = self.runtime
+        refs: dict[bytes, ObjectRef[Any]] = {
+            each: ObjectRef(runtime, ref_key) for each, ref_key in self.acquire(object_ids).items()
+        }
+        with contextlib.suppress(errors.GetTimeoutError):
+            runtime.waiter.await_keys(
+                [ref.key for ref in refs.values()], timeout_s, Purpose.ARGUMENT
+            )
+        lost: dict[bytes, BaseException] = {}
+        for each in object_ids:
+            ref = refs.get(each)
+            if ref is None or not runtime.waiter.is_ready(ref.key):
+                lost[each] = errors.ObjectLostError("an argument is gone: its owner has ended")
+            elif runtime.waiter.has_error(ref.key):
+                error = runtime.objects.error(ref.key, runtime.results[ref.key])
+                if isinstance(error, errors.ObjectLostError):
+                    lost[each] = error
+        return lost, [ref for each, ref in refs.items() if each not in lost]
 
     # -- results ---------------------------------------------------------------------------------
 

@@ -201,7 +201,7 @@ class TurnRunner:
             if call.returns == STREAMING and not turn.local.has_caller:
                 self._context.outbound.abandon_stream(call.client, call.number)
         else:
-            refusal, turn.held = self._parts.executor.orphans.check(call)
+            refusal, turn.held = self._parts.log.pins.take_over(call)
             if refusal is not None:
                 self._fail(turn, refusal)
                 return False

@@ -23,12 +23,11 @@ Files (P = pure state machine, S = does I/O):
     output_commit.py       S  delays outputs until the disk and the replica have the journal
     durability.py          S  opens, locks and syncs the journal of a durable actor
     fencing.py             S  keeps the fencing token growing across resumes
-    reference_pins.py      S  pins the objects that the journal refers to
+    reference_pins.py      S  takes over arguments, and pins the objects of the journal
     object_archive.py      S  copies code and objects into the journal
     pending_refs.py        S  resubmits the tasks and calls that were pending at a checkpoint
     timer_table.py         S  the timers of the actor, as a part of its state
     sent_calls.py          P  the outgoing calls that must take effect exactly once
-    orphan_calls.py        S  refuses the calls whose arguments have died with their sender
     outgoing_calls.py      S  journals those calls and their answers
     idempotency_keys.py    P  assigns idempotency keys, which outlast a caller's retry
     idempotent_calls.py    S  attaches those to this worker's outgoing calls

@@ -75,18 +75,17 @@ class Components:
             return is_active and (instance.loop is None or not current_task.is_background())
 
         archive = ObjectArchive(runtime, journal, is_durable=self.durability is not None)
+        interactions = InteractionTracker(runtime, switcher or runtime.receiver)
         self.log = log = CallLog(
             journal,
             commits,
             instance.mailbox.inbox,
-            ReferencePins(context, journal, commit, archive),
-            InteractionTracker(runtime, switcher or runtime.receiver),
+            ReferencePins(context, journal, commit, archive, interactions),
+            interactions,
             archive,
             is_replayed=is_replayed,
         )
-        self.deduplicator = deduplicator = Deduplicator(
-            context, journal, instance, log.interactions
-        )
+        self.deduplicator = deduplicator = Deduplicator(context, instance, log)
         instance.mailbox.is_repeat = deduplicator.is_repeat
         self.attempts = attempts = AttemptLog(context, instance, log, commit)
         self.outgoing = outgoing = OutgoingCalls(

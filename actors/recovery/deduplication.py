@@ -14,7 +14,6 @@ from typing import Any
 
 from zray import errors
 from zray.journal.checkpoints import Reply
-from zray.journal.journal import Journal
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.method_names import (
@@ -29,9 +28,9 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED, members_of
 from ..methods.instance import Instance
+from .call_log import CallLog
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
 from .idempotency_keys import parent_id_of
-from .interactions import InteractionTracker
 
 _REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
 """Answers a call that only reports finished parents, with None."""
@@ -42,17 +41,12 @@ PLAIN = frozenset((outcome.PICKLE, outcome.BLOB, outcome.ERROR))
 class Deduplicator:
     """Deduplicates the calls of one journaled actor."""
 
-    def __init__(
-        self,
-        context: ExecutionContext,
-        journal: Journal,
-        instance: Instance,
-        interactions: InteractionTracker,
-    ) -> None:
-        self._interactions = interactions
+    def __init__(self, context: ExecutionContext, instance: Instance, log: CallLog) -> None:
+        self._interactions = log.interactions
+        self._pins = log.pins
         self._context = context
         self._objects = context.runtime.objects
-        self._journal = journal
+        self._journal = log.journal
         self.identity: bytes = instance.actor
         """The actor's id in idempotency keys. It stays the same if the actor resumes."""
         self._running = instance.running
@@ -129,6 +123,7 @@ class Deduplicator:
         assert idempotency_key is not None
         if idempotency_key.finished:
             self.table.remove_parents(idempotency_key.finished)
+            self._pins.forget_refusals(idempotency_key.finished)
         return (
             self.table.find(idempotency_key, target.address) if idempotency_key.parent else _REPORT
         )

@@ -26,7 +26,6 @@ from .attempts import call_id_of
 from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .deduplication import PLAIN
-from .orphan_calls import OrphanCalls
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
 if TYPE_CHECKING:
@@ -65,7 +64,6 @@ class JournaledExecutor:
         calls.filter_items = parts.attempts.checked_items
         self._execute = calls.execute
         self._reply_all = calls.reply_all
-        self.orphans = OrphanCalls(context.values, log.interactions)
         self._replies: list[Reply] = []
         """Those of the running call."""
 
@@ -76,12 +74,11 @@ class JournaledExecutor:
             self._rerun(span)
             return
         may_repeat = type(call.method) is bytes or call.returns == BATCHED
-        if (
-            may_repeat
-            and (call.arguments[0] == RECORD or self.orphans.attempts)
-            and self._is_orphan(call)
-        ):
-            return
+        if may_repeat and (call.arguments[0] == RECORD or self._pins.refusals):
+            refusal, _held = self._take_over(call)
+            if refusal is not None:
+                self._refuse(call, refusal)
+                return
         if (poison := self._attempts.begin(call)) is not None:
             self._refuse(call, self._make_error(poison, self._instance.class_name))
             return
@@ -109,6 +106,10 @@ class JournaledExecutor:
             log.busy_s += _now() - log.started_at
             if log.busy_s > REPLAY_S_MAX or log.nbytes + self._pins.nbytes > LOG_BYTES_MAX:
                 self._checkpointer.write_if_due()
+
+    def _take_over(self, call: ActorCall) -> tuple[bytes | None, object]:
+        """Take over a call's arguments, unless an earlier incarnation has done that."""
+        return (None, None) if self._log.is_rerun else self._pins.take_over(call)
 
     def _rerun(self, span: CoalescedSpan | None) -> None:
         log = self._log
@@ -171,12 +172,6 @@ class JournaledExecutor:
         return self._commits.may_wait_for(following.target.method, is_interruptible=False)
 
     # -- Calls that do not run -------------------------------------------------------------------
-
-    def _is_orphan(self, call: ActorCall) -> bool:
-        refusal, _held = (None, None) if self._log.is_rerun else self.orphans.check(call)
-        if refusal is not None:
-            self._refuse(call, refusal)
-        return refusal is not None
 
     def _refuse(self, call: ActorCall, error: bytes) -> None:
         """Fail a call without running it, and without using up its idempotency key."""

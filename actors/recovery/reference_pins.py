@@ -9,7 +9,12 @@ this process holds them, and that the node knows it. There are three kinds:
 - The references that logged calls have created or received, and that the actor still has. Each is
   *retained* until the call that drops it has committed.
 
-If the journal has a replica, these objects are replicated too. If it is durable, they are archived.
+If the journal has a replica, these objects are replicated too. If it is durable, they are archived,
+and a restart or a resume recreates those that the cluster lacks.
+
+The actor *takes over* the stored arguments of a call before that call uses up its idempotency key.
+If they have died with their sender, the call has not happened, and the sender's retry runs it. The
+actor then refuses the later calls of that attempt too, so that the retry keeps their order.
 """
 
 from __future__ import annotations
@@ -21,18 +26,24 @@ from typing import Any
 from zray.journal import journal_reader
 from zray.journal.journal import Journal
 from zray.protocol import outcome
-from zray.protocol.arguments import stored_inputs
-from zray.protocol.ids import ObjectId, task_number_of
+from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, stored_inputs
+from zray.protocol.ids import ObjectId, ProcessId, owner_of, task_number_of
+from zray.protocol.method_names import ParentId
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef
 from zray.session.reference_counter import RefKey
 
+from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
+from ..methods.batches import BATCHED, batch_of, members_of
+from .interactions import InteractionTracker
 from .object_archive import ObjectArchive, Ref
 from .output_commit import OutputCommit
 
 _REMOTE_BYTES = 1 << 20
 """The assumed size of an object that is not on this node."""
+_RESTART_FETCH_S = 10.0
+"""A restart's wait for its archived objects. Their reconstruction may need this very actor."""
 
 
 class ReferencePins:
@@ -44,7 +55,9 @@ class ReferencePins:
         journal: Journal,
         output_commit: OutputCommit | None,
         archive: ObjectArchive,
+        interactions: InteractionTracker,
     ) -> None:
+        self._interactions = interactions
         self._runtime, self._values = context.runtime, context.values
         self._references = context.runtime.session.references
         self._journal, self._output_commit, self._archive = journal, output_commit, archive
@@ -65,6 +78,53 @@ class ReferencePins:
         self._pinned_before: set[ObjectId] = set()
         self._recreated: list[Ref] = []
         self._recreated_ids: list[ObjectId] = []
+        self.refusals: dict[ProcessId, dict[ParentId, bytes]] = {}
+        """The error outcome for the calls of each dead sender's attempts."""
+
+    # -- Arriving calls --------------------------------------------------------------------------
+
+    def take_over(self, call: ActorCall) -> tuple[bytes | None, list[Ref]]:
+        """Fetch a call's arguments. Return its refusal, if any, and references that keep them."""
+        may_be_refused = self.refusals and (call.client in self.refusals or call.returns == BATCHED)
+        if call.arguments[0] != outcome.RECORD and not may_be_refused:
+            return None, []
+        calls = [(each, _own_inputs(each)) for each in members_of(call)]
+        lost: dict[ObjectId, BaseException] = {}
+        refs: list[Ref] = []
+        if objects := {each: None for _call, inputs in calls for each in inputs}:
+            with self._interactions.suspended():
+                lost, refs = self._values.find_lost(objects, None)
+        if not (lost or self.refusals):
+            return None, refs
+        refusals = [self._refusal(each, inputs, lost) for each, inputs in calls]
+        if call.returns != BATCHED:
+            return refusals[0], refs
+        if any(refusals):
+            _fail_members(call, refusals)
+        return None, refs
+
+    def _refusal(
+        self, call: ActorCall, inputs: dict[ObjectId, bytes], lost: dict[ObjectId, BaseException]
+    ) -> bytes | None:
+        idempotency_key = call.target.idempotency_key
+        if idempotency_key is None or not idempotency_key.parent:
+            return None
+        refusal = self.refusals.get(call.client, {}).get(idempotency_key.parent)
+        missing = [each for each in inputs if each in lost]
+        if refusal is None and missing:
+            refusal = self._values.make_error(lost[missing[0]], "the arguments of the call")
+            # A live sender may pass a lost object, but it keeps those in its own node's store.
+            if any(inputs[each][0] == outcome.STORED for each in missing):
+                self.refusals.setdefault(call.client, {})[idempotency_key.parent] = refusal
+        return refusal
+
+    def forget_refusals(self, finished: list[ParentId]) -> None:
+        """Drop the refusals of the tasks and calls whose last attempt has finished."""
+        for sender, attempts in [*self.refusals.items()]:
+            for parent in attempts.keys() & finished:
+                del attempts[parent]
+            if not attempts:
+                del self.refusals[sender]
 
     # -- Logged calls ----------------------------------------------------------------------------
 
@@ -165,10 +225,21 @@ class ReferencePins:
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
-    def recreate(self, objects: Mapping[ObjectId, bytes | memoryview]) -> None:
-        """Store a durable journal's objects again. Their old ids work until the next checkpoint."""
-        self._recreated_ids = [*objects]
-        self._recreated = self._archive.recreate(objects)
+    def recreate(
+        self, archived: Mapping[ObjectId, bytes | memoryview], *, is_resumed: bool
+    ) -> list[Ref]:
+        """Store the archived objects that the cluster lacks, and return references to the others.
+
+        The old ids work until the next checkpoint. A resumed actor has nothing of its earlier run.
+        """
+        refs: list[Ref] = []
+        if archived and not is_resumed:
+            self._archive.written.update(archived)
+            lost, refs = self._values.find_lost(archived, _RESTART_FETCH_S)
+            archived = {each: data for each, data in archived.items() if each in lost}
+        self._recreated_ids = [*archived]
+        self._recreated = self._archive.recreate(archived)
+        return refs
 
     def commit_checkpoint(self, state_refs: Sequence[Ref]) -> None:
         """Pin the references of a new checkpoint, and release everything else."""
@@ -190,3 +261,20 @@ class ReferencePins:
             for old_id in self._recreated_ids:
                 self._references.recreated.pop(old_id, None)
             self._recreated = []
+
+
+def _own_inputs(call: ActorCall) -> dict[ObjectId, bytes]:
+    """Return the stored arguments that die with the sender of a call, if a retry may follow."""
+    inputs = {} if call.target.idempotency_key is None else stored_inputs(call.arguments)
+    return {each: at for each, at in inputs.items() if owner_of(each) == call.client}
+
+
+def _fail_members(batch: ActorCall, refusals: list[bytes | None]) -> None:
+    """Give each refused call its error as the argument, and no key. A batch is logged whole."""
+    members = members_of(batch)
+    for member, refusal in zip(members, refusals, strict=True):
+        if refusal is not None:
+            member.method = member.target.address
+            member.decoded = None
+            member.arguments = ArgumentRecord(SOLE_ENTRY, {0: (b"", refusal)}, {}).pack()
+    batch.arguments = batch_of(members, batch.method, is_logged=True).arguments

@@ -25,8 +25,7 @@ from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.journal.journal import DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
-from zray.protocol.arguments import copied_inputs
-from zray.protocol.ids import ObjectId, number_of, owner_of
+from zray.protocol.ids import number_of, owner_of
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
@@ -35,7 +34,7 @@ from zray.serialization.exception_fields import one_line
 from zray.serialization.module_sources import imported
 
 from ..execution_context import ExecutionContext
-from ..methods.batches import BATCHED, members_of
+from ..methods.batches import members_of
 from ..methods.code_changes import Reload
 from ..methods.instance import Instance
 from ..methods.versions import ClassVersion
@@ -224,10 +223,7 @@ class Restorer:
 
     def _restart(self, version: ClassVersion, construct: Construct) -> None:
         contents, log = self._contents, self._log
-        log.archive.written.update(contents.objects)
-        # The replica of a journal may have a call whose arguments were still on the lost node.
-        copied = self._copied_arguments() if contents.objects else ()
-        log.pins.recreate({each: contents.objects[each] for each in copied})
+        _held = log.pins.recreate(contents.objects, is_resumed=False)
         self._recover(version, construct, is_resumed=False)
         self._queue_interrupted(self._replayer.running_call())
         if contents.checkpoint is None and not contents.calls:
@@ -235,15 +231,6 @@ class Restorer:
         elif self._parts.outgoing.calls.has_resubmitted or self._hook.has_changed_state:
             log.busy_s += REPLAY_S_MAX  # If interrupted calls delay the checkpoint, it stays due.
             self._parts.checkpointer.write_optional(may_postpone=False)
-
-    def _copied_arguments(self) -> set[ObjectId]:
-        """Return the archived objects with the large arguments of logged and of pending calls."""
-        contents = self._contents
-        rows = [call.row for call in (*contents.calls, *contents.sending_calls())]
-        packed = [row[4] for row in rows if row[3] != BATCHED]
-        pending = contents.checkpoint.pending if contents.checkpoint else ()
-        packed += [row.arguments for row in pending if row.call is not None and row.arguments]
-        return contents.objects.keys() & {each for data in packed for each in copied_inputs(data)}
 
     def _finish_creation_again(self) -> None:
         """Checkpoint after __init__, because the first incarnation may have died in it."""
@@ -258,7 +245,7 @@ class Restorer:
         contents, instance, parts = self._contents, self._instance, self._parts
         with sources.without_fetch():
             instance.adopt(version, None)
-            self._log.pins.recreate(contents.objects)
+            self._log.pins.recreate(contents.objects, is_resumed=True)
             self._recover(version, construct, is_resumed=True)
         parts.deduplicator.rebind_objects()
         with self._commits.muted():
