@@ -1,10 +1,11 @@
 """Decodes the headers of messages, as their receivers do."""
 
 import msgpack
+from msgspec import Raw
 
 from zray.brokers.peers.validation import DECODER
 from zray.protocol import messages
-from zray.protocol.codec import Decoder, encode, kind_of, kinds_of
+from zray.protocol.codec import Decoder, encode, encode_unbounded, kind_of, kinds_of
 from zray.protocol.peer_messages import LinkHello
 
 decode = Decoder(kinds_of(messages.LocalMessage)).decode
@@ -35,3 +36,8 @@ def plain_peer(header):
     """Do as plain() does, for a peer message."""
     _kind, *fields = msgpack.unpackb(header, strict_map_key=False)
     return [type(DECODER.decode(header)), *fields]
+
+
+def creation(actor, class_id, stored, arguments=None):
+    """Return a CREATE_ACTOR with the map of an actor's spec."""
+    return messages.CreateActor(actor, class_id, Raw(encode_unbounded(stored)), arguments)

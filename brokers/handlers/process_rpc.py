@@ -16,7 +16,7 @@ from zray import errors
 from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
-from zray.protocol.specs import ActorSpec, Lifecycle, decode_actor
+from zray.protocol.specs import ActorSpec, Lifecycle, unpack_actor
 
 from ..actor_manager.termination import KILLED
 from ..failover import object_recovery
@@ -341,7 +341,7 @@ def _return_lease(node: Node, process: Process, rpc: messages.ReturnLease) -> No
 @_handles(messages.CreateActor)
 def _create_actor(node: Node, process: Process, rpc: messages.CreateActor) -> None:
     actor_id, class_id = rpc.actor, rpc.class_id
-    spec, lifecycle = decode_actor(rpc.options)
+    spec, lifecycle = unpack_actor(bytes(rpc.options))
     if spec.isolation == "service" and process.role != "driver":
         raise errors.RemoteProtocolError("only a program of its own can serve its objects")
     if spec.name is not None and node.defer_rpc(process, rpc):

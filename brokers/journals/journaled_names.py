@@ -127,7 +127,11 @@ class JournaledNames:
                     *(actor, class_id, spec, lifecycle, revival.job_details(job)),
                     holder=revival.present().get(source),
                 )
-                claimed = await self._claim(Claim(seen, record, source))
+                assert revival.claims is not None
+                claimed = await revival.claims.claim(Claim(seen, record, source))
+                if claimed is not None:
+                    revival.track(claimed)
+                revival.changed.notify_all()
                 return None if claimed is None else (source, claimed.lifecycle)
         is_free = await self._node.shared_tables.register_actor(actor, class_id, job, spec)
         return (b"", lifecycle) if is_free else None
@@ -192,15 +196,6 @@ class JournaledNames:
         if nodes := policy.usable_nodes(record, present):
             return nodes[0]
         raise _not_created_error(spec, why_away(record, present))
-
-    async def _claim(self, claim: Claim) -> JournalRecord | None:
-        revival = self._revival
-        assert revival.claims is not None
-        record = await revival.claims.claim(claim)
-        if record is not None:
-            revival.track(record)
-        revival.changed.notify_all()
-        return record
 
     # -- ending and deleting ---------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from tests import wire
 from tests.sim.process import (
     STORED_BYTES,
     ProcessExitError,
@@ -301,7 +302,7 @@ class SimRuntime(SimProcess):
             for each in keep:
                 session.references.share(each.key)
             details["pins"] = [each.id for each in keep]
-        creation = messages.CreateActor(actor, self.code("A"), details, filled)
+        creation = wire.creation(actor, self.code("A"), details, filled)
         if details["name"] is None:
             session.outbox.call(creation)
         else:

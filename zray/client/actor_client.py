@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
-from msgspec.structs import replace
+from msgspec import Raw, structs
 
 from zray import errors
 from zray.client.arguments import Arguments, encode_arguments, plain_arguments, reference_arguments
@@ -18,6 +18,7 @@ from zray.client.slab import Slab
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord
+from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import Deadline, slack_of
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.ids import node_of, object_id
@@ -145,10 +146,11 @@ class ActorClient:
             if pinned := [*keepalive, *arguments.keepalive]:
                 for pin in pinned:
                     session.references.share(pin.key)
-                spec = replace(spec, pins=[pin.id for pin in pinned])
+                spec = structs.replace(spec, pins=[pin.id for pin in pinned])
             if creator := self.current_actor:
-                spec = replace(spec, creator=creator)
-            creation = messages.CreateActor(actor, class_id, encode_actor(spec, lifecycle), data)
+                spec = structs.replace(spec, creator=creator)
+            options = Raw(encode_unbounded(encode_actor(spec, lifecycle)))
+            creation = messages.CreateActor(actor, class_id, options, data)
             if spec.name is None:
                 session.outbox.call(creation)
         if spec.name is not None:

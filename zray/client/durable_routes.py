@@ -81,8 +81,7 @@ class DurableRoutes:
                 reply = find_named(self._client.rpc, namespace, spec.name, holder)
                 if reply is None:
                     continue
-                actor, running = reply
-                found = running.durable
+                actor, found = reply[0], reply[1].durable
                 if found is not None and found.identity == spec.identity:
                     # The handles keep only the id alive that they were created with.
                     # A route without handles, such as a subscriber's, keeps nothing alive.

@@ -67,7 +67,7 @@ def _as_builtin(value: object) -> object:
     raise TypeError(f"a message cannot carry a value of type {type(value).__name__}")
 
 
-encode_unbounded: Callable[[Message], bytes] = msgspec.msgpack.Encoder(enc_hook=_as_builtin).encode
+encode_unbounded: Callable[[object], bytes] = msgspec.msgpack.Encoder(enc_hook=_as_builtin).encode
 """Does as encode() does, for a sender that limits the size itself. It is safe in any thread."""
 
 

@@ -7,7 +7,7 @@ zray/session/session.py, and a worker's in actors/worker_loop.py.
 
 from typing import Annotated, Any, ClassVar
 
-from msgspec import Meta
+from msgspec import Meta, Raw
 
 from . import knobs
 from .codec import Message
@@ -41,8 +41,8 @@ from .rows import (
 from .specs import (
     CodeChange,
     TaskSpec,
-    check_actor_spec,
     check_task_spec,
+    unpack_actor,
 )
 
 
@@ -592,11 +592,11 @@ class CreateActor(Rpc, tag=46):
     sender = "client"
     actor: ActorId
     class_id: bytes
-    options: dict[str, Any]
+    options: Raw
     arguments: bytes | None
 
     def __post_init__(self) -> None:
-        check_actor_spec(self.options)
+        unpack_actor(bytes(self.options))
 
 
 class ActorArguments(Rpc, tag=63):

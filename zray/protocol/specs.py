@@ -8,13 +8,15 @@ the shorter rows of older releases. encode_actor() packs an ActorSpec and its Li
 import re
 import zlib
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Annotated, Any, Literal, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, msgpack, to_builtins
 from msgspec.structs import astuple, replace
 
 from zray.errors import OptionError
 
+from . import knobs
 from .codec import Row, convert
 from .fields import Amounts, Count, GroupId, Integer, ObjectId, Seconds
 from .ids import PROCESS_ID_BYTES
@@ -261,31 +263,32 @@ class Lifecycle(Struct, frozen=True, omit_defaults=True):
 
 # -- the stored form, and what a node requires of a spec -------------------------------------------
 
-_KEYS = ActorSpec.__struct_encode_fields__[:-1] + Lifecycle.__struct_encode_fields__
-_KNOWN_KEYS = frozenset(_KEYS)
-_REQUIRED_KEYS = frozenset(("class", "name", "namespace", "isolation", "detached")).union(
-    ("restarts", "env", "placement", "resources")
-)
-_SPARSE_KEYS = frozenset(Lifecycle.__struct_encode_fields__).union(
-    ("durable", "data_only", "restart_policy", "has_max_concurrency"),
-    ("script_modules", "keeps_references", "pins", "creator"),
-)
-"""The keys that are stored only if they are set."""
+_SPEC_KEYS = ActorSpec.__struct_encode_fields__[:-1]
+_KNOWN_KEYS = frozenset(_SPEC_KEYS + Lifecycle.__struct_encode_fields__)
+_REQUIRED_KEYS = {"class", "name", "namespace", "isolation", "detached", "restarts", "env"}
+_REQUIRED_KEYS |= {"placement", "resources"}
+_SPARSE_KEYS = {"durable", "data_only", "restart_policy", "has_max_concurrency", "script_modules"}
+_SPARSE_KEYS |= {"keeps_references", "pins", "creator"}
+"""The keys of a spec that are stored only if they are set, as those of a Lifecycle are."""
 
 
-def _to_map(keys: Sequence[str], values: Sequence[Any]) -> dict[str, Any]:
-    pairs = zip(keys, values, strict=False)
-    return {key: value for key, value in pairs if value or key not in _SPARSE_KEYS}
+def _to_map(keys: Sequence[str], spec: HandleSpec) -> dict[str, Any]:
+    stored = dict(zip(keys, astuple(spec), strict=False))
+    for key in _SPARSE_KEYS:
+        if not stored.get(key, True):
+            del stored[key]
+    return stored
 
 
 def encode_handle(spec: HandleSpec) -> dict[str, Any]:
     """Return the stored map of a spec's HandleSpec part. convert() decodes it."""
-    return _to_map(HandleSpec.__struct_encode_fields__, astuple(spec))
+    return _to_map(HandleSpec.__struct_encode_fields__, spec)
 
 
 def encode_actor(spec: ActorSpec, lifecycle: Lifecycle) -> dict[str, Any]:
     """Return the map in which an actor's spec and lifecycle are stored and sent to a node."""
-    return {**spec.unknown, **_to_map(_KEYS, astuple(spec)[:-1] + astuple(lifecycle))}
+    state = to_builtins(lifecycle, builtin_types=(bytes,))
+    return {**_to_map(_SPEC_KEYS, spec), **state, **spec.unknown}
 
 
 def decode_actor(stored: dict[str, Any]) -> tuple[ActorSpec, Lifecycle]:
@@ -316,9 +319,9 @@ class _Placement(Row, forbid_unknown_fields=True):
             raise ValueError(str(error)) from None
 
 
-def check_actor_spec(stored: dict[str, Any]) -> None:
-    """Raise ValueError unless a node can place and restart an actor with this map."""
-    spec, _lifecycle = decode_actor(stored)
+def check_actor_spec(stored: dict[str, Any]) -> tuple[ActorSpec, Lifecycle]:
+    """Do as decode_actor() does. Raise ValueError unless a node can place and restart the actor."""
+    spec, lifecycle = decode_actor(stored)
     if missing := _REQUIRED_KEYS.difference(stored):
         raise ValueError(f"the actor's spec lacks the key {min(missing)!r}")
     if spec.where is not None:
@@ -326,6 +329,13 @@ def check_actor_spec(stored: dict[str, Any]) -> None:
     is_managed = spec.max_restarts or spec.detached or spec.placement or spec.resources
     if spec.isolation == "service" and (is_managed or spec.where is not None):
         raise ValueError("no node places or restarts an object that a program serves")
+    return spec, lifecycle
+
+
+@lru_cache(maxsize=knobs.memoized(16))
+def unpack_actor(packed: bytes) -> tuple[ActorSpec, Lifecycle]:
+    """Decode and check a packed map. Programs create many actors with equal options."""
+    return check_actor_spec(msgpack.decode(packed, type=dict[str, Any]))
 
 
 def check_task_spec(spec: TaskSpec) -> None:

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.wire import decode, forged, received
+from tests.wire import creation, decode, forged, received
 from zray.errors import RemoteProtocolError
 from zray.protocol import messages
-from zray.protocol.specs import TaskSpec
+from zray.protocol.specs import TaskSpec, unpack_actor
 
 GROUP = bytes(16)
 
@@ -34,7 +34,8 @@ def is_accepted(kind: Any, *fields: Any) -> bool:
 
 def test_an_actor_spec_keeps_unknown_keys_and_may_have_numpy_strings() -> None:
     spec = {**SERVED, "name": np.str_("prices"), "later": 1}
-    assert received(messages.CreateActor(bytes(16), b"class", spec, None)).options == spec
+    decoded, _lifecycle = unpack_actor(bytes(received(creation(bytes(16), b"class", spec)).options))
+    assert (decoded.name, decoded.unknown) == ("prices", {"later": 1})
 
 
 @pytest.mark.parametrize(
@@ -101,5 +102,6 @@ def test_a_served_actor_cannot_have_resources_placement_or_restarts() -> None:
         {"isolation": ["service"]},
     ):
         assert not is_actor_spec({**SERVED, **wrong}), wrong
+    assert not any(map(is_actor_spec, (None, [SERVED], b"\x80", {**SERVED, 1: 1})))
     as_worker = {"isolation": "process", "restarts": 1, "resources": {"CPU": 1}}
     assert is_actor_spec({**SERVED, **as_worker})

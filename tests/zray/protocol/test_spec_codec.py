@@ -9,7 +9,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from tests.wire import received
+from tests.wire import creation, received
 from zray.options.table import ActorOptions
 from zray.protocol import messages
 from zray.protocol.codec import convert
@@ -136,12 +136,12 @@ def test_unknown_keys_survive_an_upgrade_the_catalog_and_the_start_of_a_worker()
     ids=str,
 )
 def test_a_message_with_a_malformed_value_is_refused(wrong):
-    messages.CreateActor(ACTOR, b"class", STORED, None)
+    creation(ACTOR, b"class", STORED)
     with pytest.raises(ValueError, match=r"\$"):
-        messages.CreateActor(ACTOR, b"class", STORED | wrong, None)
+        creation(ACTOR, b"class", STORED | wrong)
 
 
 def test_a_message_without_a_required_key_is_refused():
     lacking = {key: value for key, value in STORED.items() if key != "env"}
     with pytest.raises(ValueError, match="lacks the key 'env'"):
-        messages.CreateActor(ACTOR, b"class", lacking, None)
+        creation(ACTOR, b"class", lacking)
