@@ -26,6 +26,7 @@ import io
 import itertools
 import os
 import signal
+import traceback
 import warnings
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -353,6 +354,8 @@ def run_scenario(script: Callable[[Cluster], object], world: NodesWorld) -> Exce
             cluster.settle()
         except (Exception, kernel.Abort, pytest.fail.Exception) as error:
             failure = running.failure or error
+            # Its frames would keep the workers, and their coroutines, until some later test.
+            traceback.clear_frames(error.__traceback__)
         world.close_trace()
     return failure
 
