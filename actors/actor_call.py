@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
 
-from zray.protocol.method_names import CallTarget, MethodField, split_stamp, target_of
+from zray.protocol.method_names import STAMP_BYTES, CallTarget, MethodField, split_stamp, target_of
 from zray.protocol.rows import MethodCall
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def deliveries_of(
             row.deadline,
             now,
         )
-        if type(row.method) is bytes:
+        if type(row.method) is bytes and STAMP_BYTES in row.method:
             # The field is the key of caches and part of journals, so it must not have the stamp.
             call.method, stamp = split_stamp(row.method)
             if stamp is not None:

@@ -18,6 +18,7 @@ from zray.protocol.packing import unpackb
 from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 
+from ..recovery.state_store import StateStore
 from .database import CODE, LONG_STATE, STATE, SUBSCRIPTIONS, StateDatabase, slot_of
 from .stored_refs import StoredRefs
 
@@ -36,7 +37,7 @@ _CHECKED_MAX = knobs.raises(1000)
 code cannot load the state of another key, the calls to that key raise the error."""
 
 
-class ShardStore:
+class ShardStore(StateStore):
     """The StateStore of one incarnation of a shard.
 
     Args:
@@ -83,7 +84,7 @@ class ShardStore:
             self.executor.close()
         self._database.close()
 
-    # -- The StateStore protocol -----------------------------------------------------------------
+    # -- The steps of a StateStore ---------------------------------------------------------------
 
     def before_checkpoint(self) -> None:
         if self.executor is not None:

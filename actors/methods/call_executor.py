@@ -103,7 +103,8 @@ class CallExecutor:
             running.deadline = self.context.local_deadline(call.deadline, call.since)
         label, yielded = "", _NO_VALUES
         try:
-            method = instance.methods.get(call.method) or instance.method(call.target)
+            field = call.method if call.decoded is None else call.decoded.method
+            method = instance.methods.get(field) or instance.method(call.target)
             running.name = label = method.label
             if span is None:
                 running.started_at = _now()

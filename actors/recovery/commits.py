@@ -210,7 +210,7 @@ class Commits:
             is_interruptible: whether a checkpoint can be written while the method waits, as in a
                 shard. Only then is it safe to bet on a method that is merely quicker than a commit.
         """
-        if not is_interruptible and self.completed - self.committed >= BATCH_MAX:
+        if not is_interruptible and self.completed - self._journal.cells[DONE] >= BATCH_MAX:
             return False
         commit_s = self.commit_s if is_interruptible else 0.0
         is_quick = self._peak_s.get(method, 1.0) < _QUICK_S + commit_s

@@ -112,8 +112,11 @@ class Deduplicator:
         if call.returns == BATCHED:  # The mailbox has left the repeats out.
             if any(each.target.idempotency_key for each in members_of(call)):
                 self.hold_results()
-        elif call.target.idempotency_key is not None:
-            if (entry := self._find(call.target)) is not None:
+        elif (idempotency_key := call.target.idempotency_key) is not None:
+            is_known = idempotency_key.position in self.table.parents.get(
+                idempotency_key.parent, ()
+            )
+            if (is_known or idempotency_key.finished) and (entry := self._find(call.target)):
                 return self.replies(call, entry)
             self._objects.before_result = self._hold_early
         return None
@@ -171,7 +174,7 @@ class Deduplicator:
             return
         self._objects.before_result = None
         if call.returns == 1 and replies and not self.early_refs:
-            target, result = call.target, replies[0][2]
+            target, result = call.decoded or call.target, replies[0][2]
             if result[0] in PLAIN and type(target.address) is str and target.idempotency_key:
                 self.table.add_plain(target.idempotency_key, target.address, result, number)
                 return
@@ -180,7 +183,9 @@ class Deduplicator:
             for member in members_of(call):
                 own = (member.client, member.number)
                 outcomes = [
-                    each[2] for each in replies if (each[0], task_number_of(each[1])) == own
+                    result
+                    for client, each, result, _special in replies
+                    if member is call or (client, task_number_of(each)) == own
                 ]
                 self._add(member, outcomes, number, is_admitted=member is call)
         early.clear()

@@ -162,14 +162,17 @@ class JournaledExecutor:
     def _shares_checkpoint(self, call: ActorCall) -> bool:
         """Time a finished call, and return whether its checkpoint may wait for the next call."""
         log, now = self._log, _now()
-        self._commits.record_run(call.target.method, now - log.started_at)
+        method = call.method if type(call.method) is str else call.target.method
+        self._commits.record_run(method, now - log.started_at)
         log.started_at = now
         if not log.queue:
             return False
         following, policy_of = log.queue[0], self._instance.mailbox.policy_of
         if policy_of and (policy := policy_of(following)) and policy.batch_size:
             return False  # That call may wait for its batch to fill.
-        return self._commits.may_wait_for(following.target.method, is_interruptible=False)
+        if following.method != method:
+            method = following.target.method
+        return self._commits.may_wait_for(method, is_interruptible=False)
 
     # -- Calls that do not run -------------------------------------------------------------------
 

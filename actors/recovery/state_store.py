@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from zray.journal.checkpoints import ShardRecord
 
@@ -13,43 +13,27 @@ if TYPE_CHECKING:
     from ..methods.instance import Instance
 
 
-class StateStore(Protocol):
-    """The steps of a commit and of a start that depend on the kind of the state."""
+class StateStore:
+    """The steps of a commit and of a start that depend on the kind of the state.
+
+    This class serves an actor whose attributes are its whole state. ShardStore overrides it.
+    """
 
     def before_checkpoint(self) -> None:
         """Bring the instance's attributes up to date, because they are about to be pickled."""
 
     def record(self) -> ShardRecord:
         """Return what the checkpoint must say about the state outside those attributes."""
+        return _NO_ROWS
 
-    def after_checkpoint(self, sync: Callable[[], None], /) -> None:
-        """Use a new checkpoint. `sync` waits until the disk and the replica have it."""
+    def after_checkpoint(self, _sync: Callable[[], None], /) -> None:
+        """Use a new checkpoint. The function waits until the disk and the replica have it."""
 
     def check_code(self) -> None:
         """Raise if new code cannot load the state outside those attributes."""
 
-    def start(self, actors: ActorExecutor, instance: Instance, /) -> ShardExecutor | None:
+    def start(self, _actors: ActorExecutor, _instance: Instance, /) -> ShardExecutor | None:
         """Return the executor of the calls, or None if they run one after another."""
-
-
-class InstanceStore:
-    """The StateStore of an actor whose attributes are its whole state."""
-
-    _RECORD = ShardRecord()
-
-    def before_checkpoint(self) -> None:
-        pass
-
-    def record(self) -> ShardRecord:
-        return self._RECORD
-
-    def after_checkpoint(self, _sync: Callable[[], None], /) -> None:
-        pass
-
-    def check_code(self) -> None:
-        pass
-
-    def start(self, _actors: ActorExecutor, _instance: Instance, /) -> None:
         return None
 
 
@@ -59,7 +43,8 @@ class HasStore:
     store: StateStore
 
 
-_INSTANCE_STORE = InstanceStore()
+_INSTANCE_STORE = StateStore()
+_NO_ROWS = ShardRecord()
 
 
 def store_of(value: object) -> StateStore:

@@ -63,7 +63,8 @@ ATTEMPT = 25
 FENCING = 40
 """A row of Fencing (actors/recovery/fencing.py)."""
 
-_PENDING_TASKS_0_1 = 10
+_RETIRED = 10
+"""A kind that nothing writes any more, and that no reader needs."""
 
 
 class Fencing(NamedTuple):
@@ -166,7 +167,7 @@ class JournalContents:
             self.objects[bytes(data[:OBJECT_ID_BYTES])] = data[OBJECT_ID_BYTES:]
         elif kind in (DEDUP_UPDATE, DEDUP_SNAPSHOT):
             self.dedup_records.append((kind, unpackb(data, strict_map_key=False)))
-        elif kind not in (PINNED_OBJECTS, _PENDING_TASKS_0_1):
+        elif kind not in (PINNED_OBJECTS, _RETIRED):
             self._READERS[kind](self, unpackb(data, strict_map_key=False))
 
     def _read_creation(self, fields: list[Any]) -> None:

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple
 
 from zray.protocol import knobs
 
@@ -45,7 +45,9 @@ POSITION_BYTES = 8
 calls to one method, so neither side packs or parses it for each call."""
 _LIST_OF_THREE, _LIST_OF_FOUR, _EIGHT_BYTES = b"\x93", b"\x94", b"\xcf"
 _PARENT_AND_POSITION_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
-_CLIENT, _STAMP = CLIENT.encode(), STAMP.encode()
+_CLIENT = CLIENT.encode()
+STAMP_BYTES = STAMP.encode()
+"""A field without these bytes has no stamp."""
 
 ParentId = bytes
 """The 16-byte id of the task or actor call that makes a call."""
@@ -81,9 +83,9 @@ def target_of(field: MethodField) -> CallTarget:
     """Decode a field through a cache."""
     if type(field) is not bytes or field[:1] != _LIST_OF_FOUR:
         return _decode(field)
-    target, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
+    shared, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
     idempotency_key = IdempotencyKey(parent, int.from_bytes(field[-POSITION_BYTES:]), finished)
-    return replace(target, idempotency_key=idempotency_key)
+    return CallTarget(*shared, idempotency_key)  # type: ignore[call-arg]
 
 
 @lru_cache(maxsize=knobs.memoized(8192))
@@ -96,9 +98,9 @@ def _decode(field: MethodField) -> CallTarget:
 
 
 @lru_cache(maxsize=knobs.memoized(256))
-def _decode_prefix(prefix: bytes) -> tuple[CallTarget, ParentId, list[ParentId]]:
+def _decode_prefix(prefix: bytes) -> tuple[tuple[Any, ...], ParentId, list[ParentId]]:
     name, group, options, (finished, parent, _position) = unpackb(prefix + bytes(POSITION_BYTES))
-    return _decode(method_field(name, group, options)), parent, finished
+    return astuple(_decode(method_field(name, group, options)))[:-1], parent, finished
 
 
 def _parts(field: MethodField) -> tuple[str, str, dict[str, Any]]:
@@ -164,8 +166,6 @@ def idempotency_bytes_of(field: MethodField) -> bytes:
 
 def split_stamp(field: bytes) -> tuple[bytes, list[Any] | None]:
     """Return a field without its STAMP option, and that option if it has one."""
-    if _STAMP not in field:
-        return field, None
     name, group, options = _parts(field)
     stamp = options.pop(STAMP, None)
     return field if stamp is None else packb((name, group, options)), stamp

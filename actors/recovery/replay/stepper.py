@@ -154,10 +154,10 @@ class Stepper:
             elif step.method in SYSTEM_METHODS:
                 step.skipped = "it is a call of zray's own"
             else:
-                self._step(step, call, is_legacy=segment.origin is None)
+                self._step(step, call, has_origin=segment.origin is not None)
             yield step
 
-    def _step(self, step: ReplayStep, call: JournaledCall, *, is_legacy: bool) -> None:
+    def _step(self, step: ReplayStep, call: JournaledCall, *, has_origin: bool) -> None:
         client, *row = call.row
         logged, method = (
             ActorCall(client, 0, b"", *row),
@@ -171,7 +171,7 @@ class Stepper:
         self._call(step, method, call.values)
         stepped_method.reset(token)
         if call.digest is not None and (returns == 1 or step.error is not None):
-            step.differs = call.digest not in _digests(step, is_legacy=is_legacy)
+            step.differs = call.digest not in _digests(step, has_origin=has_origin)
 
     def _call(self, step: ReplayStep, method: Callable[..., Any], determinants: list[Any]) -> None:
         self._determinants = deque(determinants)
@@ -184,10 +184,10 @@ class Stepper:
             global_state.in_stepper = False
 
 
-def _digests(step: ReplayStep, *, is_legacy: bool) -> list[int]:
+def _digests(step: ReplayStep, *, has_origin: bool) -> list[int]:
     """Return the checksums that releases may have written for a step's result."""
     if step.error is not None:
-        return [0 if is_legacy else checksum_of_error(step.error)]
-    if not is_legacy:
+        return [checksum_of_error(step.error) if has_origin else 0]
+    if has_origin:
         return [checksum_of(step.value), checksum_of(step.value, has_objects=False)]
     return [legacy_checkpoint.checksum_of(step.value)]
