@@ -100,24 +100,21 @@ class ResultBatcher:
         busy_us: int,
     ) -> None:
         """Queue the outcomes of the items [low, low + count) of a range."""
-        self._add((work, low, count, outcomes, special, busy_us))
+        self.add((work, low, count, outcomes, special, busy_us))
 
     def map_results(
         self, work: TaskRange, low: int, count: int, values: bytes, busy_us: int
     ) -> None:
         """Queue the values of the items [low, low + count) of a map, pickled as one list."""
-        self._add((work, low, count, values, False, busy_us))
+        self.add((work, low, count, values, False, busy_us))
 
     def superseded(self, work: TaskRange, item: int, busy_us: int) -> None:
         """Report a superseded item to the node as finished, without an outcome for its caller."""
-        self._add((work, item, 1, b"", False, busy_us))
+        self.add((work, item, 1, b"", False, busy_us))
 
     def reply(self, client: bytes, number: int, outcome: bytes, special: bool) -> None:
         """Queue the outcome of an actor call, or of one of its returns."""
-        unsent = self.unsent  # _add() is inlined because every call passes here.
-        if not unsent:
-            self.since = time.monotonic()
-        unsent.append((client, number, outcome, special))
+        self.add((client, number, outcome, special))
 
     def add_replies(self, replies: Sequence[_Reply]) -> None:
         """Do as reply() does for each of them."""
@@ -127,13 +124,13 @@ class ResultBatcher:
 
     def actor_started(self) -> None:
         """Have the ACTOR_STARTED in the outbox flushed like a result."""
-        self._add(())
+        self.add(())
 
     def make_due(self, backlog_s: float) -> None:
         """End the wait of the unsent results. The tasks after them will take about `backlog_s`."""
         self.since, self.slack_us = 0.0, int(backlog_s * SLACK_SHARE * 1e6)
 
-    def _add(self, row: _Results | _Started) -> None:
+    def add(self, row: _Reply | _Results | _Started) -> None:
         if not self.unsent:
             self.since = time.monotonic()
         self.unsent.append(row)

@@ -47,8 +47,8 @@ class TurnAttempts(AttemptLog):
     def __init__(self, executor: ShardExecutor, turn: Turn) -> None:
         super().__init__(executor.context, executor.methods, executor.parts.log, None)
         self._hooks, self.earlier = executor.hooks, executor.parts.attempts.earlier
-        self._call = turn.call
-        self._first_number = turn.first_number
+        self.call = turn.call
+        self.first_number = turn.first_number
 
     def before_output(self, *, has_record: bool = False) -> None:
         self._hooks.before_output()

@@ -16,6 +16,7 @@ from greenlet import getcurrent
 
 from zray import errors
 from zray.client.actor_client import STREAMING
+from zray.journal.checkpoints import Reply
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
 from zray.protocol.method_names import MethodField
@@ -128,7 +129,7 @@ class TurnRunner:
             turn.attempts.check_result()
         turn.may_park = False
         try:
-            return self._values.make_outcome(value, client, number, method, is_recorded=True)
+            return self._deduplicator.make_outcome(value, client, number, method)
         finally:
             turn.may_park = True
 
@@ -138,10 +139,8 @@ class TurnRunner:
     def _checked_items(self, generator: Any) -> Any:
         return self._executor.hooks.attempts_of(self._turn).checked_items(generator)
 
-    def _reply(self, client: bytes, number: int, result: bytes, special: bool) -> None:
-        self._turn.replies.append((client, number, result, special))
-        if self._turn.is_deduplicated:
-            self._deduplicator.hold_nested(result)
+    def _reply(self, reply: Reply) -> None:
+        self._turn.replies.append(reply)
 
     def _on_exit(self, _instance: object, label: str, error: SystemExit) -> None:
         turn = self._turn

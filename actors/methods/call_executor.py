@@ -11,7 +11,7 @@ import inspect
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from zray import errors
 from zray.client.actor_client import STREAMING
@@ -30,13 +30,12 @@ from ..telemetry.events import CALL, CoalescedSpan
 from .batches import BATCHED, Arguments, columns_of, members_of, split_results
 from .instance import Instance, Method
 
+if TYPE_CHECKING:
+    from zray.journal.checkpoints import Reply
+
 _PICKLE, _BLOB = outcome.PICKLE, outcome.BLOB
 _now = time.monotonic
 _NO_VALUES: list[Any] = []
-
-
-Reply = Callable[[bytes, int, bytes, bool], None]
-"""Takes the caller, the number, the outcome, and whether that is more than a plain value."""
 
 
 class CallValues(Protocol):
@@ -71,12 +70,12 @@ class CallExecutor:
         exits: Callable[[Instance, str, SystemExit], None],
         *,
         values: CallValues | None = None,
-        reply: Reply | None = None,
+        reply: Callable[[Reply], None] | None = None,
     ) -> None:
         self.context = context
         self.values: CallValues = context.values if values is None else values
         self.record_event = context.events.record
-        self.reply: Reply = context.outbound.reply if reply is None else reply
+        self.reply = context.outbound.add if reply is None else reply
         self._exits = exits
         self.filter_items: Callable[[Any], Any] = lambda generator: generator
         """A journal sees the items of a generator before they are sent."""
@@ -142,7 +141,7 @@ class CallExecutor:
                         raise
             if call.returns == 1:  # Inlines _reply_value().
                 result = self.values.make_outcome(value, client, number, call.method)
-                self.reply(client, number, result, result[0] != _PICKLE and result[0] != _BLOB)
+                self.reply((client, number, result, result[0] != _PICKLE and result[0] != _BLOB))
             else:
                 self._reply_value(call, running, value)
         except BaseException as error:
@@ -243,7 +242,7 @@ class CallExecutor:
         elif value is not None or call.returns != STREAMING:  # A served generator replies later.
             value = value if call.returns else None
             result = self.values.make_outcome(value, call.client, call.number, call.method)
-            self.reply(call.client, call.number, result, result[0] not in outcome.VALUES)
+            self.reply((call.client, call.number, result, result[0] not in outcome.VALUES))
 
     def _reply_batch(self, members: list[ActorCall], running: Execution, value: Any) -> None:
         label = running.name
@@ -264,7 +263,7 @@ class CallExecutor:
         self._reply_values(call, yielded, label)
         result = self.values.make_error(error, label)
         for index in range(len(yielded), call.returns):
-            self.reply(call.client, return_number(call.number, index), result, True)
+            self.reply((call.client, return_number(call.number, index), result, True))
 
     def _reply_values(self, call: ActorCall, values: list[Any], label: str) -> None:
         client = call.client
@@ -274,13 +273,13 @@ class CallExecutor:
                 result = self.values.make_outcome(part, client, number, call.method)
             except BaseException as error:
                 result = self.values.make_error(error, label)
-            self.reply(client, number, result, True)
+            self.reply((client, number, result, True))
 
     def reply_all(self, call: ActorCall, result: bytes) -> None:
         """Reply with the same outcome for all returns of a call, or of a batch."""
         for each in members_of(call):
             for index in range(max(1, each.returns)):
-                self.reply(each.client, return_number(each.number, index), result, True)
+                self.reply((each.client, return_number(each.number, index), result, True))
 
     def handle_error(
         self,

@@ -1,6 +1,6 @@
 """One actor in a worker: its instance, its resolved methods and its mailbox.
 
-A method's wire name is resolved once, to its function, group, generator backlog and retries.
+A call's target is resolved once, to its function, group, generator backlog and retries.
 """
 
 from __future__ import annotations

@@ -38,12 +38,12 @@ class AttemptLog:
         output_commit: OutputCommit | None,
     ) -> None:
         self._instance, self._log, self._output_commit = instance, log, output_commit
-        self._tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
+        self.tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
         self.earlier = AttemptTable()
-        self._call = ActorCall(b"", 0, b"", 0, "", 0, b"")
-        self._first_number = 0
+        self.call = ActorCall(b"", 0, b"", 0, "", 0, b"")
+        self.first_number = 0
         """This process's first number for something that the running call has created."""
-        self._running: Attempts | None = None
+        self.current: Attempts | None = None
         """Created on first use, because most calls read and send nothing."""
         self._uncommitted: list[Attempts] = []
         """The finished calls that wait for a checkpoint. A later call's output depends on them."""
@@ -51,24 +51,24 @@ class AttemptLog:
 
     def begin(self, call: ActorCall) -> errors.CallRecoveryError | None:
         """Start an attempt of a call, or return why it must not run."""
-        self._call = call
-        self._first_number = self._tasks.next_number
-        if self._running is not None:
+        self.call = call
+        self.first_number = self.tasks.next_number
+        if self.current is not None:
             if self._log.commits.is_dirty:
-                self._uncommitted.append(self._running)
-            self._running, self.is_repeat = None, False
+                self._uncommitted.append(self.current)
+            self.current, self.is_repeat = None, False
         if self.earlier and (attempts := self.earlier.get(call_id_of(call))) is not None:
             if attempts.crashes >= POISON_CRASHES:
                 attempts.crashes = REFUSED
                 return self._poison_error()
-            self._running, self.is_repeat = self.earlier.pop(attempts.call_id), True
+            self.current, self.is_repeat = self.earlier.pop(attempts.call_id), True
         return None
 
     @property
     def running(self) -> Attempts:
-        if self._running is None:
-            self._running = Attempts(call_id_of(self._call))
-        return self._running
+        if self.current is None:
+            self.current = Attempts(call_id_of(self.call))
+        return self.current
 
     def read(self, name: str, source: Callable[[], Any]) -> Any:
         """Return a value of the running call, which is that of an earlier attempt if it had one."""
@@ -82,7 +82,7 @@ class AttemptLog:
         Args:
             has_record: the caller has written a record that the output depends on too.
         """
-        for each in (*self._uncommitted, self._running):
+        for each in (*self._uncommitted, self.current):
             if each is not None and each.unlogged:
                 self._write(each)
                 has_record = True
@@ -94,7 +94,7 @@ class AttemptLog:
         """Compare a call to a journaled actor with that of an earlier attempt."""
         is_new = owner_of(route.actor) == self._process and route.durable is None
         # Each attempt creates an actor of its own, which has seen no other attempt.
-        if not (is_new and number_of(route.actor) >= self._first_number):
+        if not (is_new and number_of(route.actor) >= self.first_number):
             self.running.add_call(
                 route.identity + (key_of(method) or b""), name_of(method), checksum
             )
@@ -159,7 +159,7 @@ class AttemptLog:
         )
 
     def _label(self) -> str:
-        return f"{self._instance.class_name}.{self._call.target.name}"
+        return f"{self._instance.class_name}.{self.call.target.name}"
 
     def _error(self, reason: str, advice: str) -> errors.CallRecoveryError:
         text = f"{self._instance.description} fails one call and goes on: {reason}. {advice}"
@@ -176,5 +176,5 @@ class AttemptLog:
     def checkpoint(self) -> list[AttemptRecord]:
         """Forget the finished calls, and return the records of the others for a checkpoint."""
         self._uncommitted.clear()
-        self._running, self.is_repeat = None, False
+        self.current, self.is_repeat = None, False
         return self.earlier.snapshot(time.time()) if self.earlier else []

@@ -17,6 +17,7 @@ from .commits import BATCH_MAX, Commits
 from .interactions import InteractionTracker
 from .object_archive import ObjectArchive
 from .reference_pins import ReferencePins
+from .reply_log import ReplyLog
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
 
 _now = time.monotonic
@@ -38,6 +39,7 @@ class CallLog:
         self,
         journal: Journal,
         commits: Commits,
+        replies: ReplyLog,
         queue: deque[ActorCall],
         pins: ReferencePins,
         interactions: InteractionTracker,
@@ -47,6 +49,7 @@ class CallLog:
     ) -> None:
         self.journal = journal
         self.commits = commits
+        self._replies = replies
         self.queue = queue
         self.pins = pins
         self.interactions = interactions
@@ -67,6 +70,8 @@ class CallLog:
 
     def append(self, call: ActorCall) -> None:
         """Log a call and the calls queued after it in one record."""
+        if len(self.commits.unconfirmed) > self._replies.trim_at:
+            self._replies.trim()
         self.started_at = _now()
         row = call.row()
         if self.is_replayed:

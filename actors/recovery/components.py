@@ -79,6 +79,7 @@ class Components:
         self.log = log = CallLog(
             journal,
             commits,
+            self.replies,
             instance.mailbox.inbox,
             ReferencePins(context, journal, commit, archive, interactions),
             interactions,

@@ -18,6 +18,7 @@ from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.method_names import (
     CallTarget,
+    MethodField,
     ParentId,
     target_of,
 )
@@ -158,11 +159,13 @@ class Deduplicator:
     def _hold_early(self, result_id: bytes) -> None:
         self.early_refs.append(self._ref_to(result_id))
 
-    def hold_nested(self, result: bytes) -> None:
-        """Take references to the objects inside an outcome, while the call still holds them."""
-        if self.is_holding and result[0] == outcome.WITH_REFS:
+    def make_outcome(self, value: Any, client: bytes, number: int, method: MethodField) -> bytes:
+        """Encode a result, and hold the objects inside it while the call still has them."""
+        result = self._context.values.make_outcome(value, client, number, method, is_recorded=True)
+        if result[0] == outcome.WITH_REFS and self.is_holding:
             with self._interactions.suspended():
                 self.early_refs += map(restore, outcome.split_refs(result)[0])
+        return result
 
     def record(self, call: ActorCall, replies: list[Reply], number: int) -> None:
         """Add an admitted call that has run to the table.

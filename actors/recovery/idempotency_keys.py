@@ -28,7 +28,7 @@ _LANES = (1 << 30) - 1
 
 
 def lane_of(method: MethodField) -> int:
-    """Return the position below a parent's first call with this wire name."""
+    """Return the position below a parent's first call with this method field."""
     key = key_of(method)
     return 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
 

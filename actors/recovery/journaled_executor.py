@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from sys import modules
 from typing import TYPE_CHECKING
 
 from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
-from zray.protocol.outcome import RECORD, WITH_REFS
+from zray.protocol.outcome import RECORD
 from zray.serialization.stored_code import used as used_code
 
 from ..actor_call import ActorCall
@@ -58,14 +57,15 @@ class JournaledExecutor:
         self._sent = parts.outgoing.calls.pending
         self._recorder = parts.recorder
         self._make_error = context.values.make_error
-        encode = partial(context.values.make_outcome, is_recorded=True)
-        self._values = ChecksummedValues(context.values, encode, parts.attempts)
-        calls = CallExecutor(context, exits, values=self._values, reply=self._collect)
+        self._replies: list[Reply] = []
+        """Those of the running call."""
+        self._values = ChecksummedValues(
+            context.values, parts.deduplicator.make_outcome, parts.attempts
+        )
+        calls = CallExecutor(context, exits, values=self._values, reply=self._replies.append)
         calls.filter_items = parts.attempts.checked_items
         self._execute = calls.execute
         self._reply_all = calls.reply_all
-        self._replies: list[Reply] = []
-        """Those of the running call."""
 
     def run(self, call: ActorCall, span: CoalescedSpan | None) -> None:
         """Log a call unless an earlier record has it, and run it."""
@@ -79,7 +79,9 @@ class JournaledExecutor:
             if refusal is not None:
                 self._refuse(call, refusal)
                 return
-        if (poison := self._attempts.begin(call)) is not None:
+        attempts = self._attempts  # Inlines the common case of attempts.begin().
+        attempts.call, attempts.first_number = call, attempts.tasks.next_number
+        if (attempts.current or attempts.earlier) and (poison := attempts.begin(call)) is not None:
             self._refuse(call, self._make_error(poison, self._instance.class_name))
             return
         pending = log.pending
@@ -87,11 +89,9 @@ class JournaledExecutor:
             pending.popleft()
         else:
             pending.clear()
-            if len(commits.unconfirmed) > self._reply_log.trim_at:
-                self._reply_log.trim()
             log.append(call)
-        if self._reply_log.recovered and not log.is_rerun:
-            self._reply_log.on_new_call(call)
+        if self._reply_log.recovered:
+            self._on_new_call(call)
         if may_repeat and (earlier := self._deduplicator.admit(call)) is not None:
             self._finish_skipped(earlier)
         else:
@@ -111,6 +111,10 @@ class JournaledExecutor:
         """Take over a call's arguments, unless an earlier incarnation has done that."""
         return (None, None) if self._log.is_rerun else self._pins.take_over(call)
 
+    def _on_new_call(self, call: ActorCall) -> None:
+        if not self._log.is_rerun:
+            self._reply_log.on_new_call(call)
+
     def _rerun(self, span: CoalescedSpan | None) -> None:
         log = self._log
         call, attempt = log.interrupted.popleft()
@@ -122,15 +126,9 @@ class JournaledExecutor:
             log.is_rerun = False
             self._recorder.load(None)
 
-    def _collect(self, client: bytes, number: int, result: bytes, special: bool) -> None:
-        self._replies.append((client, number, result, special))
-        if special and result[0] == WITH_REFS:
-            self._deduplicator.hold_nested(result)
-
     def _finish(self, call: ActorCall, may_repeat: bool) -> None:
         """Journal the effects of a call that has run, and commit it with all its replies."""
-        commits, tracker = self._commits, self._interactions
-        replies, self._replies = self._replies, []
+        commits, tracker, replies = self._commits, self._interactions, self._replies
         digest, self._values.digest = self._values.digest, 0
         if may_repeat:
             self._deduplicator.record(call, replies, commits.running)
@@ -145,6 +143,7 @@ class JournaledExecutor:
         )
         is_replayable = count == tracker.baseline
         commits.finish(replies, digest, is_replayable)
+        replies.clear()
         if commits.is_dirty and not (is_replayable and self._shares_checkpoint(call)):
             self._checkpointer.commit()
 
@@ -180,8 +179,8 @@ class JournaledExecutor:
         """Fail a call without running it, and without using up its idempotency key."""
         self.skip(call, cancelled=True)
         self._reply_all(call, error)
-        replies, self._replies = self._replies, []
-        self._commits.answer(replies)
+        self._commits.answer(self._replies)
+        self._replies.clear()
 
     def skip(self, call: ActorCall, *, cancelled: bool) -> None:
         """Account for a cancelled or duplicate call."""

@@ -23,6 +23,7 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from zray import errors
 from zray.journal import journal_reader
 from zray.journal.journal import Journal
 from zray.protocol import outcome
@@ -113,8 +114,9 @@ class ReferencePins:
         missing = [each for each in inputs if each in lost]
         if refusal is None and missing:
             refusal = self._values.make_error(lost[missing[0]], "the arguments of the call")
-            # A live sender may pass a lost object, but it keeps those in its own node's store.
-            if any(inputs[each][0] == outcome.STORED for each in missing):
+            # A live sender may pass a lost object or free one, but its store loses no other.
+            kept = (each for each in missing if type(lost[each]) is not errors.ObjectFreedError)
+            if any(inputs[each][0] == outcome.STORED for each in kept):
                 self.refusals.setdefault(call.client, {})[idempotency_key.parent] = refusal
         return refusal
 

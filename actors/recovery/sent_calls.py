@@ -7,7 +7,7 @@ So a call passes through these states:
 
     pending     unanswered; every checkpoint includes it
     answered    the journal says so, or has a later checkpoint
-    settled     the journal's replica, if any, has that record too; the key may be forgotten
+    settled     the journal's replica, if any, has that too; the receiver may forget the call
 """
 
 from __future__ import annotations

@@ -153,10 +153,10 @@ class Replayer:
             reason,
         )
 
-    def _collect(self, client: bytes, number: int, result: bytes, special: bool) -> None:
-        self._last_result = result
+    def _collect(self, reply: Reply) -> None:
+        _client, _number, self._last_result, _special = reply
         if self._commits.may_be_unsent:
-            self.replies.append((client, number, result, special))
+            self.replies.append(reply)
 
     def _encode(self, value: Any, _client: bytes, _number: int, method: MethodField) -> bytes:
         """Encode a result without storing or registering it, because it may never be needed."""
