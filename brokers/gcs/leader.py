@@ -40,7 +40,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from zray.errors import GcsUnavailableError, RemoteProtocolError
@@ -88,23 +87,6 @@ _PRUNE_CHANGES = 500
 """Old rows are pruned after this many changes to the tables that are pruned."""
 _LOAD_TABLE = "load"
 _LEASE_EXPIRED = "it has not renewed its lease"
-
-
-class LeaderStatistics(Struct, frozen=True):
-    """Counters for operators and metrics, since this Leader was created."""
-
-    revision: int
-    commits: int
-    commands: int
-    repeated: int
-    malformed: int
-    dropped: int
-    unsent: int
-    held_back: int
-    failed_commits: int
-    sessions: int
-    nodes: int
-    deaths: int
 
 
 class Leader:
@@ -668,22 +650,6 @@ class Leader:
         return bool(self._requests or self._internal or self._soft_replies or self._cleanups)
 
     # -- inspection ------------------------------------------------------------------------------
-
-    def statistics(self) -> LeaderStatistics:
-        return LeaderStatistics(
-            revision=self._store.revision,
-            commits=self.commits,
-            commands=self.commands,
-            repeated=self.repeated,
-            malformed=self.malformed,
-            dropped=self.dropped,
-            unsent=self.unsent,
-            held_back=self._watchers.held_back,
-            failed_commits=self.failed_commits,
-            sessions=len(self.state_machine.sessions),
-            nodes=len(self.state_machine.alive),
-            deaths=self.deaths,
-        )
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is violated. Call it only between batches."""

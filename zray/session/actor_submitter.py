@@ -794,13 +794,6 @@ class ActorSubmitter:
 
     # -- Diagnostics -----------------------------------------------------------------------------
 
-    def statistics(self) -> dict[str, int]:
-        return {
-            "routes": len(self.routes),
-            "outstanding_calls": len(self.by_number),
-            "waiting_for_place": sum(len(route.outgoing) for route in self.unlocated.values()),
-        }
-
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
         unlocated = set()

@@ -579,15 +579,6 @@ class ReferenceCounter:
 
     # -- Diagnostics -----------------------------------------------------------------------------
 
-    def statistics(self) -> dict[str, int]:
-        return {
-            "results": len(self.results),
-            "shared": len(self.units),
-            "views": sum(self.views.values()) - len(self._closed_views),
-            "awaited": len(self.locating),
-            "dropped_early": len(self.dropped_pending),
-        }
-
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
         assert all(count > 0 for count in self.extra.values()), "a reference count is not positive"

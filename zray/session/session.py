@@ -337,15 +337,6 @@ class Session:
         awaited.update(*(wait_set.keys for wait_set in self.wait_sets))
         self.references.arrivals.extend(key for key in awaited if key in self.results)
 
-    def statistics(self) -> dict[str, int]:
-        return {
-            **self.references.statistics(),
-            **self.tasks.statistics(),
-            **self.actors.statistics(),
-            "streams": len(self.streams.open),
-            "held_calls": len(list(self.resolver.calls())),
-        }
-
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
         self.references.check()

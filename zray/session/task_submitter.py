@@ -508,13 +508,6 @@ class TaskSubmitter:
 
     # -- Diagnostics -----------------------------------------------------------------------------
 
-    def statistics(self) -> dict[str, int]:
-        return {
-            "outstanding_tasks": sum(batch.done.count(0) for batch in self.batches.values()),
-            "open_tasks": sum(len(each.open_calls) for each in self.open.values()),
-            "leases": len(self.leases.held),
-        }
-
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""
         for first, batch in self.batches.items():

@@ -488,7 +488,7 @@ def test_a_slow_watcher_is_throttled_and_catches_up_from_the_history(world):
     world.settle()
     assert len(follower.state) == 50
     assert follower.resets == 1
-    assert world.replica.statistics().held_back
+    assert world.replica._watchers.held_back
 
 
 def test_a_watcher_behind_the_retained_history_is_reset(tmp_path):

@@ -147,7 +147,7 @@ def test_a_later_handle_of_a_dead_actor_sees_the_death_after_an_interrupt(client
 def test_calls_wait_until_the_location_of_the_actor_is_known(client: Client) -> None:
     numbers = [client.call() for _ in range(3)]
     assert client.sent() == []
-    assert client.calls.statistics()["waiting_for_place"] == 3
+    assert [len(route.outgoing) for route in client.calls.unlocated.values()] == [3]
     client.lives()
     assert client.sent() == [(W1, number) for number in numbers]
 
