@@ -147,8 +147,8 @@ class Leader:
         # The previous leader may have left rows to prune.
         self._changes_since_prune = _PRUNE_CHANGES
         self._new_code_rows = 0
-        self.commits = self.commands = self.repeated = self.deaths = 0
-        self.malformed = self.dropped = self.unsent = self.failed_commits = 0
+        self.commits = self.repeated = self.deaths = 0
+        self.malformed = self.dropped = self.failed_commits = 0
 
     def _stored_lease_s(self, node: bytes) -> float:
         record = record_of(self._store, "nodes", node, NodeRecord)
@@ -377,7 +377,7 @@ class Leader:
         self.state_machine.rollback()
         clients = dict.fromkeys((request.peer, request.session) for request in self._batch_requests)
         for peer, session in clients:
-            self._send(send, peer, encode(wire.Unavailable(self.term, session, str(error))))
+            send(peer, encode(wire.Unavailable(self.term, session, str(error))))
 
     def finish(self, now: float, send: Send) -> None:
         """Send the replies and watch events of a committed batch.
@@ -392,24 +392,23 @@ class Leader:
         if result.changes:  # A batch without writes succeeds even on a full disk.
             self.failed_commits = 0
         self.commits += 1
-        self.commands += result.commands
         self.repeated += result.repeated
         self._after_commit(self._batch_requests, result.changes, now)
         # Watch events go first, so a client that has a reply also sees the change in its watches.
         self._watchers.publish(result.changes, send)
         for peer, reply in result.replies:
-            self._send(send, peer, encode_unbounded(reply))
+            send(peer, encode_unbounded(reply))
 
     def flush(self, now: float, send: Send) -> None:
         """Answer the heartbeats that preceded begin(), catch watchers up, and publish loads."""
         due, self._due_replies = self._due_replies, []
         for peer, frame in due:
-            self._send(send, peer, frame)
+            send(peer, frame)
         if self._watchers.has_lagging:
             self._watchers.catch_up(send)
         self._loads.publish(now, send)
         for peer, session, number in self._read_leases.take_passed(now):
-            self._send(send, peer, encode(wire.BarrierPassed(self.term, session, number)))
+            send(peer, encode(wire.BarrierPassed(self.term, session, number)))
 
     @property
     def has_lagging_watch(self) -> bool:
@@ -425,10 +424,6 @@ class Leader:
         """Queue an internal command for the next batch, unless it is already queued."""
         if command not in self._internal:
             self._internal.append(command)
-
-    def _send(self, send: Send, peer: bytes, frame: bytes) -> None:
-        if not send(peer, frame):
-            self.unsent += 1
 
     def _after_commit(
         self, requests: Sequence[Request], changes: Sequence[Change], now: float

@@ -18,13 +18,13 @@ _loading: dict[str, Any] = {}
 """The class of the instance that is being loaded, and then the instance itself."""
 
 
-def _begin(*arguments: Any) -> Any:
+def _begin(*arguments: Any) -> Any:  # pyright: ignore[reportUnusedFunction]
     cls = _loading["class"]
     _loading["instance"] = cls.__new__(cls, *arguments)
     return _loading["instance"]
 
 
-def _itself() -> Any:
+def _itself() -> Any:  # pyright: ignore[reportUnusedFunction]
     return _loading["instance"]
 
 

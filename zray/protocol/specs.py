@@ -265,10 +265,14 @@ class Lifecycle(Struct, frozen=True, omit_defaults=True):
 
 _SPEC_KEYS = ActorSpec.__struct_encode_fields__[:-1]
 _KNOWN_KEYS = frozenset(_SPEC_KEYS + Lifecycle.__struct_encode_fields__)
-_REQUIRED_KEYS = {"class", "name", "namespace", "isolation", "detached", "restarts", "env"}
-_REQUIRED_KEYS |= {"placement", "resources"}
-_SPARSE_KEYS = {"durable", "data_only", "restart_policy", "has_max_concurrency", "script_modules"}
-_SPARSE_KEYS |= {"keeps_references", "pins", "creator"}
+_REQUIRED_KEYS = {
+    *("class", "name", "namespace", "isolation", "detached", "restarts", "env"),
+    *("placement", "resources"),
+}
+_SPARSE_KEYS = {
+    *("durable", "data_only", "restart_policy", "has_max_concurrency", "script_modules"),
+    *("keeps_references", "pins", "creator"),
+}
 """The keys of a spec that are stored only if they are set, as those of a Lifecycle are."""
 
 
