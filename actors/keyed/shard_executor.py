@@ -1,12 +1,14 @@
 """Runs the keys of one shard as actors of their own, in one thread and with one journal.
 
-The shard's mailbox only drops duplicates. _route() then puts each call into the Mailbox of its key,
-which runs one *turn* at a time (turn_runner.py). A turn that waits lets those of other keys run.
+_route() drops a call that its caller has sent before, and puts any other into the Mailbox of its
+key, which runs one *turn* at a time (turn_runner.py). A turn that waits lets those of other keys
+run. The *hub* is the worker's main loop, in which no turn runs.
 
-A turn changes the shard's rows only at its end, and in one step. A checkpoint therefore has each
-key's state from between two of its calls, whichever turns are waiting, and it lists the unfinished
-calls. The shard commits when it has nothing left to start, and before a turn that Commits
-(recovery/commits.py) will not wait for.
+A turn changes its key's state only at its end. A checkpoint therefore has each key's state from
+between two of its calls, whichever turns are waiting, and it lists the unfinished calls. The shard
+commits when it has nothing left to start, before a turn that Commits (recovery/commits.py) will not
+wait for, and before a running turn sends a task or an item. The error of a call that never starts
+depends on no state, so it waits for no commit.
 
 A call without a key is one of zray's own, and runs as in any journaled actor.
 """
@@ -55,6 +57,8 @@ _STARTING_MAX = knobs.waits(128, tiny=1)
 """The number of async turns that start before the event loop gets to run them."""
 _CONGESTED_S = 0.01
 _IDLE_S = 0.05
+_NO_RESTART = pickle.dumps((True,), 5)
+"""The arguments of the call that zray.kill(key, no_restart=True) makes."""
 
 
 class ShardExecutor:
@@ -319,7 +323,7 @@ class ShardExecutor:
 
     def _kill(self, key: ActiveKey, call: ActorCall) -> None:
         """Fail the calls ahead of a zray.kill(), unless the key is only to restart."""
-        if call.arguments != pickle.dumps((True,), 5):
+        if call.arguments != _NO_RESTART:
             return
         reason = "zray.kill() ended it"
         for each in key.mailbox.waiting():

@@ -102,7 +102,7 @@ class Turn:
     """Whether the Deduplicator holds its results, because it has an idempotency key."""
     inputs: tuple[tuple[bytes, Ref], ...] = ()
     """The references in its arguments, each with the id that those have for it."""
-    held: object = None
+    arguments: object = None
     """Keeps its large arguments alive."""
     random_state: bytes | None = None
     """The turn's own global generators, once it has both drawn from them and waited."""

@@ -265,7 +265,7 @@ class TurnHooks:
         if get_ident() != self._thread:
             # The turn may be blocking the main thread, and no other one may write to the journal.
             if turn is not None and (effects := turn.effects) is not None:
-                self._parts.checkpointer.release(self._take_needed(effects, ref_keys))
+                self._parts.checkpointer.send_calls(self._take_needed(effects, ref_keys))
                 self._fibers.poll_soon()  # A call to a dead actor has failed.
         elif turn is not None:
             self._release(turn, ref_keys)

@@ -1,9 +1,11 @@
 """Runs one turn in its fiber, and commits or undoes its effects.
 
-A turn changes its rows in one step, at its end, and then reports its replies and its held calls to
-Commits. So its state, its timers and those calls commit together, also after an exception. It is
-undone if its state cannot be pickled, if its key was killed or has failed to start, or after an
-exception that the RestartPolicy lists. The next turn then loads the stored state again.
+A fiber is a greenlet, which lets other turns run while this one waits (fibers.py). The calls that
+the method makes are *held* in the turn's Effects (turn_hooks.py). At its end, the turn changes its
+key's rows in one step, and reports its replies and its held calls to Commits. So its state, its
+timers and those calls commit together, also after an exception. A turn is undone if its state
+cannot be pickled, if its key was killed or has failed to start, or after an exception that the
+RestartPolicy lists. The next turn then loads the stored state again.
 """
 
 from __future__ import annotations
@@ -64,6 +66,7 @@ class TurnRunner:
     # -- Context switches ------------------------------------------------------------------------
 
     def enter(self, turn: Turn) -> None:
+        """Prepare to start or resume a turn. Commit first if it may be too slow to wait for."""
         executor, fibers = self._executor, self._executor.fibers
         commits = self._commits
         if commits.is_dirty and not commits.may_wait_for(turn.target.method, is_interruptible=True):
@@ -176,6 +179,7 @@ class TurnRunner:
             executor.starting -= 1
             turn.running.task = asyncio.current_task()
             current_task.local.set(turn.running)
+        # A call that is no repeat, and that no retry will repeat, needs none of _admit().
         is_plain = (
             turn.local is None and call.returns != BATCHED and not turn.target.idempotency_key
         )
@@ -185,7 +189,8 @@ class TurnRunner:
                 self._shut_down(turn)
             if executor.hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
-            self._apply(turn, encoded)  # From here on, no checkpoint may come in between.
+            # Nothing waits from here to _finish(), so a checkpoint has all of it or none.
+            self._apply(turn, encoded)
             turn.may_park = False
             if turn.is_deduplicated:
                 self._deduplicator.record(call, turn.replies, self._commits.completed + 1)
@@ -200,7 +205,7 @@ class TurnRunner:
             if call.returns == STREAMING and not turn.local.has_caller:
                 self._context.outbound.abandon_stream(call.client, call.number)
         else:
-            refusal, turn.held = self._parts.log.pins.take_over(call)
+            refusal, turn.arguments = self._parts.log.pins.take_over(call)
             if refusal is not None:
                 self._fail(turn, refusal)
                 return False

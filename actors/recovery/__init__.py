@@ -5,7 +5,7 @@ replay/ has the parts that only deterministic replay needs.
 Files (P = pure state machine, S = does I/O):
     recovery.py            S  the interface of an actor's journal to its worker
     components.py          S  opens the journal and assembles the parts below
-    commits.py             P  the commit protocol: nothing leaves before its commit
+    commits.py             P  the commit protocol: no reply leaves before its commit
     state_store.py         P  the steps of a commit that differ between an instance and a shard
     migrator.py            S  converts a journal of release 0.2
     call_log.py            S  writes calls to the journal before they run

@@ -20,6 +20,7 @@ from zray.client.core_worker import CoreWorker
 from zray.journal import journal_reader
 from zray.journal.checkpoints import Checkpoint, Origin, Submission, TimerRecord
 from zray.protocol import knobs
+from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb
 from zray.refs import restore
 from zray.serialization import stored_code
@@ -33,7 +34,7 @@ from ..methods.versions import ClassVersion
 from .durability import abort_actor
 from .fencing import FencingToken
 from .object_archive import Ref
-from .pending_refs import PendingSubmissions
+from .pending_refs import PendingSubmissions, arguments_of
 from .rng_state import RngChanges
 from .state_store import store_of
 
@@ -101,20 +102,20 @@ class Checkpointer:
         commits = self._commits
         if not commits.is_dirty or self._log.interrupted:
             return False  # The last of the interrupted calls commits.
-        if ahead := commits.calls_ahead():
+        if ahead := commits.take_calls_ahead():
             self._send_ahead(ahead)
         started_at = _now()
-        self.write()
+        self.write()  # This ends in commits.on_checkpoint(), which releases the replies.
         commits.commit_s = _now() - started_at
         calls = commits.take_outbox()
         if self._output_commit is not None and (calls or has_output):
             self._output_commit.await_journal()
         if calls:
-            self.release(calls)
-        return bool(calls)
+            self.send_calls(calls)
+        return bool(calls or ahead)
 
     def _send_ahead(self, calls: list[HeldCall]) -> None:
-        self.release(calls)
+        self.send_calls(calls)
         with self._runtime.lock:
             delayed = [each for each in calls if self._runtime.session.actors.is_delayed(*each)]
         self._runtime.sender.flush()
@@ -122,7 +123,7 @@ class Checkpointer:
             if call.number not in self._commits.awaited:  # A repeated turn makes that call itself.
                 self._outgoing.on_sent(route.identity, call.number)
 
-    def release(self, calls: Iterable[HeldCall]) -> None:
+    def send_calls(self, calls: Iterable[HeldCall]) -> None:
         """Let held calls leave (any thread)."""
         with self._runtime.lock:
             for each in calls:
@@ -144,7 +145,7 @@ class Checkpointer:
         # A later incarnation cannot recover the call that has just finished.
         self._log.journal.append(journal_reader.UNRECOVERABLE, packb(self.failure))
         self._log.interactions.reset()
-        self._commits.release()
+        self._commits.release_replies()
 
     # -- Checkpoints that only shorten the log ---------------------------------------------------
 
@@ -191,12 +192,12 @@ class Checkpointer:
         timers, timer_refs = self._timers.records()
         state_refs = [*encoded.refs, *timer_refs]
         try:
-            self._append(encoded, state_refs, timers)
+            arguments = self._append(encoded, state_refs, timers)
         except OSError as error:
             if self._durability is None:
                 raise
             self._durability.abort(f"{log.journal.path} could not be written ({error})")
-        log.pins.commit_checkpoint(state_refs)
+        log.pins.commit_checkpoint(state_refs, arguments)
         log.truncate()
         self._record_cost(started_at)
         log.interactions.reset()
@@ -226,10 +227,12 @@ class Checkpointer:
 
     def _append(
         self, encoded: EncodedState, state_refs: list[Ref], timers: list[TimerRecord]
-    ) -> None:
+    ) -> dict[ObjectId, list[Ref]]:
+        """Append the records, and return the arguments of the unanswered calls among them."""
         log, journal, archive = self._log, self._log.journal, self._log.archive
         table, is_large = self._deduplicator.table, encoded.nbytes > _SMALL_STATE_BYTES
         pending, refs = self._references(state_refs)
+        arguments = arguments_of(pending) if pending else {}
         live_bytes = journal.end - journal.start + encoded.nbytes
         preamble_bytes = self._preamble_bytes
         moves_start = preamble_bytes is None or live_bytes > max(
@@ -276,6 +279,7 @@ class Checkpointer:
         if moves_start:
             self._preamble_bytes = offset - begin
             journal.start_at(begin)
+        return arguments
 
     def _references(self, state_refs: list[Ref]) -> tuple[list[Submission], list[Ref]]:
         """Return the submissions without an outcome, and all objects that a restart needs."""
@@ -305,7 +309,7 @@ class Checkpointer:
         )
 
     def encode(self) -> EncodedState | None:
-        """Encode the state, or set `failure` and return None."""
+        """Encode the state, with a shard's changed rows, or set `failure` and return None."""
         instance = self._instance
         store_of(instance.value).before_checkpoint()
         try:

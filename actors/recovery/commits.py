@@ -1,20 +1,22 @@
-"""The commit protocol of a journaled actor or a shard: nothing leaves before its commit.
+"""The commit protocol of a journaled actor or a shard: no reply leaves before its commit.
 
-Each call has a sequence number, which continues across incarnations. It commits in one of two ways:
+Each call of a single actor, and each change of a shard's rows, has a sequence number, which
+continues across incarnations. It commits in one of two ways:
 
 - By its record. If a replay can repeat the call, the journal's DONE cell advances, and its replies
   leave at once.
 - By a checkpoint. Otherwise the actor is *dirty*. Its replies, and those of all later calls, are
   withheld until a checkpoint has the state. A shard's turns always commit so, and their outgoing
-  calls wait in the *outbox* for the same checkpoint (a transactional outbox).
+  calls wait in the *outbox* for the same checkpoint (a transactional outbox). Only
+  take_calls_ahead() makes an exception.
 
 One checkpoint commits all calls since the last one (group commit), and may_wait_for() decides
 whether it waits for one more. A reply stays *unconfirmed* until it has left the process. Each
 checkpoint has those replies, so that a caller which asks again after a crash gets the same ones.
 
-This state machine has no clock and no file. The journal's cells are shared memory that outlives
-the worker, and no other code of a worker writes them. JournaledExecutor and TurnRunner report the
-calls, and checkpointer.py is the I/O layer.
+This state machine has no clock and no file. The journal's cells (zray/journal/cells.py) are shared
+memory that outlives the worker, and no other code of a worker writes them. JournaledExecutor and
+TurnRunner report the calls, and checkpointer.py is the I/O layer.
 """
 
 from __future__ import annotations
@@ -84,7 +86,8 @@ class Commits:
 
     Args:
         interval: the number of calls after which a checkpoint is required, or 0.
-        send: takes the replies of committed calls.
+        send: queues the replies of committed calls in the worker's ResultBatcher. If the actor has
+            a replica, OutputCommit puts itself in between.
     """
 
     def __init__(
@@ -218,21 +221,24 @@ class Commits:
 
     # -- Checkpoints -------------------------------------------------------------------------------
 
-    def calls_ahead(self) -> list[HeldCall]:
-        """Return the calls that leave just before their checkpoint, the only outputs that do.
+    def take_calls_ahead(self) -> list[HeldCall]:
+        """Return the calls to actors without a journal, which leave just before the checkpoint.
 
-        Their receivers have no journal, so they would not recognize a repeat. A crash may then
-        make their turns run again, but it loses no such call.
+        Their receivers would not recognize a repeat, so no restart may send them again. If a crash
+        undoes their turns, those run again and repeat them: they are delivered at least once.
         """
-        return [each for each in self._outbox if not each.route.is_journaled]
+        ahead = [each for each in self._outbox if not each.route.is_journaled]
+        if ahead:
+            self._outbox = [each for each in self._outbox if each.route.is_journaled]
+        return ahead
 
     def on_checkpoint(self) -> None:
         """Commit all finished calls, because the journal has a checkpoint with them."""
         self.checkpointed = self.completed
         del self._digests[:]
-        self.release()
+        self.release_replies()
 
-    def release(self) -> None:
+    def release_replies(self) -> None:
         """Send the withheld replies. Without a checkpoint, the journal must say why it has none."""
         cells = self._journal.cells
         cells[DONE] = self.completed

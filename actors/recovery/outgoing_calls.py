@@ -91,7 +91,8 @@ class OutgoingCalls:
         if self.has_pending and (answered := self.take_answered()):
             id_of = self._runtime.session.references.id_of
             log.pins.protect_results(answered)
-            log.journal.append(journal_reader.ANSWERED, packb([*map(id_of, answered)]))
+            log.journal.append(journal_reader.ANSWERED, packb(results := [*map(id_of, answered)]))
+            log.pins.release_answered(results)
 
     def abandon(self, numbers: set[int], failures: int) -> None:
         """Give up those of these calls to the actor itself that have crashed it too often.

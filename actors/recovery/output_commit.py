@@ -7,6 +7,8 @@
   nodes. Outgoing calls and the items of a generator wait only for the journal. One request is in
   flight at a time, and its acknowledgement covers all calls that had finished by then. The node
   chooses the replica (brokers/journals/journal_replication.py).
+
+Without either option, it leaves with the worker's next flush.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class OutputCommit:
         self._commits = commits
         self._send, commits.send = commits.send, self._withhold
         self.waiting: deque[tuple[int, int, Reply]] = deque()
-        """Each reply, with its call's sequence number and the last request id that it waits for."""
+        """Each reply, with the sequence number and the request id that the replica must reach."""
         self._superseded: deque[tuple[int, object]] = deque()
         """The last committed call and the references of each keep_for_replica()."""
         self._is_in_flight = False

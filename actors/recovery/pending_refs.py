@@ -277,6 +277,15 @@ def load_arguments(
     return (*args,), kwargs
 
 
+def arguments_of(rows: Iterable[Submission]) -> dict[ObjectId, list[ObjectRef[Any]]]:
+    """Return references to the inputs of each call that a restart sends again in any case."""
+    return {
+        row.result: [*map(restore, row.inputs)]
+        for row in rows
+        if row.inputs and row.call and (row.sender or idempotency_bytes_of(row.call.method))
+    }
+
+
 def outlives_run(row: Submission) -> bool:
     """Return whether a row is a watch, or a call to a journaled actor."""
     if row.call is None:

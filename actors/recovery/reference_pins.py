@@ -1,9 +1,10 @@
 """Keeps alive the objects that a restart of an actor needs.
 
 The node holds all references of a dead worker until its actor has restarted. So it is enough that
-this process holds them, and that the node knows it. There are three kinds:
+this process holds them, and that the node knows it. There are four kinds:
 
 - The references in the latest checkpoint.
+- The arguments of the outgoing calls that it lists as unanswered, until the journal has the answer.
 - The objects that logged calls have read, as arguments or with get(). These are *pinned* until the
   next checkpoint, and count towards the size of the log.
 - The references that logged calls have created or received, and that the actor still has. Each is
@@ -73,8 +74,10 @@ class ReferencePins:
         self._retained: dict[int, tuple[weakref.ref[Ref], Ref]] = {}
         """The actor's reference and a second one, by the id() of the weak reference."""
         self._state_refs: list[Ref] = []
+        self.sent_arguments: dict[ObjectId, list[Ref]] = {}
+        """Those of the checkpoint's unanswered calls, by the id of the result."""
         self._later_returns: dict[int, list[Ref]] = {}
-        """Those that are not the first result of their call, by that call."""
+        """The state's references that are not the first result of their call, by that call."""
         self._pinned: dict[ObjectId, Ref] = {}
         self._pinned_before: set[ObjectId] = set()
         self._recreated: list[Ref] = []
@@ -192,6 +195,12 @@ class ReferencePins:
         if refs:
             self._protect(refs)
 
+    def release_answered(self, results: list[ObjectId]) -> None:
+        """Release the arguments of outgoing calls, because the journal has their answers."""
+        refs = [self.sent_arguments.pop(each) for each in results if each in self.sent_arguments]
+        if refs and self._output_commit is not None:
+            self._output_commit.keep_for_replica(refs)
+
     def _protect(self, refs: Sequence[Ref]) -> None:
         """Make objects survive this worker, and also its node or its cluster if the actor does."""
         self.share(refs)
@@ -243,12 +252,15 @@ class ReferencePins:
         self._recreated = self._archive.recreate(archived)
         return refs
 
-    def commit_checkpoint(self, state_refs: Sequence[Ref]) -> None:
+    def commit_checkpoint(
+        self, state_refs: Sequence[Ref], sent_arguments: dict[ObjectId, list[Ref]]
+    ) -> None:
         """Pin the references of a new checkpoint, and release everything else."""
-        if self._output_commit is not None and (self._state_refs or self._pinned):
+        earlier = (self._state_refs, self._pinned, self.sent_arguments)
+        if self._output_commit is not None and any(earlier):
             # A failover starts from the previous checkpoint until the replica has this one.
-            earlier = (self._state_refs, self._pinned)
             self._output_commit.keep_for_replica(earlier)
+        self.sent_arguments = sent_arguments
         self._state_refs, self._later_returns = list(state_refs), {}
         for ref in state_refs:
             if type(ref.key) is int and task_number_of(ref.key) != ref.key:

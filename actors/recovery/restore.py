@@ -45,7 +45,7 @@ from .checkpointer import REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .code_selection import CodeSelection, load_requested
 from .components import Components
-from .pending_refs import calls_without_arguments, outlives_run
+from .pending_refs import arguments_of, calls_without_arguments, outlives_run
 from .replay.hook_runner import HookRunner
 from .replay.replayer import Replayer, call_of
 from .state_store import store_of
@@ -321,6 +321,7 @@ class Restorer:
             held = list[Any]()
         else:
             rows, held = pending.lost(rows, contents.answered)
+            log.pins.sent_arguments = arguments_of(rows)  # A further crash needs them again.
             parts.replies.expired.update(checkpoint.expired)
         held += parts.timers.reserve(checkpoint.timers)
         held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)

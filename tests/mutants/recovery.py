@@ -65,6 +65,27 @@ RECOVERY = (
         "tests/actors/recovery/test_commits.py",
     ),
     Fault(
+        "an answer frees the arguments of a call that the checkpoint lists",
+        "actors/recovery/reference_pins.py",
+        "        self.sent_arguments = sent_arguments\n",
+        "",
+        "tests/sim/test_call_arguments.py -k a_sender_restarts",
+    ),
+    Fault(
+        "an answer frees the arguments of a call that a restart has sent again",
+        "actors/recovery/restore.py",
+        "log.pins.sent_arguments = arguments_of(rows)",
+        "pass",
+        "tests/sim/test_call_arguments.py -k a_sender_restarts",
+    ),
+    Fault(
+        "an idle actor keeps the arguments of its answered calls",
+        "actors/recovery/outgoing_calls.py",
+        "log.pins.release_answered(results)",
+        "pass",
+        "tests/sim/test_call_arguments.py -k idle_sender",
+    ),
+    Fault(
         "the end of a call is not recorded",
         "actors/recovery/commits.py",
         "            cells[DONE] = number\n",

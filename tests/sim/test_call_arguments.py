@@ -1,5 +1,7 @@
 """The stored arguments of a journaled call outlive their sender, or the call has not happened."""
 
+from functools import partial
+
 import pytest
 
 import zray
@@ -12,10 +14,12 @@ from tests.sim.programs import (
     near,
     note,
     note_once,
+    sleep,
 )
 from tests.sim.scenario import scenario
 from zray.actors.recovery.output_commit import OutputCommit
 from zray.actors.recovery.reference_pins import ReferencePins
+from zray.util import state
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -189,3 +193,65 @@ def test_an_object_that_the_cluster_still_has_keeps_its_id(cluster, victim):
         pid = zray.get(receiver.pid.remote())
         cluster.kill(first if victim == "node" else cluster.worker(pid))
         assert zray.get(receiver.kept.remote()) == [ref]
+
+
+# -- a journaled sender ----------------------------------------------------------------------------
+
+
+class Forwarder:
+    def __init__(self, _key=None):
+        self.sent = 0
+
+    def forward(self, receiver):
+        receiver.add.remote(bytes(LARGE))
+        self.sent += 1
+
+    def await_kills(self, kills):
+        """Let the receiver answer, and wait to be killed, in each of the first attempts."""
+        note("go on")
+        for attempt in range(kills):
+            if note_once(("attempt", attempt)):
+                sleep(1.0)
+                note(("victim", attempt, getpid()))
+                sleep(1000.0)
+        return self.sent
+
+
+def victim(cluster, attempt):
+    return next((each[2] for each in cluster.notes if each[:2] == ("victim", attempt)), None)
+
+
+def create_forwarder(kind):
+    if kind == "key":
+        return zray.KeyedActors(Forwarder, name="forwarders", shards=1, num_cpus=0)["key"]
+    return zray.remote(num_cpus=0, recovery=kind, checkpoint_every=1)(Forwarder).remote()
+
+
+@pytest.mark.parametrize("kind", ["replay", "state", "key"])
+@scenario
+def test_a_sender_restarts_although_the_call_in_its_checkpoint_has_been_answered(cluster, kind):
+    """Regression: the answer freed the call's argument, and the restart could not send it again."""
+    with cluster.driver(cluster.start()):
+        receiver, sender = create("state"), create_forwarder(kind)
+        receiver.block.remote()
+        zray.get(sender.forward.remote(receiver))
+        result = sender.await_kills.remote(2)
+        for attempt in range(2):
+            cluster.kill(cluster.worker(cluster.run_until(partial(victim, cluster, attempt))))
+        assert (zray.get(result), zray.get(receiver.all.remote())) == (1, [LARGE])
+
+
+@pytest.mark.parametrize("kind", ["state", "key"])
+@scenario
+def test_an_idle_sender_frees_the_arguments_of_its_answered_calls(cluster, kind):
+    def stored_bytes():
+        return sum(each["size_bytes"] or 0 for each in state.list_objects())
+
+    with cluster.driver(cluster.start()):
+        receiver, sender = create("state"), create_forwarder(kind)
+        receiver.block.remote()
+        zray.get(sender.forward.remote(receiver))
+        assert stored_bytes() >= LARGE
+        note("go on")
+        cluster.sleep(2.0)
+        assert stored_bytes() < LARGE

@@ -72,9 +72,11 @@ def test_the_outbox_stays_closed_until_the_checkpoint():
     commits = new_commits()
     journaled, plain = (Mock(route=Mock(is_journaled=each)) for each in (True, False))
     commits.add([], [journaled, plain])
-    assert commits.calls_ahead() == [plain]
+    assert commits.take_calls_ahead() == [plain]
     with pytest.raises(AssertionError):
         commits.take_outbox()
+    commits.on_checkpoint()
+    assert commits.take_outbox() == [journaled]
 
 
 @pytest.mark.parametrize("is_interruptible", [False, True])
