@@ -300,7 +300,7 @@ RECOVERY = (
         "the last outcomes are not compared after a replay",
         "actors/recovery/replay/replayer.py",
         "not values.take_match(digest) and has_run",
-        "not values.take_match(digest) and has_run and logged.digest is not None",
+        "not values.take_match(digest) and has_run and sequence + 64 < commits.committed",
         _RECOVERY + "test_replay_detects_an_unrecorded_clock_and_names_the_call",
     ),
     Fault(
