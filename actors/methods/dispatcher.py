@@ -127,6 +127,7 @@ class Dispatcher:
         group, running, thread = mailbox.default, instance.running, get_ident()
         is_main, outer = thread == context.main_thread, current_task.main
         started, has_slice, has_more = self._started_calls.numbers, False, False
+        recovery = instance.recovery
         try:
             try:
                 lock.acquire()
@@ -141,8 +142,13 @@ class Dispatcher:
             else:
                 current_task.local.set(running)
             while taken is not None:
-                if instance.recovery is not None:
-                    self.run_journaled(instance, taken, span)
+                if recovery is not None:
+                    if self.switcher is not None or type(taken) is not ActorCall:
+                        self.run_journaled(instance, taken, span)
+                    else:  # Inlines run_journaled().
+                        recovery.executor.run(taken, span)
+                        if instance.code_changes.next is not None:
+                            recovery.end_for_reload()
                 elif isinstance(taken, ActorCall):
                     if taken.members is None:  # Inlines _record_start().
                         started[instance.slots[taken.client]] = taken.number
@@ -167,11 +173,7 @@ class Dispatcher:
                 finally:
                     lock.release()
         except BaseException:  # A signal handler of an embedding program may raise anywhere.
-            with lock:
-                for call in mailbox.running():
-                    mailbox.finish(group, call)
-                instance.busy = False
-            self._items.append(instance)
+            self._give_up_slice(instance)
             raise
         finally:
             if is_main:
@@ -182,6 +184,13 @@ class Dispatcher:
             self._resume(instance)
         elif mailbox.is_closed or (mailbox.is_draining and mailbox.is_drained):
             self.on_stopped(instance)
+
+    def _give_up_slice(self, instance: Instance) -> None:
+        with instance.lock:
+            for call in instance.mailbox.running():
+                instance.mailbox.finish(instance.mailbox.default, call)
+            instance.busy = False
+        self._items.append(instance)
 
     def run_journaled(
         self, instance: Instance, taken: ActorCall | Skip, span: CoalescedSpan | None

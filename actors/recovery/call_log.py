@@ -58,8 +58,8 @@ class CallLog:
         """False with recovery="state", which counts calls but does not log them."""
         self.pending: deque[ActorCall] = deque()
         """Logged calls that have not started."""
-        self.unlogged: list[tuple[Any, ...]] = []
-        """With recovery="state", the rows of the calls since the checkpoint."""
+        self.unlogged: list[ActorCall] = []
+        """With recovery="state", the calls since the checkpoint."""
         self.interrupted: deque[InterruptedCall] = deque()
         """The calls that run before all others. No checkpoint may drop their records until then."""
         self.is_rerun = False
@@ -70,12 +70,11 @@ class CallLog:
 
     def append(self, call: ActorCall) -> None:
         """Log a call and the calls queued after it in one record."""
-        if len(self.commits.unconfirmed) > self._replies.trim_at:
+        if len(self.commits.unconfirmed) > self._replies.trim_at and not self.commits.is_dirty:
             self._replies.trim()
         self.started_at = _now()
-        row = call.row()
         if self.is_replayed:
-            rows = [row]
+            rows = [call.row()]
             if call.arguments[0] == outcome.RECORD:
                 self.pins.pin_arguments(call.arguments)
             if self.queue:
@@ -84,7 +83,7 @@ class CallLog:
             self.nbytes += len(data)
             self.journal.append(journal_reader.CALLS, data)
         else:
-            self.unlogged.append(row)
+            self.unlogged.append(call)
         tracker = self.interactions  # Inlines tracker.reset().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads
         count += (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
@@ -101,11 +100,12 @@ class CallLog:
 
     def mark_sending(self) -> None:
         """Record that the running call must finish after a crash, even if its caller has died."""
-        for _client, _number, _method, _returns, arguments, *_oldest in self.unlogged:
-            self.pins.pin_arguments(arguments)
+        for call in self.unlogged:
+            self.pins.pin_arguments(call.arguments)
         self.pins.retain_created()
         self.archive.write_code()
-        self.journal.append(journal_reader.SENDING, packb((self.commits.running, self.unlogged)))
+        rows = [call.row() for call in self.unlogged]
+        self.journal.append(journal_reader.SENDING, packb((self.commits.running, rows)))
 
     def skip(self) -> None:
         """Record that the next logged call does not run."""

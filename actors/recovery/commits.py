@@ -206,7 +206,7 @@ class Commits:
             self._peak_s.clear()
         self._peak_s[method] = took_s if took_s > peak_s else peak_s
 
-    def may_wait_for(self, method: MethodField, *, is_interruptible: bool) -> bool:
+    def may_wait_for(self, method: MethodField, is_interruptible: bool = False) -> bool:
         """Return whether a run of this method may share the checkpoint of the dirty calls.
 
         Args:

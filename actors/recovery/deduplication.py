@@ -113,11 +113,12 @@ class Deduplicator:
         if call.returns == BATCHED:  # The mailbox has left the repeats out.
             if any(each.target.idempotency_key for each in members_of(call)):
                 self.hold_results()
-        elif (idempotency_key := call.target.idempotency_key) is not None:
-            is_known = idempotency_key.position in self.table.parents.get(
-                idempotency_key.parent, ()
-            )
-            if (is_known or idempotency_key.finished) and (entry := self._find(call.target)):
+            return None
+        target = call.decoded = call.decoded or target_of(call.method)  # Inlines call.target.
+        if (idempotency_key := target.idempotency_key) is not None:
+            calls = self.table.parents.get(idempotency_key.parent, ())
+            is_new = idempotency_key.position not in calls and not idempotency_key.finished
+            if not is_new and (entry := self._find(target)) is not None:
                 return self.replies(call, entry)
             self._objects.before_result = self._hold_early
         return None

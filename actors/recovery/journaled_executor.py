@@ -171,7 +171,7 @@ class JournaledExecutor:
             return False  # That call may wait for its batch to fill.
         if following.method != method:
             method = following.target.method
-        return self._commits.may_wait_for(method, is_interruptible=False)
+        return self._commits.may_wait_for(method)
 
     # -- Calls that do not run -------------------------------------------------------------------
 

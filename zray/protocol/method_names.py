@@ -15,7 +15,6 @@ from functools import lru_cache
 from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import astuple
 
 from zray.protocol import knobs
 
@@ -48,12 +47,13 @@ _PARENT_AND_POSITION_BYTES = 16 + len(_EIGHT_BYTES) + POSITION_BYTES
 _CLIENT = CLIENT.encode()
 STAMP_BYTES = STAMP.encode()
 """A field without these bytes has no stamp."""
+_from_bytes = int.from_bytes
 
 ParentId = bytes
 """The 16-byte id of the task or actor call that makes a call."""
 
 
-class IdempotencyKey(Struct):
+class IdempotencyKey(Struct, gc=False):
     """Identifies a call across the attempts of its parent (actors/recovery/idempotency_keys.py)."""
 
     parent: ParentId
@@ -63,7 +63,7 @@ class IdempotencyKey(Struct):
     """Parents that will never call again, whose entries the actor may drop."""
 
 
-class CallTarget(Struct, frozen=True):
+class CallTarget(Struct, frozen=True, gc=False):
     """A decoded method field."""
 
     name: str
@@ -83,9 +83,11 @@ def target_of(field: MethodField) -> CallTarget:
     """Decode a field through a cache."""
     if type(field) is not bytes or field[:1] != _LIST_OF_FOUR:
         return _decode(field)
-    shared, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
-    idempotency_key = IdempotencyKey(parent, int.from_bytes(field[-POSITION_BYTES:]), finished)
-    return CallTarget(*shared, idempotency_key)  # type: ignore[call-arg]
+    base, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
+    idempotency_key = IdempotencyKey(parent, _from_bytes(field[-POSITION_BYTES:]), finished)
+    return CallTarget(
+        base.name, base.group, base.options, base.key, base.method, base.address, idempotency_key
+    )
 
 
 @lru_cache(maxsize=knobs.memoized(8192))
@@ -98,9 +100,9 @@ def _decode(field: MethodField) -> CallTarget:
 
 
 @lru_cache(maxsize=knobs.memoized(256))
-def _decode_prefix(prefix: bytes) -> tuple[tuple[Any, ...], ParentId, list[ParentId]]:
+def _decode_prefix(prefix: bytes) -> tuple[CallTarget, ParentId, list[ParentId]]:
     name, group, options, (finished, parent, _position) = unpackb(prefix + bytes(POSITION_BYTES))
-    return astuple(_decode(method_field(name, group, options)))[:-1], parent, finished
+    return _decode(method_field(name, group, options)), parent, finished
 
 
 def _parts(field: MethodField) -> tuple[str, str, dict[str, Any]]:
