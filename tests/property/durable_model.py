@@ -24,14 +24,11 @@ class Table:
     def __init__(self, directory, name):
         spec = durable_directory.prepare(str(directory), "tests", name)
         self.journal = journal = durable_files.open_journal(spec)
-        contents, self.anchor, self.database = (
-            JournalContents(journal.records()),
-            DatabaseAnchor(),
-            None,
-        )
+        contents = JournalContents(journal.records())
+        self.anchor, self.database = DatabaseAnchor(), None
         self.changed, self.done = {}, 0
         if contents.checkpoint is not None:
-            self.anchor.restore(contents.checkpoint)
+            self.anchor.version = contents.checkpoint.shard.database
             self.changed, self.done = unpackb(contents.state), contents.checkpoint.completed
         for call in contents.calls[: max(0, journal.cells[DONE] - self.done)]:
             self.changed |= call.row[4]
