@@ -184,8 +184,12 @@ def test_the_arguments_of_a_detached_actor_outlive_the_node_that_created_it(
     far = cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.init(cluster.address):
         zray.get(deploy.remote(), timeout=30)
-        here = zray.get_runtime_context().get_node_id()
-        wait_until(lambda: sum(row["node_id"] == here for row in large_objects()) == 2, 30)
+        # A replica has a row while it is still on its way.
+        arrived = (zray.get_runtime_context().get_node_id(), "IN_MEMORY")
+        wait_until(
+            lambda: [(row["node_id"], row["state"]) for row in large_objects()].count(arrived) == 2,
+            30,
+        )
         model = zray.get_actor("model")
         cluster.kill_node(far)
         assert zray.get(model.report.remote(), timeout=40)[1] == [LARGE] * 5 + [5]
