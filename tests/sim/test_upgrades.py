@@ -104,3 +104,15 @@ def test_the_state_is_released_if_the_actor_is_killed(cluster):
         zray.kill(actor)
     with pytest.raises(zray.errors.ActorDiedError):
         cluster.result(program)
+
+
+@scenario
+def test_the_state_is_released_if_the_actor_dies_with_its_owner_node(cluster):
+    head, owner_node, node = cluster.start(), cluster.start(), cluster.start()
+    create(cluster, owner_node, node)
+    program, _record = begin_upgrade(cluster, head, owner_node)
+    assert pinned(node)
+    cluster.kill(owner_node)
+    with pytest.raises(zray.errors.ActorDiedError):
+        cluster.result(program)
+    cluster.run_until(lambda: not pinned(node), timeout_s=30)
