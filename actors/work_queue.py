@@ -90,7 +90,7 @@ class LoadedTaskClass:
         """Each of its tasks has its own name."""
         self.function: Any = None
         self.info: ExecutionInfo | None = None
-        """The Place of the last task, which the next one can usually reuse."""
+        """The ExecutionInfo of the last task, which the next one can usually reuse."""
 
 
 class TaskRange:

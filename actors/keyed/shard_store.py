@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray.client import global_state
 from zray.journal.checkpoints import ShardRecord
+from zray.journal.journal import DATABASE_SUFFIX
 from zray.protocol import knobs
 from zray.protocol.packing import unpackb
 from zray.serialization import bindings, stored_code
@@ -61,7 +62,7 @@ class ShardStore(StateStore):
         self.anchor = info.database
         self._rows = rows
         self._database = StateDatabase(
-            f"{info.journal_path}.keys",
+            info.journal_path + DATABASE_SUFFIX,
             self.anchor,
             is_durable=info.spec.durable is not None,
             must_exist=must_exist,

@@ -440,9 +440,8 @@ class Dispatcher:
                 instance.mailbox if shard is None else shard.mailbox_of(call.client, call.number)
             )
             calls = mailbox.waiting_behind(call)
-        if (
-            shard is None and mailbox.is_serial
-        ):  # The thread that would deliver them is the stream's.
+        # The thread that would deliver them is the stream's.
+        if shard is None and mailbox.is_serial:
             calls += [each for each in self.context.queue.calls() if each.actor == call.actor]
         return min(
             (each.since for each in calls if each.since and not each.is_answered), default=None

@@ -185,9 +185,8 @@ class Checkpointer:
 
     def _write(self, encoded: EncodedState, started_at: float) -> None:
         log = self._log
-        if (
-            self._commits.completed > _CALLS_MAX
-        ):  # No journal holds 2**36 calls without a checkpoint.
+        # No journal holds 2**36 calls without a checkpoint.
+        if self._commits.completed > _CALLS_MAX:
             self._end_at_last_number()
         timers, timer_refs = self._timers.records()
         state_refs = [*encoded.refs, *timer_refs]

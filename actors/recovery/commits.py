@@ -68,7 +68,7 @@ class Progress(Protocol):
 
 
 class Crash(NamedTuple):
-    """What the previous incarnation was doing when it ended."""
+    """The progress of the previous incarnation at its death, as the journal's cells record it."""
 
     number: int
     """The sequence number of its last call."""

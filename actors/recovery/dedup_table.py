@@ -92,11 +92,9 @@ class DedupTable:
 
     def find(self, idempotency_key: IdempotencyKey, method: MethodField) -> FinishedCall | None:
         """Return the call that this one repeats, or None if it is new."""
-        parent, position = idempotency_key.parent, idempotency_key.position
-        if (entry := self.parents.get(parent, _NONE).get(position)) is None:
-            return None
-        finished_call = _decode_entry(parent, position, entry)
-        if _callee_of(finished_call.method) != _callee_of(method):
+        finished_call = self.get(idempotency_key)
+        if finished_call is not None and _callee_of(finished_call.method) != _callee_of(method):
+            parent, position = idempotency_key.parent, idempotency_key.position
             self._remove_and_write([[parent, position, (position | LANE_LEN - 1) + 1]])
             return None
         return finished_call

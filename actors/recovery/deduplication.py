@@ -77,7 +77,7 @@ class Deduplicator:
                 self._refs[entry.parent, entry.position] = refs
 
     def rebind_objects(self) -> None:
-        """Store each outcome with objects anew, because the actor has resumed under a new id."""
+        """Give the objects in the table's outcomes their current ids, after a resume."""
         runtime = self._context.runtime
         for entry in list(self.table.with_objects()):
             refs = self._refs.pop((entry.parent, entry.position), [])

@@ -129,9 +129,8 @@ class IdempotencyKeys:
         ):
             self._calls.counts[target] -= 1
         if idempotency_key.finished:
-            self._unreported[actor] = dict.fromkeys(
-                idempotency_key.finished
-            ) | self._unreported.get(actor, {})
+            unreported = self._unreported.get(actor, {})
+            self._unreported[actor] = dict.fromkeys(idempotency_key.finished) | unreported
 
     def end(self) -> None:
         """Record that the current parent has returned."""

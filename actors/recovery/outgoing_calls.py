@@ -61,10 +61,8 @@ class OutgoingCalls:
         if not log.commits.is_in_call:
             return
         if self._is_actor_thread():  # No other thread may write to the journal.
-            is_first, self._last_sender = (
-                self._last_sender != log.commits.running,
-                log.commits.running,
-            )
+            is_first = self._last_sender != log.commits.running
+            self._last_sender = log.commits.running
             if is_first:
                 log.mark_sending()
             self.attempts.add_call(route, method, checksum_of_output(arguments))

@@ -1,4 +1,4 @@
-"""Where a journaled actor keeps its state: in its instance, or in the rows of a shard."""
+"""The interface to a journaled actor's state, which is its instance or the rows of a shard."""
 
 from __future__ import annotations
 

@@ -193,7 +193,7 @@ RECOVERY = (
     Fault(
         "a retried task's call is not deduplicated",
         "actors/recovery/dedup_table.py",
-        "        finished_call = _decode_entry(parent, position, entry)\n",
+        "        finished_call = self.get(idempotency_key)\n",
         "        return None\n",
         _CALLERS + "test_a_retried_task_does_not_repeat_its_actor_calls",
     ),

@@ -58,7 +58,7 @@ class DatabaseVersion(NamedTuple):
 
 
 class ShardRecord(NamedTuple):
-    """What a checkpoint says about the rows of a shard. Other actors have the defaults."""
+    """A shard's database version and row counts in a checkpoint. Other actors use the defaults."""
 
     database: DatabaseVersion | None = None
     key_count: int | None = None
@@ -79,7 +79,7 @@ class DatabaseAnchor:
 
 
 class AttemptRecord(NamedTuple):
-    """News about the attempts of one call."""
+    """An incremental update to the attempts of one unfinished call."""
 
     call_id: int
     time: float

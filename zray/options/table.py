@@ -85,8 +85,6 @@ def _ignored_with_warning(name: str, value: Any) -> bool:
 AUTO = "auto"
 """The amount that requests automatic resource sizing from the usage of earlier runs."""
 
-"""The recovery modes that restore an actor's state from its journal."""
-
 _NO_FALLBACK = "a request that fits no node waits for one"
 _NO_MODELS = "GPU models are not detected: give the nodes a label, and use label_selector"
 
