@@ -13,6 +13,8 @@ from zray.protocol.rows import MethodCall
 if TYPE_CHECKING:
     from zray.client.task_context import Execution
 
+    from .recovery.stream_items import StreamItems
+
 
 class Stamp(NamedTuple):
     """Identifies the subscription and the key of a conflated message, and orders its values."""
@@ -48,6 +50,10 @@ class ActorCall(Struct, eq=False):
     """The number of retries for retry_exceptions so far."""
     stamp: Stamp | None = None
     decoded: CallTarget | None = None
+    items: StreamItems | None = None
+    """Keeps the items of a generator, if its caller may repeat the call."""
+    must_finish: bool = False
+    """An earlier attempt has called a journaled actor, so no cancellation stops this one."""
 
     @property
     def target(self) -> CallTarget:

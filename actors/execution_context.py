@@ -59,9 +59,13 @@ class Journaled(Protocol):
         """Whether on_idle() may have to record more answers."""
 
     def before_outgoing_call(
-        self, route: ActorRoute, method: MethodField, arguments: object, /
-    ) -> None:
-        """Prepare for a call to another actor, which cannot be undone."""
+        self, route: ActorRoute, method: MethodField, arguments: object, position: int, /
+    ) -> int:
+        """Prepare for a call to another actor, which cannot be undone.
+
+        Returns the position for its idempotency key: this one, or that of the call that it repeats.
+        """
+        ...
 
     def on_sent(self, actor: bytes, number: int) -> None:
         """Take on a call that must reach its actor even if this process dies."""

@@ -63,14 +63,14 @@ class GeneratorRunner:
         """Send the items of an iterable, blocking for backpressure, and return their count."""
         outbound, receiver = self.outbound, self.outbound.runtime.receiver
         method = "" if call is None else call.method
-        iterator = iterator_of(generator)
+        kept = None if call is None else call.items
+        iterator, make_outcome = iterator_of(generator), (kept or self.values).make_outcome
         outbound.begin_stream(client, number)
         index, read_at = 0, 0.0
         try:
             while (value := advance(iterator)) is not END:
                 item = return_number(number, index + 1)
-                result = self.values.make_outcome(value, client, item, method)
-                outbound.send_item(client, number, index, result)
+                outbound.send_item(client, number, index, make_outcome(value, client, item, method))
                 index += 1
                 if (now := time.monotonic()) >= read_at:
                     read_at = now + _READ_INTERVAL_S
@@ -79,6 +79,8 @@ class GeneratorRunner:
                     has_credit = partial(outbound.has_credit, client, number, index, backlog)
                     (wait or receiver.wait_until)(has_credit)
                 if outbound.is_abandoned(client, number) or (call and call.is_cancelled):
+                    if kept is not None:
+                        kept.is_cut = True
                     break
         finally:
             outbound.end_stream(client, number)

@@ -480,6 +480,8 @@ class WorkerLoop(Worker):
             self._enqueue(message.actors)
         elif isinstance(message, messages.Consumed):
             self.context.outbound.consumed(sender, message.number, message.index)
+        elif isinstance(message, messages.WaitProbes):
+            self.actors.deadlocks.on_probes(sender, message)
         elif isinstance(message, messages.ResultCredit):
             self.context.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):

@@ -51,6 +51,9 @@ class KeyedActors:
         shards: their number, which cannot change once there is state.
         durable: a directory in which the state outlives the program, or True for detached shards
             whose state the nodes keep. Without it, the state lasts as long as the shards.
+        interleave: whether other keys of a shard run while a method waits without `await`, as in
+            zray.get(). By default only those run that some key waits for, until the wait has held
+            up others for 10 s. True lets all run, and False none.
         options: further options for the shards, such as namespace or lifetime. With
             survives="node", a second node has a replica of each shard. That option and
             durable=True spread the shards over the nodes.
@@ -60,6 +63,8 @@ class KeyedActors:
         DurabilityError: the directory is in use, damaged or unsafe.
     """
 
+    _interleave: bool | None = None
+
     def __init__(
         self,
         cls: Any,
@@ -67,16 +72,17 @@ class KeyedActors:
         name: str,
         shards: int = 8,
         durable: str | os.PathLike[str] | bool | None = None,
+        interleave: bool | None = None,
         **options: Any,
     ) -> None:
         from zray.actors.keyed.shard import shard_class
 
-        _check(name, shards, durable, options)
+        _check(name, shards, interleave, options)
         cls, options = _plain_class(cls), _shard_options(cls, options)
-        self._name = name
+        self._name, self._interleave = name, interleave
         options = _with_cluster_defaults(durable, options)
         fixed = {"recovery": "state", "durable": durable, "get_if_exists": True, "name": name}
-        shard = ActorClass(shard_class(cls), ActorOptions.parse({**options, **fixed}))
+        shard = ActorClass(shard_class(cls, interleave), ActorOptions.parse({**options, **fixed}))
         # The first shard knows the number. It must agree before other shards store a wrong one.
         first = shard.options(name=f"{name}/0").remote(shards)
         if (actual := wait_for_shard(_ask_count(first))) != shards:
@@ -105,12 +111,17 @@ class KeyedActors:
                 own = source_of(module) if is_relevant else None
                 if own is not None and own.fingerprint != fingerprint:
                     changes.add(f"another version of {own.path}")
+        if self._interleave is not None and (running := self._ask_interleave()) != self._interleave:
+            changes.add(f"set to interleave={running}")
         if changes:
             _log.warning(
                 "zray: the running KeyedActors %r keep their code, which is %s. To change it, call"
                 " zray.upgrade() with them and %s",
                 *(self._name, " and ".join(sorted(changes)), cls.__name__),
             )
+
+    def _ask_interleave(self) -> Any:
+        return wait_for_shard(self._shards[0]._system_method("interleave_option").remote())
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._name, self._shards = state["_name"], state["_shards"]
@@ -155,7 +166,8 @@ class KeyedActors:
         from zray.actors.keyed.shard import shard_class
 
         self._shards = [each._renewed() for each in self._shards]
-        new_class = shard_class(_plain_class(cls))
+        interleave = self._ask_interleave() if self._interleave is None else self._interleave
+        new_class = shard_class(_plain_class(cls), interleave)
         spec, _captured = prepare_upgrade(self._shards[0], new_class, drain_timeout_s)
         for index, shard in enumerate(self._shards):
             try:
@@ -262,7 +274,10 @@ def _shard_options(cls: Any, given: dict[str, Any]) -> dict[str, Any]:
     return options
 
 
-def _check(name: Any, shards: Any, durable: Any, options: dict[str, Any]) -> None:
+def _check(name: Any, shards: Any, interleave: Any, options: dict[str, Any]) -> None:
+    if interleave is not None and type(interleave) is not bool:
+        text = f"interleave={interleave!r}: it must be True, False or None"
+        raise errors.OptionTypeError(text, option="interleave")
     if not isinstance(name, str) or not name:
         raise errors.OptionError(
             f"name={name!r}: it must be a string, and not empty", option="name"

@@ -330,7 +330,7 @@ class RemoteFunction(CalledWithOptions):
             streaming = returns == STREAMING
             deadline = None
             if self._timeout_s is not None or runtime.hooks.deadline is not None:
-                deadline = runtime.deadlines.new(self._timeout_s)
+                deadline = runtime.deadlines.new_for_task(self._timeout_s)
             if runtime.hooks.recorder is not None:
                 runtime.hooks.recorder.before_output()
             number = runtime.tasks.submit(

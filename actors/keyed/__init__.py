@@ -4,8 +4,12 @@ Files (P = pure state machine, S = does I/O):
     shard_executor.py  S  routes calls to the mailboxes of keys, and starts their turns
     turn.py            S  the records of an active key and of its running call
     turn_runner.py     S  runs one call of a key, and commits or undoes its effects
-    turn_hooks.py      S  intercepts the calls, timers, clocks and waits of the running turn
-    turn_random.py     S  gives a turn that runs again the same random numbers
+    turn_hooks.py      S  intercepts the calls, timers and clocks of the running turn
+    turn_waits.py      S  blocks or suspends a turn that waits
+    interleaving.py    P  decides which keys may run meanwhile
+    key_random.py      S  gives each key its own global random generators
+    drain.py           P  decides when the shard may change its code
+    suspects.py        P  finds a waiting call that keeps killing the shard
     key_methods.py     S  resolves the methods of the user's class
     activations.py     S  loads, saves and evicts the instances of keys
     open_calls.py      S  the rows of unfinished calls

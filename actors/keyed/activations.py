@@ -68,13 +68,19 @@ class Activations:
             else:
                 knobs.reached("_ACTIVE_BYTES_MAX")
             key = next(iter(self.keys.values()))
-            if key.is_busy or any(each in self._session.timers for each in key.hook_timers):
+            if key.is_busy or self._has_background_work(key):
                 self.keys.move_to_end(key.packed)
             elif key.transient is not None and hasattr(key.value, "__ray_shutdown__"):
                 self._executor.unload_in_turn(key)
             else:
                 self.unload(key)
                 del self.keys[key.packed]
+
+    def _has_background_work(self, key: ActiveKey) -> bool:
+        """Return whether an idle key has work that its next activation would not start again."""
+        tasks = key.activation and key.activation.tasks
+        has_task = any(tasks.values()) if tasks else False
+        return has_task or any(each in self._session.timers for each in key.hook_timers)
 
     def label(self, key: bytes) -> str:
         try:
@@ -111,6 +117,7 @@ class Activations:
             key.hook_timers += [
                 n for n in numbers if (each := live.get(n)) and each.owner is key.info
             ]
+        self._executor.runner.on_loaded(turn)
         return key.value
 
     @calls_user_code
@@ -185,6 +192,9 @@ class Activations:
                 self._context.runtime.call_timers.cancel(timer)
                 if timer.tick:  # A tick in the mailbox would activate the key again.
                     self._executor.dispatcher.cancel(self._session.process, timer.tick, False)
+        if key.activation is not None:
+            key.activation.cancel_tasks()
+            key.activation = None
         self._set_state(key, None)
         key.value, key.transient, key.stored, key.hook_timers = None, None, {}, []
         if key.timers:

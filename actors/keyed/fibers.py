@@ -2,7 +2,8 @@
 
 A fiber switches to the hub when it *parks* in one of zray's blocking waits, or when a coroutine
 that it drives yields a future. In a shard with an event loop, each fiber is the body of an asyncio
-task, and the tasks that a turn creates are fibers of that turn too.
+task, and the tasks that a turn creates are fibers of that turn too. They belong to its
+activation. While another turn's wait is exclusive (interleaving.py), a fiber waits at a *gate*.
 
 Threads would need a lock around all user code, and would break the resources that belong to one
 thread, such as an sqlite3 connection.
@@ -12,36 +13,65 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
+from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any, NoReturn
+from types import FrameType
+from typing import Any, NoReturn, Protocol
 
 from greenlet import getcurrent, greenlet
 
-from zray.client.leader_follower import Followers
+from zray.client.core_worker import CoreWorker
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol import knobs
+from zray.protocol.ids import task_number_of
+from zray.session.reference_counter import RefKey
 
 from .hub import Hub
-from .turn import Turn
+from .turn import ActiveKey, Turn, current_activation
 
 _IDLE_MAX = knobs.rebuilds(64, tiny=1)
 """The number of idle fibers that are kept for later turns."""
-_POLL_S = 0.2
+_POLL_S, _POLL_S_PER_FIBER = 0.2, 0.001
 """Like a waiting thread, a parked fiber also checks its condition without a message."""
 _FINISHED = object()
 
 
-class _Parked:
+class Parked:
     """The wait of one fiber."""
 
-    __slots__ = ("deadline", "is_ready", "resume", "turn")
+    __slots__ = ("deadline", "is_ready", "is_strict", "ref_keys", "resume", "turn")
 
-    def __init__(self, turn: Turn, is_ready: Callable[[], bool], deadline: float) -> None:
-        self.turn, self.is_ready, self.deadline = turn, is_ready, deadline
-        self.resume: Callable[[], object]
+    def __init__(
+        self,
+        turn: Turn,
+        is_ready: Callable[[], bool],
+        deadline: float | None,
+        ref_keys: Collection[RefKey],
+        needs_all: bool,
+    ) -> None:
+        self.turn, self.is_ready, self.ref_keys = turn, is_ready, ref_keys
+        self.deadline = inf if deadline is None else deadline
+        self.is_strict = needs_all and deadline is None
+        self.resume: Callable[[], object] | None = None
+        """None once the fiber has been woken."""
+
+    def resume_if_due(self) -> None:
+        if (resume := self.resume) is not None and (
+            self.turn.is_killed or self.is_ready() or self.deadline <= time.monotonic()
+        ):
+            self.resume = None
+            resume()
+
+
+class Scheduler(Protocol):
+    """The part of TurnRunner that the fibers need."""
+
+    def may_run(self, turn: Turn) -> bool: ...
+    def enter(self, turn: Turn) -> None: ...
+    def leave(self, turn: Turn) -> None: ...
 
 
 def _serve(job: Callable[[], object]) -> NoReturn:
@@ -54,22 +84,24 @@ def _serve(job: Callable[[], object]) -> NoReturn:
 
 
 class Fibers:
-    """The fibers of one shard. `enter` and `leave` are called around each run of a turn's code."""
+    """The fibers of one shard."""
 
-    def __init__(
-        self,
-        hub: Hub,
-        followers: Followers,
-        enter: Callable[[Turn], None],
-        leave: Callable[[Turn], None],
-    ) -> None:
-        self.hub, self._followers, self._enter, self._leave = hub, followers, enter, leave
+    def __init__(self, hub: Hub, runtime: CoreWorker, scheduler: Scheduler) -> None:
+        self.hub, self._runtime, self.scheduler = hub, runtime, scheduler
         self._main = getcurrent()
         self._idle: list[greenlet] = []
-        self._parked: dict[_Parked, None] = {}
+        self.parked: dict[greenlet, Parked] = {}
+        self._unindexed: dict[Parked, None] = {}
+        """The waits for no object, which any message may end."""
+        self.gated: dict[ActiveKey, list[Callable[[], object]]] = {}
+        """Resumes the fibers that could go on, but must not yet."""
         self._tasks: set[asyncio.Task[Any]] = set()
+        self.starting = 0
+        """The number of turns whose asyncio tasks have yet to take their first step."""
         self.turn: Turn | None = None
         """The unfinished turn whose code is running."""
+        self._owner: Turn | None = None
+        """The turn of the running fiber, which may have finished."""
         self.running: greenlet | None = None
         if hub.loop is not None:
             hub.loop.set_task_factory(self._create_task)
@@ -78,10 +110,11 @@ class Fibers:
 
     def start(self, turn: Turn, job: Callable[[], None]) -> None:
         """Run a job until it first waits. With an event loop, it starts in the next iteration."""
-        loop, variables = self.hub.loop, self.hub.variables.copy()
+        loop, variables = self.hub.loop, turn.activation.variables
         if loop is None:
             self._resume(turn, self.take(variables), job)
         else:
+            self.starting += 1
             task = asyncio.Task(_TaskBody(self, turn, job, None), loop=loop, context=variables)
             self._tasks.add(task)
             task.add_done_callback(self._on_task_done)
@@ -92,10 +125,17 @@ class Fibers:
             self.hub.crash(error)
 
     def _create_task(self, loop: Any, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        if self.turn is not None and asyncio.iscoroutine(coroutine):
+        turn, activation = self._owner, current_activation.get()
+        if turn is not None and asyncio.iscoroutine(coroutine):
             options.pop("eager_start", None)  # Only the hub may switch to a fiber.
-            coroutine = _TaskBody(self, self.turn, partial(self.drive, coroutine), coroutine)
-        return asyncio.Task(coroutine, loop=loop, **options)
+            coroutine = _TaskBody(self, turn, partial(self.drive, coroutine), coroutine)
+        task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
+        if activation is not None:
+            tasks = activation.tasks = activation.tasks or {}
+            is_of_call = self.turn is not None and self.turn.is_journaled
+            tasks[task] = tasks.get(asyncio.current_task(loop) or task, is_of_call)
+            task.add_done_callback(tasks.pop)
+        return task
 
     def take(self, variables: Context | None) -> greenlet:
         if not self._idle:
@@ -108,20 +148,31 @@ class Fibers:
     def _resume(self, turn: Turn, fiber: greenlet, value: object = None) -> None:
         parked = self.switch(turn, fiber, value)
         if parked is not _FINISHED:
-            parked.resume = partial(self._resume, turn, fiber)
+            parked.resume = partial(self._resume_or_gate, turn, fiber)
+
+    def _resume_or_gate(self, turn: Turn, fiber: greenlet) -> None:
+        if self.scheduler.may_run(turn):
+            self._resume(turn, fiber)
+        else:
+            self.gate(turn, partial(self._resume_or_gate, turn, fiber))
+
+    def gate(self, turn: Turn, resume: Callable[[], object]) -> None:
+        self.gated.setdefault(turn.key, []).append(resume)
+
+    def open_gate(self, key: ActiveKey) -> None:
+        for resume in self.gated.pop(key, ()):
+            resume()
 
     def switch(self, turn: Turn, fiber: greenlet, value: object) -> Any:
         """Run a fiber until it waits, and return what it waits for. It raises an exception."""
-        self.running = fiber
-        if is_entered := not turn.is_finished:
-            self.turn = turn
-            self._enter(turn)
+        self.running, self._owner = fiber, turn
+        self.turn = None if turn.is_finished else turn
+        self.scheduler.enter(turn)
         try:
             awaited = fiber.switch(value)
         finally:
-            if is_entered:
-                self._leave(turn)
-            self.turn = self.running = None
+            self.scheduler.leave(turn)
+            self.turn = self.running = self._owner = None
         if awaited is _FINISHED and len(self._idle) < _IDLE_MAX:
             fiber.gr_context = None
             self._idle.append(fiber)
@@ -129,30 +180,83 @@ class Fibers:
             knobs.reached("_IDLE_MAX")
         return awaited
 
-    def poll_soon(self) -> None:
-        self.hub.soon(self._poll)
+    def wake(self, turn: Turn) -> None:
+        """Have the fibers of a killed turn notice that."""
+        for each in [each for each in self.parked.values() if each.turn is turn]:
+            self.hub.soon(each.resume_if_due)
+
+    def _on_message(self) -> None:
+        self.hub.soon(self._poll_unindexed)
+
+    def _poll_unindexed(self) -> None:
+        for each in [*self._unindexed]:
+            each.resume_if_due()
 
     def _poll(self) -> None:
-        now = time.monotonic()
-        next_at = now + _POLL_S
-        for each in [*self._parked]:
-            if each.deadline <= now or each.turn.is_killed or each.is_ready():
-                each.resume()
-            elif each.deadline < next_at:
-                next_at = each.deadline
-        if self._parked:
-            self.hub.at(next_at, self._poll)
+        for each in [*self.parked.values()]:
+            each.resume_if_due()
+        if self.parked:
+            self._poll_later()
+
+    def _poll_later(self) -> None:
+        self.hub.at(time.monotonic() + _POLL_S + _POLL_S_PER_FIBER * len(self.parked), self._poll)
 
     # -- In a fiber ------------------------------------------------------------------------------
 
-    def park(self, is_ready: Callable[[], bool], deadline: float | None) -> None:
-        """Let other turns run until a condition holds or a time.monotonic() has passed."""
+    def park(
+        self,
+        is_ready: Callable[[], bool],
+        deadline: float | None,
+        ref_keys: Collection[RefKey] = (),
+        *,
+        needs_all: bool = False,
+    ) -> None:
+        """Let other turns run until a condition holds or a time.monotonic() has passed.
+
+        Args:
+            ref_keys: the objects whose arrival may make it hold, if the caller knows them.
+        """
         assert self.turn is not None
-        parked = _Parked(self.turn, is_ready, inf if deadline is None else deadline)
-        self._parked[parked], self._followers.listener = None, self.poll_soon
-        if is_ready():  # Another thread has read a message before there was a listener.
-            self.poll_soon()
-        self.hub.at(min(parked.deadline, time.monotonic() + _POLL_S), self._poll)
+        parked = self.parked[getcurrent()] = Parked(
+            self.turn, is_ready, deadline, [*ref_keys], needs_all
+        )
+        try:
+            with self._woken(parked):
+                self._switch_to_hub(parked)
+        finally:
+            del self.parked[getcurrent()]
+            parked.resume = None
+
+    @contextmanager
+    def _woken(self, parked: Parked) -> Generator[None]:
+        """Have the hub check a wait after each event that may end it."""
+        runtime, check = self._runtime, parked.resume_if_due
+        followers, index = runtime.connection.followers, runtime.session.parked
+        wake = partial(self.hub.soon, check)
+        names = {task_number_of(each) if type(each) is int else each for each in parked.ref_keys}
+        with runtime.lock:
+            for name in names:
+                index.setdefault(name, {})[wake] = None
+        if not names:
+            self._unindexed[parked], followers.listener = None, self._on_message
+        if parked.is_ready():  # Another thread has read a message before there was a listener.
+            wake()
+        self.hub.at(parked.deadline, check)
+        self._poll_later()
+        try:
+            yield
+        finally:
+            self.hub.cancel(check)
+            with runtime.lock:
+                for name in names:
+                    del index[name][wake]
+                    if not index[name]:
+                        del index[name]
+            self._unindexed.pop(parked, None)
+            if not self._unindexed:
+                followers.listener = None
+
+    def _switch_to_hub(self, parked: Parked) -> None:
         loop = asyncio._get_running_loop()  # The method may be inside its own asyncio.run().
         task = None if loop is None or loop is self.hub.loop else asyncio.current_task(loop)
         if task is not None:  # Since Python 3.14, the current task belongs to the thread.
@@ -164,9 +268,6 @@ class Fibers:
             asyncio._set_running_loop(loop)
             if task is not None:
                 asyncio._enter_task(task.get_loop(), task)
-            del self._parked[parked]
-            if not self._parked:
-                self._followers.listener = None
         if error is not None:
             raise error
 
@@ -182,6 +283,12 @@ class Fibers:
             return end.value
 
 
+def driven_by(frame: FrameType | None) -> Any:
+    """Return the coroutine of a suspended fiber with this innermost frame, if it is in drive()."""
+    is_driving = frame is not None and frame.f_code is Fibers.drive.__code__
+    return frame.f_locals.get("steps") if frame is not None and is_driving else None
+
+
 class _TaskBody(Coroutine[Any, Any, Any]):
     """The coroutine of an asyncio task whose job runs in a fiber."""
 
@@ -189,6 +296,20 @@ class _TaskBody(Coroutine[Any, Any, Any]):
         self._fibers, self._turn, self._job, self._inner = fibers, turn, job, inner
         self._fiber: greenlet | None = None
         self._end: list[BaseException] = []
+        self._is_starting = inner is None
+        self._error: BaseException | None = None
+        """An exception that was thrown while the fiber was at its gate."""
+
+    @property
+    def parked(self) -> Parked | None:
+        return None if self._fiber is None else self._fibers.parked.get(self._fiber)
+
+    @property
+    def cr_await(self) -> Any:
+        """The coroutine that the fiber is awaiting, or None."""
+        if self._inner is not None:
+            return self._inner.cr_await
+        return None if self._fiber is None else driven_by(self._fiber.gr_frame)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)  # Libraries inspect cr_frame and the like.
@@ -206,30 +327,47 @@ class _TaskBody(Coroutine[Any, Any, Any]):
             self._end.append(error)
 
     def send(self, value: Any, /) -> Any:
+        fibers = self._fibers
+        if self._is_starting:
+            self._is_starting = False
+            fibers.starting -= 1
+        value, self._error = self._error if value is None else value, None
+        if not fibers.scheduler.may_run(self._turn):
+            self._error = value
+            future, resume = _wakeup()
+            fibers.gate(self._turn, resume)
+            return future
         if self._fiber is None:
-            self._fiber, value = self._fibers.take(getcurrent().gr_context), self._run
-        awaited = self._fibers.switch(self._turn, self._fiber, value)
+            self._fiber, value = fibers.take(getcurrent().gr_context), self._run
+        awaited = fibers.switch(self._turn, self._fiber, value)
         if awaited is _FINISHED:
             self._fiber = None
             raise self._end.pop()
-        if type(awaited) is not _Parked:
+        if type(awaited) is not Parked:
             return awaited
-        future = asyncio.get_running_loop().create_future()
-
-        def resume() -> None:
-            if not future.done():
-                future.set_result(None)
-
-        awaited.resume = resume
-        return next(iter(future))
+        future, awaited.resume = _wakeup()
+        return future
 
     def throw(self, error: Any, *_rest: Any) -> Any:
         error = error() if isinstance(error, type) else error
         if self._fiber is not None:
             return self.send(error)
+        if self._inner is None:  # The turn must finish, so that its key goes on.
+            return self.send(None)
         self.close()
         raise error
 
     def close(self) -> None:
         if self._fiber is None and self._inner is not None:
             self._inner.close()
+
+
+def _wakeup() -> tuple[Any, Callable[[], None]]:
+    """Return what a task yields to sleep, and the function that wakes it."""
+    future = asyncio.get_running_loop().create_future()
+
+    def resume() -> None:
+        if not future.done():
+            future.set_result(None)
+
+    return next(iter(future)), resume

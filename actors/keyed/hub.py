@@ -14,6 +14,7 @@ from .. import current_task
 from ..execution_context import ExecutionContext
 
 Callback = Callable[[], object]
+_STALE_MIN = 64
 
 
 class Hub:
@@ -65,6 +66,15 @@ class Hub:
             if self._heap[0] is entry:
                 self._set_alarm()
 
+    def cancel(self, callback: Callback) -> None:
+        """Undo at()."""
+        self._due_at.pop(callback, None)
+        if len(self._heap) > 2 * len(self._due_at) + _STALE_MIN:
+            self._prune()
+
+    def _prune(self) -> None:
+        self._heap[:] = sorted(each for each in self._heap if self._due_at.get(each[2]) == each[0])
+
     def _set_alarm(self) -> None:
         runtime = self._context.runtime
         with runtime.lock:
@@ -81,6 +91,6 @@ class Hub:
                 del self._due_at[callback]
                 self.soon(callback)
         if len(heap) > 2 * len(self._due_at):
-            heap[:] = sorted(each for each in heap if self._due_at.get(each[2]) == each[0])
+            self._prune()
         if heap:
             self._set_alarm()

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.compat.legacy_calls import old_form
@@ -74,12 +74,16 @@ class OpenCalls:
         self._store, self._instance = store, instance
         self.unfinished: dict[CallId, ActiveKey | None] = {}
         """The admitted calls, each with the key in whose mailbox it is."""
+        self.open_keys: dict[int, bytes] = {}
+        """The key of each open call, by its call id."""
+        self.on_finished: Callable[[CallId], None] = lambda _identity: None
+        """Called for a call that a checkpoint has listed."""
         self._unrecorded: set[CallId] = set()
-        self._expected: set[CallId] = set()
+        self.expected: set[CallId] = set()
         """The holes of earlier incarnations whose calls have not arrived again."""
         for row, actor in [*store.scan(HOLE)]:
             if actor == instance.actor:
-                self._expected.add((row[:-8], int.from_bytes(row[-8:], "big")))
+                self.expected.add((row[:-8], int.from_bytes(row[-8:], "big")))
             else:
                 store.put(HOLE + row, None)
 
@@ -88,8 +92,8 @@ class OpenCalls:
     def admit(self, call: ActorCall, key: ActiveKey | None) -> bool:
         """Record the arrival of a call, or return False if it is a duplicate."""
         identity = call.client, call.number
-        if self._expected and identity in self._expected:
-            self._expected.remove(identity)
+        if self.expected and identity in self.expected:
+            self.expected.remove(identity)
         elif self._instance.mailbox.admit(call):
             self._unrecorded.add(identity)
         else:
@@ -103,6 +107,7 @@ class OpenCalls:
             self._unrecorded.remove(identity)
         else:
             self._store.put(_hole_row(client, number), None)
+            self.on_finished(identity)
 
     def record_holes(self) -> None:
         while self._unrecorded:
@@ -112,7 +117,7 @@ class OpenCalls:
 
     def open(self, turn: Turn) -> None:
         if not turn.is_open:
-            turn.is_open = True
+            turn.is_open, self.open_keys[turn.call_id] = True, turn.key.packed
             write_open(self._store, turn.call, self._instance.actor, 0, turn.inputs)
 
     def add_record(self, turn: Turn, record: AttemptRecord) -> None:
@@ -123,6 +128,7 @@ class OpenCalls:
         for index in range(turn.record_count):
             self._store.put(_attempt_row(turn.call_id, index), None)
         if turn.is_open:
+            del self.open_keys[turn.call_id]
             self._store.put(open_row(turn.call_id), None)
             self._store.refs.store(open_row(turn.call_id), {})
 

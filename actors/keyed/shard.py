@@ -13,17 +13,17 @@ from .database import SUBSCRIPTIONS, slot_of
 from .shard_store import ShardStore
 
 
-def shard_class(cls: type) -> type:
+def shard_class(cls: type, interleave: bool | None = None) -> type:
     """Return the actor class of the shards for the instances of `cls`."""
-    return type(
-        cls.__name__ + SHARD_SUFFIX, (Shard,), {"instance_class": cls, "__module__": __name__}
-    )
+    attributes = {"instance_class": cls, "interleave": interleave, "__module__": __name__}
+    return type(cls.__name__ + SHARD_SUFFIX, (Shard,), attributes)
 
 
 class Shard(HasStore):
     """The pickled part of a shard's state, and the methods that are called without a key."""
 
     instance_class: ClassVar[type]
+    interleave: ClassVar[bool | None] = None
     store: ShardStore
 
     def __init__(self, count: int) -> None:
@@ -63,6 +63,9 @@ class Shard(HasStore):
     def shard_count(self) -> int:
         count: int = self._count
         return count
+
+    def interleave_option(self) -> bool | None:
+        return self.interleave
 
     def keys(self) -> list[bytes]:
         """Return the keys that have an instance, or a call that creates one."""

@@ -1,8 +1,8 @@
 """Runs the keys of one shard as actors of their own, in one thread and with one journal.
 
 _route() drops a call that its caller has sent before, and puts any other into the Mailbox of its
-key, which runs one *turn* at a time (turn_runner.py). A turn that waits lets those of other keys
-run. The *hub* is the worker's main loop, in which no turn runs.
+key, which runs one *turn* at a time (turn_runner.py). A turn that waits may let those of other
+keys run (interleaving.py). The *hub* is the worker's main loop, in which no turn runs.
 
 A turn changes its key's state only at its end. A checkpoint therefore has each key's state from
 between two of its calls, whichever turns are waiting, and it lists the unfinished calls. The shard
@@ -16,7 +16,12 @@ A call without a key is one of zray's own, and runs as in any journaled actor.
 from __future__ import annotations
 
 import pickle
+import sys
+import time
 from collections import OrderedDict
+from collections.abc import Collection, Container, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,27 +31,32 @@ from zray.client.task_context import Execution
 from zray.compat.legacy_calls import current_target, is_old_form
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.method_names import KILL_KEY, WATCH_KEY, CallTarget
+from zray.protocol.limits import UPGRADE_DRAIN_S
+from zray.protocol.method_names import KILL_KEY, UPGRADE, WATCH_KEY, CallTarget
+from zray.session.reference_counter import RefKey
 from zray.supervision import ActorEnd
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
 from ..methods.instance import Instance
-from ..methods.mailbox import Mailbox, Reason, Skip
+from ..methods.mailbox import CallId, Mailbox, Reason, Skip
 from ..recovery import rng_state
 from ..recovery.attempts import call_id_of
 from ..recovery.components import Components
 from ..recovery.recorded_clocks import monotonic as _now
 from .activations import Activations
+from .drain import Drain, Step
 from .fibers import Fibers
 from .hub import Hub
 from .key_methods import UNLOAD, KeyMethods
+from .key_random import KeyRandom
 from .open_calls import OpenCalls, open_row
+from .suspects import Suspects
 from .timers import KeyTimers
-from .turn import ActiveKey, LocalCall, Turn
+from .turn import Activation, ActiveKey, LocalCall, Turn
 from .turn_hooks import TurnHooks
-from .turn_random import TurnRandom
 from .turn_runner import TurnRunner
+from .turn_waits import TurnWaits
 
 if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
@@ -74,26 +84,32 @@ class ShardExecutor:
         loop = actors.make_loop().loop if ClassInfo(store.instance_class).asynchronous else None
         self.hub = Hub(self.context, loop)
         self.methods, self.runner = KeyMethods(self), TurnRunner(self)
-        followers = self.context.runtime.connection.followers
-        self.fibers = Fibers(self.hub, followers, self.runner.enter, self.runner.leave)
+        self.deadlocks = actors.deadlocks
+        self.fibers = Fibers(self.hub, self.context.runtime, self.runner)
         self.activations, self.timers = Activations(self), KeyTimers(self)
-        self.hooks = TurnHooks(self)
+        self.hooks, self.waits = TurnHooks(self), TurnWaits(self, instance.value.interleave)
         self.open_calls = OpenCalls(store, instance)
         self.open_calls.recover_attempts(self.parts.attempts.earlier)
         if self.parts.attempts.earlier:
             rng_state.reseed_rngs()  # A repeated turn may draw the checkpoint's numbers.
-        self.random = TurnRandom(self.hooks.running_attempts)
+        self.random = KeyRandom(self.hooks.running_attempts)
         self.turns: dict[Turn, None] = {}
-        self.starting = 0
-        """The number of turns whose asyncio tasks have yet to run."""
         self.is_running = False
         self._ready: OrderedDict[ActiveKey, None] = OrderedDict()
         """The keys that may be able to start a turn."""
+        self._urgent: dict[ActiveKey, None] = {}
+        """The keys that another key may wait for, which go on during an exclusive wait."""
+        self._paused: dict[ActiveKey, None] = {}
+        """The keys whose next calls are left to the new code, or held as suspects."""
         self._watches: dict[bytes, list[ActorCall]] = {}
         self._upgrades: list[ActorCall] = []
-        self._upgrade_at = 0.0
-        self._paused: dict[ActiveKey, None] = {}
-        """The keys whose next calls are left to the new code."""
+        self._drain: Drain | None = None
+        """Set while the code is to change, for an upgrade or after an edit."""
+        self._begin_drain()
+        self.suspects = Suspects(self.parts.attempts.earlier, self.open_calls.expected, time.time())
+        if self.suspects.is_watching:
+            self.open_calls.on_finished = self._on_suspect_finished
+            self.hub.at(_now() + self.suspects.release_at - time.time(), self._release_suspects)
         if loop is not None:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
         self.hooks.install()
@@ -108,10 +124,14 @@ class ShardExecutor:
         with self.store.refs.loading(open_row(call_id_of(call))):
             packed = self._target_of(members_of(call)[0]).key
         assert packed is not None
+        self.open_calls.open_keys[call_id_of(call)] = packed
         self.add_local(packed, local)
+        self._mark_if_awaited(self.activations.find(packed), members_of(call)[-1])
 
-    def _run_in_executor(self, run: Any, *args: Any) -> Any:
-        future = run(*args)
+    def _run_in_executor(self, run: Any, executor: Any, *job: Any) -> Any:
+        if executor is None or isinstance(executor, ThreadPoolExecutor):
+            job = copy_context().run, *job  # Its calls and waits are those of this turn.
+        future = run(executor, *job)
         if (turn := self.fibers.turn) is not None:
             self.runner.in_thread[turn] = None
             future.add_done_callback(lambda _future: self.runner.in_thread.pop(turn, None))
@@ -156,6 +176,90 @@ class ShardExecutor:
         keys = set(self.open_calls.unfinished.copy().values())
         return [call for key in keys if key is not None for call in key.mailbox.waiting()]
 
+    def unrouted(self) -> list[ActorCall]:
+        """Return the calls that have not reached the mailboxes of their keys (any thread)."""
+        return [*self.instance.mailbox.inbox.copy(), *self.context.queue.calls()]
+
+    def has_other_work(self, waiting: Container[bytes]) -> bool:
+        """Return whether any but these keys have something to do (any thread)."""
+        keys = [*self._ready.copy(), *self.fibers.gated.copy()]
+        keys += (turn.key for turn in self.turns.copy())
+        if self.hub.loop is not None:
+            active = self.activations.keys.copy().values()
+            keys += (key for key in active if key.activation and key.activation.tasks)
+        return (
+            any(key.packed not in waiting for key in keys)
+            or any(each.target.key not in waiting for each in self.unrouted())
+            or self.timers.is_due()
+        )
+
+    def turn_of(self, identity: CallId | None) -> Turn | None:
+        """Return the turn of a call that has started."""
+        for turn in self.turns if identity else ():
+            if any((each.client, each.number) == identity for each in turn.members):
+                return turn
+        return None
+
+    def turn_with_thread(self) -> Turn | None:
+        """Return the running turn, unless it is in a wait that will let others run (any thread)."""
+        may_open = self.waits.blocked is not None and self.waits.interleaving.option is None
+        return None if may_open else self.fibers.turn
+
+    def parked_for(self, running: Execution) -> Collection[RefKey] | None:
+        """Return the objects that a parked turn needs, or None if it is not parked (any thread)."""
+        key = self.activations.keys.get(running.info.key or b"")
+        fiber = key and key.turn and key.turn.fiber
+        if (parked := None if fiber is None else self.fibers.parked.get(fiber)) is None:
+            return None
+        return parked.ref_keys if parked.is_strict else ()
+
+    def describe_open_calls(self) -> str:
+        """Return why the code can't change yet, or ""."""
+        if not (keys := [*self.open_calls.open_keys.values()]):
+            return ""
+        others = f" and {len(keys) - 1} more keys" if len(keys) > 1 else ""
+        return (
+            f"the old code must finish the call of {self.activations.label(keys[0])}{others},"
+            " which has called another actor with a journal"
+        )
+
+    # -- Exclusive waits -------------------------------------------------------------------------
+
+    def may_run(self, key: ActiveKey, turn: Turn | None) -> bool:
+        interleaving = self.waits.interleaving
+        if not interleaving.waits or key.last_awaited in self.open_calls.unfinished:
+            return True
+        return interleaving.may_run(turn, key.packed)
+
+    def _mark_if_awaited(self, key: ActiveKey, call: ActorCall) -> None:
+        if call.target.is_awaited:
+            key.last_awaited = call.client, call.number
+            self._urgent[key] = None
+
+    def hurry(self, keys: Iterable[bytes]) -> None:
+        """Let these keys go on, because an exclusive wait needs them."""
+        active = self.activations.keys
+        self._urgent.update((active[each], None) for each in keys if each in active)
+
+    def on_wait_ended(self) -> None:
+        if self.fibers.gated or self._ready:
+            if self.waits.interleaving.waits:
+                self._urgent[next(reversed(self.waits.interleaving.waits)).key] = None
+            self.run_soon()
+
+    def _next_key(self) -> ActiveKey | None:
+        """Remove and return a key that may be able to start or resume a turn."""
+        if self.waits.interleaving.is_exclusive:
+            while self._urgent:
+                key, _none = self._urgent.popitem()
+                if self.may_run(key, key.turn):
+                    self._ready.pop(key, None)
+                    return key
+            return None
+        if self.fibers.gated:
+            return next(iter(self.fibers.gated))
+        return self._ready.popitem(last=False)[0] if self._ready else None
+
     # -- The loop --------------------------------------------------------------------------------
 
     def run_soon(self) -> None:
@@ -163,31 +267,33 @@ class ShardExecutor:
 
     def _run(self) -> None:
         """Route calls and start turns for one time slice, and commit when nothing is left."""
-        context, mailbox, ready, end = (
-            self.context,
-            self.instance.mailbox,
-            self._ready,
-            _now() + _SLICE_S,
-        )
+        context, mailbox, end = self.context, self.instance.mailbox, _now() + _SLICE_S
+        fibers, is_idle = self.fibers, False
         if context.is_congested:
             self.hub.at(_now() + _CONGESTED_S, self._run)
             return
         self.is_running = True
-        while (ready or mailbox.inbox) and not mailbox.is_closed:
-            if (now := _now()) > end or self.starting >= _STARTING_MAX:
-                if self.starting >= _STARTING_MAX:
+        while not (is_idle or mailbox.is_closed):
+            if (now := _now()) > end or fibers.starting >= _STARTING_MAX:
+                if fibers.starting >= _STARTING_MAX:
                     knobs.reached("_STARTING_MAX")
                 context.runtime.receiver.read_in_background()
                 self.run_soon()
                 break
             if mailbox.inbox:
                 self._route()
-            if ready:
-                self._start(ready.popitem(last=False)[0], now)
+            if (key := self._next_key()) is None:
+                is_idle = not mailbox.inbox
+                continue
+            if is_gated := key in fibers.gated:
+                fibers.open_gate(key)
+            self._start(key, now)
+            if is_gated and self.hub.loop is not None:
+                self.run_soon()  # Its task must take its step first, which may be exclusive again.
+                break
         self.is_running = False
-        if mailbox.is_closed or self.starting or ((ready or mailbox.inbox) and not self._upgrades):
-            return
-        self._on_nothing_to_start()
+        if not (mailbox.is_closed or fibers.starting) and (is_idle or self._drain is not None):
+            self._on_nothing_to_start()
 
     def _on_nothing_to_start(self) -> None:
         context, mailbox = self.context, self.instance.mailbox
@@ -197,8 +303,8 @@ class ShardExecutor:
             context.runtime.sender.flush()
         if self.hub.loop is not None and context.values.pinned:
             context.values.evict_pins(idle=not self.turns)
-        if self._upgrades and (not self.turns or _now() >= self._upgrade_at):
-            self._upgrade()
+        if self._drain is not None:
+            self._advance_drain(self._drain)
         elif mailbox.is_drained and not any(self.open_calls.unfinished.values()) and not self.turns:
             self.dispatcher.on_stopped(self.instance)
 
@@ -208,9 +314,7 @@ class ShardExecutor:
             return
         self.parts.replies.trim()
         has_sent = self.parts.checkpointer.commit(has_output=has_output)
-        self.random.on_checkpoint(self.parts.checkpointer.rng.last)
         if has_sent:
-            self.fibers.poll_soon()  # A call to a dead actor has failed.
             self.hooks.idempotent_calls.has_unreported = True
             if self.hub.loop is not None:  # The worker's other loop does this itself.
                 self.hub.at(_now() + _IDLE_S, self._report_finished)
@@ -237,21 +341,26 @@ class ShardExecutor:
         with instance.lock:
             instance.mailbox.inbox.popleft()
             is_new = self.open_calls.admit(call, key)
-            if is_new and key is not None:
+            # A repeat must not wait for its key, which may now be waiting for the caller.
+            has_run = bool(is_new and key and key.is_busy and self.parts.deduplicator.has_run(call))
+            if is_new and key is not None and not has_run:
                 if name == KILL_KEY:
                     self._kill(key, call)
                 key.mailbox.inbox.append(call)
                 self._ready[key] = None
+                if target.is_awaited or self.waits.interleaving.waits:
+                    self._mark_if_awaited(key, call)
+                    self._urgent[key] = None
         if not is_new:
             identity, unfinished = (call.client, call.number), self.open_calls.unfinished
             if identity not in unfinished or (call.returns == STREAMING and unfinished[identity]):
                 self._run_unkeyed(Skip(call, Reason.DUPLICATE))
-        elif packed is None and name == "__zray_upgrade__":
+        elif has_run:
+            self.open_calls.finish(call.client, call.number)
+            self.commits.add(self.parts.deduplicator.admit(call) or ())
+        elif packed is None and name == UPGRADE:
             self._upgrades.append(call)
-            # After this wait for the running turns, the new code runs them again.
-            (spec,), _kwargs = self.context.values.load_arguments(call.arguments)
-            self._upgrade_at = _now() + spec.drain_timeout_s
-            self.hub.at(self._upgrade_at, self._run)
+            self._begin_drain()
         elif packed is None:
             self._run_unkeyed(call)
         elif key is None:
@@ -268,7 +377,10 @@ class ShardExecutor:
         mailbox = key.mailbox
         if key.turn is not None:
             return
-        if self._upgrades and not self._precedes_upgrade(key):
+        if not (key.local or mailbox.inbox):
+            self._urgent.pop(key, None)
+            return
+        if (self._drain is not None or self.suspects.held) and self._must_pause(key):
             self._paused[key] = None
             return
         taken: ActorCall | Skip | None
@@ -279,28 +391,33 @@ class ShardExecutor:
             with self.instance.lock:
                 local, taken = None, mailbox.advance(now)
         if isinstance(taken, ActorCall):
-            turn = key.turn = Turn(key, taken, local)
+            key.activation = key.activation or Activation(self.hub.variables.copy())
+            turn = key.turn = Turn(key, taken, local, key.activation)
             self.turns[turn] = None
-            self.starting += self.hub.loop is not None
             self.fibers.start(turn, partial(self.runner.run, turn))
         elif taken is not None:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
-            self._ready[key] = None
+            self._make_ready(key)
         elif (timer := mailbox.timer) is not None:
             mailbox.timer = None
             self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
 
+    def _make_ready(self, key: ActiveKey) -> None:
+        self._ready[key] = None
+        if self.waits.interleaving.waits or key.last_awaited in self.open_calls.unfinished:
+            self._urgent[key] = None
+
     def _on_batch_due(self, key: ActiveKey, first: ActorCall) -> None:
         with self.instance.lock:
             key.mailbox.batch_due(first)
-        self._ready[key] = None
+        self._make_ready(key)
         self.run_soon()
 
     def add_local(self, packed: bytes, local: LocalCall) -> None:
         key = self.activations.find(packed)
         key.local.append(local)
-        self._ready[key] = None
+        self._make_ready(key)
         self.run_soon()
 
     def unload_in_turn(self, key: ActiveKey) -> None:
@@ -315,8 +432,10 @@ class ShardExecutor:
         with self.instance.lock:
             key.mailbox.default.running.clear()
         if key.local or key.mailbox.inbox:
-            self._ready[key] = None
-        elif key.transient is None:
+            self._make_ready(key)
+            return
+        self._urgent.pop(key, None)
+        if key.transient is None:
             del self.activations.keys[key.packed]
 
     # -- The end of a key ------------------------------------------------------------------------
@@ -334,7 +453,9 @@ class ShardExecutor:
             turn.is_killed, turn.end = True, (KILLED, reason)
             turn.running.request_exit(ActorExit(reason))
             turn.running.cancel_task()
-            self.fibers.poll_soon()
+            self.runner.undo(turn)
+            self.fibers.wake(turn)
+            self.hub.soon(partial(self.fibers.open_gate, key))
 
     def notify_watches(self, packed: bytes, reason: Any, message: str) -> None:
         result = pickle.dumps(ActorEnd(self.instance.actor.hex(), reason, message), 5)
@@ -370,20 +491,72 @@ class ShardExecutor:
             self.hub.is_closed = True
             self.dispatcher.on_stopped(instance)
 
-    def _precedes_upgrade(self, key: ActiveKey) -> bool:
-        if any(each.call.method == UNLOAD for each in key.local):
-            return True
-        # A running turn may need a call with an idempotency key, and those ahead of it.
-        is_needed = any(each.target.idempotency_key for each in key.mailbox.inbox)
-        return is_needed and bool(self.turns) and _now() < self._upgrade_at
+    # -- Pauses ----------------------------------------------------------------------------------
 
-    def _upgrade(self) -> None:
+    def _must_pause(self, key: ActiveKey) -> bool:
+        call = key.local[0].call if key.local else key.mailbox.inbox[0]
+        if any((each.client, each.number) in self.suspects.held for each in members_of(call)):
+            return True
+        if self._drain is None or not self._drain.is_paused:
+            return False
+        if any(each.is_open or each.call.method == UNLOAD for each in key.local):
+            return False
+        # A running turn may need a call with an idempotency key, and those ahead of it.
+        targets = (each.target for each in key.mailbox.inbox)
+        is_needed = any(each.idempotency_key or each.is_awaited for each in targets)
+        return not (is_needed and (self.turns or self.open_calls.open_keys))
+
+    def _resume_paused(self) -> None:
+        for key in self._paused:
+            self._make_ready(key)
+        self._paused.clear()
+        self.run_soon()
+
+    def _release_suspects(self) -> None:
+        self.suspects.release(time.time())
+        self._resume_paused()
+
+    def _on_suspect_finished(self, identity: CallId) -> None:
+        self.suspects.on_finished(identity, time.time())
+        if self._paused and not self.suspects.held and self._drain is None:
+            self._resume_paused()
+
+    def _begin_drain(self) -> None:
+        """Prepare for the next change of code, if there is one."""
+        self._drain = None
+        if self._upgrades:
+            (spec,), _kwargs = self.context.values.load_arguments(self._upgrades[0].arguments)
+            self._drain = Drain(_now(), spec.drain_timeout_s, may_give_up=True)
+        elif self.instance.code_changes.next is not None:
+            self._drain = Drain(_now(), UPGRADE_DRAIN_S, may_give_up=False)
+
+    def _advance_drain(self, drain: Drain) -> None:
+        was_paused = drain.is_paused
+        step = drain.step(_now(), self.open_calls.open_keys.keys(), has_turns=bool(self.turns))
+        if step in (Step.PAUSE, Step.GO_ON):
+            self.hub.at(drain.due_at, self._run)
+            if was_paused and step is Step.GO_ON:
+                text = f"goes on with its old code for now: {self.describe_open_calls()}"
+                print(f"zray: {self.instance.description} {text}", file=sys.stderr)
+                self._resume_paused()
+            return
         idle = [key for key in self.activations.keys.values() if key.turn is None]
-        if started := [key for key in idle if hasattr(key.value, "__ray_shutdown__")]:
+        started = [key for key in idle if hasattr(key.value, "__ray_shutdown__")]
+        if step is Step.CHANGE and started and not self.waits.interleaving.is_exclusive:
             for key in started:
                 self.unload_in_turn(key)
             return
-        self._run_unkeyed(self._upgrades.pop(0))
-        self._ready.update(self._paused)
-        self._paused.clear()
-        self.run_soon()
+        if self._upgrades:
+            self._run_unkeyed(self._upgrades.pop(0))
+        else:
+            self._reload()
+        self._begin_drain()
+        self._resume_paused()
+
+    def _reload(self) -> None:
+        """Pass on to the edited code, now that the stored code has finished its calls."""
+        with self.dispatcher.calls.entered(self.instance.running):
+            self.recovery.end_for_reload()
+        if self.instance.ended:
+            self.hub.is_closed = True
+            self.dispatcher.on_stopped(self.instance)

@@ -20,7 +20,7 @@ from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 
 from ..recovery.state_store import StateStore
-from .database import CODE, LONG_STATE, STATE, SUBSCRIPTIONS, StateDatabase, slot_of
+from .database import CODE, LONG_STATE, OPEN_CALL, STATE, SUBSCRIPTIONS, StateDatabase, slot_of
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
@@ -113,6 +113,9 @@ class ShardStore(StateStore):
             if digest not in self._stored_code:
                 self._stored_code[digest] = data
                 self.put(CODE + digest, data)
+
+    def has_open_calls(self) -> bool:
+        return any(self.scan(OPEN_CALL))
 
     def check_code(self) -> None:
         for count, (key, state) in enumerate(self.scan(STATE)):

@@ -238,6 +238,10 @@ class KeyTimers:
 
     # -- Outside of turns ------------------------------------------------------------------------
 
+    def is_due(self) -> bool:
+        """Return whether a timer may be waiting for the hub (any thread)."""
+        return any(index[: _TIME.size] <= _TIME.pack(time.time()) for index in self._window[:1])
+
     def _wake_at(self, due: float) -> None:
         self._hub.at(time.monotonic() + min(due - time.time(), _SLEEP_S_MAX), self._fire_due)
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.client.task_context import Execution, ExecutionInfo
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
-from ..methods.mailbox import Mailbox
+from ..methods.mailbox import CallId, Mailbox
 from ..recovery.attempts import call_id_of
 
 if TYPE_CHECKING:
+    from asyncio import Task
+
     from greenlet import greenlet
 
     from zray.journal.checkpoints import Reply
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from zray.session.routes import HeldCall
 
     from ..execution_context import CallForm
+    from ..recovery.attempt_log import NewCall
     from ..recovery.idempotent_calls import IdempotentCalls
     from ..recovery.object_archive import Ref
     from .timers import KeyTimer, TimerRow
@@ -40,12 +44,42 @@ class LocalCall(NamedTuple):
     """Set if that incarnation has encoded its calls differently."""
 
 
+class Generators(NamedTuple):
+    """A state of the global random generators."""
+
+    state: bytes
+    libraries: int
+    """The number of libraries that it covers."""
+
+
+class Activation:
+    """What belongs to a key's instance while that is in memory, and ends with it."""
+
+    generators: Generators | None = None
+    """None until the key uses the global random generators."""
+    tasks: dict[Task[Any], bool] | None = None
+    """Its asyncio tasks, each with whether a call has started it, and not __zray_start__."""
+    is_undone = False
+    """Whether its changes will never commit, so that its code must send nothing more."""
+
+    def __init__(self, variables: Context) -> None:
+        self.variables = variables
+
+    def cancel_tasks(self) -> None:
+        for task in [*(self.tasks or ())]:
+            task.cancel()
+
+
+current_activation: ContextVar[Activation | None] = ContextVar("zray_activation", default=None)
+"""That of the calling code, also in the tasks and callbacks that it has started."""
+
+
 class ActiveKey:
     """A key that has calls, or whose instance is in memory."""
 
     __slots__ = (
         *("hook_timers", "local", "mailbox", "packed", "info", "slot", "state", "stored"),
-        *("timers", "transient", "turn", "value"),
+        *("activation", "last_awaited", "timers", "transient", "turn", "value"),
     )
 
     def __init__(self, packed: bytes, slot: bytes, mailbox: Mailbox, info: ExecutionInfo) -> None:
@@ -54,6 +88,9 @@ class ActiveKey:
         """The key of the row with its state."""
         self.local: list[LocalCall] = []
         self.turn: Turn | None = None
+        self.last_awaited: CallId | None = None
+        """The latest of its calls that another key may wait for."""
+        self.activation: Activation | None = None
         self.value: Any = None
         self.transient: Transient | None = None
         """None until the instance is loaded and its __zray_start__ has returned."""
@@ -77,8 +114,14 @@ class Effects:
     def __init__(self) -> None:
         self.held: dict[int, HeldCall] = {}
         """The outgoing calls that wait for the turn's commit, by their numbers."""
-        self.checksums: dict[int, int] = {}
-        """The checksum of the arguments of each held call to a journaled actor."""
+        self.checked = 0
+        """The number of the last call that a wait has looked at."""
+        self.published: set[int] = set()
+        """The messages of topics. They are one-way, although their publisher has references."""
+        self.new_calls: dict[int, NewCall | None] = {}
+        """For each held call to a journaled actor, the entry that its attempt needs, if any."""
+        self.repeats: set[int] = set()
+        """The calls that an earlier attempt has made too."""
         self.numbers: list[tuple[bytes, int]] = []
         """The target and number of each call with an idempotency key."""
         self.positions: Any = None
@@ -104,8 +147,8 @@ class Turn:
     """The references in its arguments, each with the id that those have for it."""
     arguments: object = None
     """Keeps its large arguments alive."""
-    random_state: bytes | None = None
-    """The turn's own global generators, once it has both drawn from them and waited."""
+    found: Generators | None = None
+    """The generators at the start of its attempt, until it has logged them."""
     record_count = 0
     """The number of rows with its attempts."""
     first_number = 0
@@ -114,12 +157,18 @@ class Turn:
     """Whether a row has the call, which must then finish even if its caller dies."""
     is_journaled = True
     """False in __zray_start__, which runs again at each activation."""
+    is_at_yield = False
+    """Whether its generator has yielded an item, and has not been resumed."""
     may_park = is_finished = is_killed = has_crashed = deletes = False
     end: tuple[str, str] | None = None
     """The EndReason and a message, if the turn ends the key's activation."""
 
-    def __init__(self, key: ActiveKey, call: ActorCall, local: LocalCall | None) -> None:
+    def __init__(
+        self, key: ActiveKey, call: ActorCall, local: LocalCall | None, activation: Activation
+    ) -> None:
         self.key = key
+        self.activation = activation
+        self.was_active = key.transient is not None
         self.call = call
         self.local = local
         self.target = call.target

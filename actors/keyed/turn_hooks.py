@@ -1,39 +1,38 @@
-"""Intercepts what the running turn does to the world: its calls, timers, clocks and waits.
+"""Intercepts what the running turn does to the world: its calls, timers and clocks.
 
 An outgoing call is *held* in the session until the turn commits (a transactional outbox). A wait
-releases the calls that it needs: the awaited ones, those whose results were passed on, and all
-earlier ones to the same targets. The turn is then open (open_calls.py) before they leave.
+releases the calls that the method may need: those whose references it still has or has passed on,
+and all earlier ones to the same targets. The turn is then open (open_calls.py) before they leave.
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from hashlib import blake2b
+from itertools import takewhile
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
-from greenlet import getcurrent
-
 from zray import errors
+from zray.client.actor_client import STREAMING
+from zray.client.hooks import is_unmetered
 from zray.protocol import outcome
+from zray.protocol.deadlines import without_inherited
 from zray.protocol.ids import task_number_of
-from zray.protocol.method_names import KILL_KEY, WATCH_KEY, MethodField, key_of, name_of
+from zray.protocol.method_names import MethodField, as_awaited, key_of, name_of
 from zray.serialization.exceptions import encode_exception
 from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute, HeldCall
 
 from .. import current_task
 from ..execution_context import CallForm
-from ..recovery.attempt_log import AttemptLog
+from ..recovery.attempt_log import AttemptLog, NewCall
 from ..recovery.attempts import Attempts
-from ..recovery.checksums import checksum_of_output
 from ..recovery.idempotency_keys import parent_id_of
 from ..recovery.idempotent_calls import IdempotentCalls
-from .timers import KeyTimer
-from .turn import Effects, Turn
-from .wait_graph import Wait, deadlocked_keys
+from .turn import Effects, Turn, current_activation
 
 if TYPE_CHECKING:
     from .shard_executor import ShardExecutor
@@ -55,7 +54,7 @@ class TurnAttempts(AttemptLog):
 
 
 class TurnHooks:
-    """The Recorder, the Journaled and the Turns (zray/client/hooks.py) of a shard's keys."""
+    """The Recorder (zray/client/hooks.py) and the Journaled of a shard's keys."""
 
     is_skipping = False
 
@@ -67,12 +66,14 @@ class TurnHooks:
         worker: Any = self._runtime.hooks.worker
         self.idempotent_calls: IdempotentCalls = worker.idempotent_calls
         self.idempotent_calls.of_thread = self._calls_of_thread
-        self._checksum = 0
+        self._placed: tuple[NewCall | None, bool] = None, False
+        """The entry of the call that is being submitted, and whether that is a repeat."""
 
     def install(self) -> None:
         hooks: Any = self._runtime.hooks
-        hooks.recorder = hooks.turns = self._executor.context.journaled = self
-        hooks.check_wait, hooks.check_await = self.check_wait, self.check_await
+        hooks.recorder = self._executor.context.journaled = self
+        hooks.turns = waits = self._executor.waits
+        hooks.check_wait, hooks.check_await = waits.check_wait, waits.check_await
         self._executor.recovery.read_for_keys = self.observe
 
     def turn(self) -> Turn | None:
@@ -110,9 +111,11 @@ class TurnHooks:
     # -- The Recorder protocol -------------------------------------------------------------------
 
     def is_in_actor(self) -> bool:
-        return self.turn() is not None
+        self._refuse_if_undone()
+        return self.is_in_call()
 
-    is_in_call = is_in_actor
+    def is_in_call(self) -> bool:
+        return self.turn() is not None
 
     def is_recording(self) -> bool:
         return False
@@ -132,13 +135,24 @@ class TurnHooks:
         return read() if turn is None else self.running_attempts(turn).read(label, read)
 
     def hold_call(self) -> dict[int, HeldCall] | None:
-        turn = self.turn()
-        return None if turn is None else turn.own_effects().held
+        self._refuse_if_undone()
+        if (turn := self.turn()) is None:
+            return None
+        if is_unmetered.get():
+            turn.own_effects().published.add(self._session.tasks.next_number)
+        return turn.own_effects().held
+
+    def _refuse_if_undone(self) -> None:
+        if (activation := current_activation.get()) is not None and activation.is_undone:
+            raise errors.TaskCancelledError(
+                "this code can send nothing more, because its key was killed, deleted or restarted"
+            )
 
     def before_output(self) -> None:
+        self._refuse_if_undone()
         if (turn := self.turn()) is not None:
             self._log_attempt(turn)
-            self._commit_now(turn)
+            self.commit_now(turn)
 
     def _log_attempt(self, turn: Turn) -> None:
         self._executor.random.claim(turn)
@@ -146,12 +160,14 @@ class TurnHooks:
             self._executor.open_calls.add_record(turn, turn.attempts.running.take_record(0.0))
             self._commits.add()
 
-    def _commit_now(self, turn: Turn) -> None:
+    def commit_now(self, turn: Turn) -> None:
         self._fibers.turn = None  # The checkpoint is no part of the turn.
+        token = current_activation.set(None)
         try:
             self._executor.commit(has_output=True)
         finally:
             self._fibers.turn = turn
+            current_activation.reset(token)
         self._executor.runner.blame(turn)
 
     # -- The Journaled protocol ------------------------------------------------------------------
@@ -176,16 +192,25 @@ class TurnHooks:
         return self._parts.outgoing.has_pending
 
     def before_outgoing_call(
-        self, _route: ActorRoute, _method: MethodField, arguments: object, /
-    ) -> None:
-        if get_ident() == self._thread:
-            self._checksum = checksum_of_output(arguments)
+        self, route: ActorRoute, method: MethodField, arguments: object, position: int, /
+    ) -> int:
+        if (turn := self.turn()) is None:
+            return position
+        attempts = self.attempts_of(turn)
+        position, new = attempts.place_call(route, method, arguments, position)
+        self._placed = new, new is None and attempts.running.has_earlier_calls
+        return position
 
     def on_sent(self, actor: bytes, number: int) -> None:
-        if (turn := self._caller()) is not None:
-            effects = turn.own_effects()
-            effects.numbers.append((actor, number))
-            effects.checksums[number] = self._checksum
+        if (turn := self._caller()) is None:
+            return
+        effects = turn.own_effects()
+        effects.numbers.append((actor, number))
+        if self.turn() is not None:
+            self.attempts_of(turn).on_submitted()
+            effects.new_calls[number], is_repeat = self._placed
+            if is_repeat:
+                effects.repeats.add(number)
 
     def may_repeat(self, number: int) -> bool:
         return self._parts.outgoing.is_unsettled(number)
@@ -196,38 +221,69 @@ class TurnHooks:
 
     # -- Held calls ------------------------------------------------------------------------------
 
-    def compare(self, turn: Turn, calls: Collection[HeldCall]) -> bool:
-        """Add calls to the turn's attempt, and return whether any goes to a journaled actor."""
-        checksums, count = turn.own_effects().checksums, len(turn.own_effects().checksums)
-        for route, call in calls:
-            if call.number in checksums:
-                self.attempts_of(turn).add_call(route, call.method, checksums.pop(call.number))
-        return len(checksums) < count
-
     def _take_needed(self, effects: Effects, ref_keys: Collection[RefKey]) -> list[HeldCall]:
-        references, passed = self._session.references, self._session.resolver.waiting
-        awaited = {
-            task_number_of(each) for each in (*ref_keys, *passed.copy()) if type(each) is int
-        }
+        """Remove the held calls that a wait for these objects, or a later one, may need."""
+        held, session = effects.held, self._session
         needed, targets = list[HeldCall](), set[tuple[ActorRoute, bytes | None]]()
-        for number, each in reversed([*effects.held.items()]):
-            target = each.route, key_of(each.call.method)
-            if number in awaited or references.is_shared(number) or target in targets:
-                targets.add(target)
-                needed.append(effects.held.pop(number, each))
+        with self._runtime.lock:
+            session.references.collect()
+            checked, effects.checked = effects.checked, session.tasks.next_number - 1
+            wanted = {task_number_of(each) for each in ref_keys if type(each) is int} & held.keys()
+            for number in takewhile(checked.__lt__, reversed(held)):
+                if number not in effects.published and self._is_wanted(held[number]):
+                    wanted.add(number)
+            for number, each in reversed([*held.items()]) if wanted else ():
+                target = each.route, key_of(each.call.method)
+                if number in wanted:
+                    each.call.method = as_awaited(each.call.method)
+                    targets.add(target)
+                if target in targets:
+                    needed.append(held.pop(number))
         return needed[::-1]
 
-    def _release(self, turn: Turn, ref_keys: Collection[RefKey]) -> None:
+    def _is_wanted(self, held: HeldCall) -> bool:
+        call, references = held.call, self._session.references
+        if call.returns == STREAMING:
+            return call.number in self._session.streams.open
+        return bool(call.returns) and not references.is_dropped(call.number, call.returns)
+
+    def release(self, turn: Turn, ref_keys: Collection[RefKey] = ()) -> None:
+        """Let the calls that the running turn may wait for leave with the next commit."""
         effects, executor = turn.effects, self._executor
         if effects is None or not effects.held:
             return
-        if needed := self._take_needed(effects, ref_keys):
-            if self.compare(turn, needed):
+        if not (needed := self._take_needed(effects, ref_keys)):
+            return
+        for _route, call in needed:
+            if call.number in effects.new_calls:
                 executor.open_calls.open(turn)
-            self._log_attempt(turn)
-            if self._commits.is_dirty and not all(each.route.is_journaled for each in needed):
-                self._commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
-            self._commits.add_awaited(needed)
+                if (new := effects.new_calls.pop(call.number)) is not None:
+                    self.running_attempts(turn).add_call(*new)
+        self._log_attempt(turn)
+        if self._commits.is_dirty and not all(each.route.is_journaled for each in needed):
+            self.commit_now(turn)  # Such a call leaves ahead of the next checkpoint.
+        self._commits.add_awaited(needed)
+
+    def release_now(self, ref_keys: Collection[RefKey]) -> None:
+        """Do as release() does for calling code that may block the hub next (any thread)."""
+        if (turn := self._caller()) is None:
+            return
+        if get_ident() == self._thread:
+            self.release(turn, ref_keys)
+            if self._executor.hub.loop is None or not turn.may_park:
+                self.commit_now(turn)
+        elif turn.effects is not None:  # No other thread may write to the journal.
+            self._parts.checkpointer.send_calls(self._take_needed(turn.effects, ref_keys))
+
+    def take_outbox(self, effects: Effects) -> Collection[HeldCall]:
+        """Return the calls that commit with a turn. Only their own timeouts hold, from now on."""
+        for _route, call in effects.held.values():
+            if call.deadline is not None and (own := without_inherited(call.deadline)):
+                _node, _at, timeout_s, _slack_s = own
+                call.deadline = self._runtime.deadlines.new(timeout_s, inherits=False)
+            else:
+                call.deadline = None
+        return effects.held.values()
 
     def on_suspended(self, effects: Effects) -> None:
         effects.positions = self.idempotent_calls.idempotency_keys.suspend()
@@ -257,123 +313,3 @@ class TurnHooks:
                 del effects.held[number]
                 session.references.unhandled_errors.passed_on(number)
                 session.cancel_unsent(number, result)
-
-    # -- The Turns protocol ----------------------------------------------------------------------
-
-    def before_await(self, ref_keys: Collection[RefKey]) -> None:
-        turn = self._caller()
-        if get_ident() != self._thread:
-            # The turn may be blocking the main thread, and no other one may write to the journal.
-            if turn is not None and (effects := turn.effects) is not None:
-                self._parts.checkpointer.send_calls(self._take_needed(effects, ref_keys))
-                self._fibers.poll_soon()  # A call to a dead actor has failed.
-        elif turn is not None:
-            self._release(turn, ref_keys)
-            if self._executor.hub.loop is None:
-                self._commit_now(turn)  # The method may block on a future next.
-
-    def suspend(
-        self, is_ready: Callable[[], bool], timeout_s: float | None, ref_keys: Collection[RefKey]
-    ) -> bool:
-        turn, worker = self._fibers.turn, self._runtime.hooks.worker
-        if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
-            self.before_await(ref_keys)
-            return False
-        self._release(turn, ref_keys)
-        assert worker is not None
-        frees_cpu = worker.blocked_after_s(False) is not None
-        if frees_cpu:
-            worker.on_blocked(True)
-        try:
-            self._fibers.park(is_ready, None if timeout_s is None else time.monotonic() + timeout_s)
-        finally:
-            if frees_cpu:
-                worker.on_blocked(False)
-        if turn.is_killed:
-            raise turn.running.exit_request or SystemExit()
-        return True
-
-    # -- Deadlocks -------------------------------------------------------------------------------
-
-    def check_await(self, ref_key: RefKey) -> None:
-        self.check_wait((ref_key,), None)
-        own = (
-            self._executor.timers.own_route.pending.get(task_number_of(ref_key))
-            if type(ref_key) is int
-            else None
-        )
-        if own and own.returns >= 0 and self._executor.hub.loop is None and self.turn():
-            self._runtime.waiter.await_keys([ref_key], None)  # The method's own loop would block.
-
-    def check_wait(
-        self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
-    ) -> None:
-        turn = self._fibers.turn
-        if turn is None or get_ident() != self._thread:
-            return
-        spare = 0 if needed is None else len(ref_keys) - needed
-        calls = dict(
-            self._calls_to_keys(turn, ref_keys if spare else self._with_dependencies(ref_keys))
-        )
-        if not calls:
-            return
-        effects, fiber = turn.own_effects(), self._fibers.running
-        effects.waits[fiber] = Wait(calls, spare)
-        if not (cycle := deadlocked_keys(turn.key.packed, self._waits_of)):
-            return
-        del effects.waits[fiber]
-        labels = " waits for ".join(map(self._executor.activations.label, (*cycle, cycle[0])))
-        text = (
-            f"deadlock in {turn.running.name}: {labels}, and a key runs one call at a time. Pass"
-            " the needed values as arguments, or do not wait for one of these calls"
-        )
-        if timeout_s is not None and len(cycle) == 1:
-            raise errors.GetTimeoutError(text, timeout_s=timeout_s)
-        self.cancel_held(effects, [n for n, key in calls.items() if key in cycle], "of a deadlock")
-        raise errors.DeadlockError(text)
-
-    def _with_dependencies(self, ref_keys: Collection[RefKey]) -> Collection[RefKey]:
-        """Add the unresolved arguments that keep these tasks and calls from being sent."""
-        resolver, found, stack = self._session.resolver, set[RefKey](), [*ref_keys]
-        if not resolver.waiting:
-            return ref_keys
-        with self._runtime.lock:
-            arguments = {each.origin.first: each.ref_args for each in resolver.calls()}
-            while stack:
-                ref_key = stack.pop()
-                if type(ref_key) is int and ref_key not in found:
-                    found.add(ref_key)
-                    needs = arguments.get(task_number_of(ref_key), {})
-                    stack += [each for each, positions in needs.items() if positions]
-        return found
-
-    def _calls_to_keys(
-        self, turn: Turn, ref_keys: Collection[RefKey]
-    ) -> Iterator[tuple[int, bytes]]:
-        pending = self._executor.timers.own_route.pending
-        for each in ref_keys:
-            number = task_number_of(each) if type(each) is int else 0
-            timer = self._session.timers.get(number)
-            if isinstance(timer, KeyTimer) and timer.result is None:
-                yield number, timer.key  # It fires in a turn of that key.
-            elif (call := pending.get(timer.tick if timer else number)) is not None:
-                key, name = key_of(call.method), name_of(call.method)
-                if key and name != KILL_KEY and (name != WATCH_KEY or key == turn.key.packed):
-                    yield call.number, key
-
-    def _waits_of(self, packed: bytes) -> Iterator[Wait]:
-        """Yield a key's waits, without the calls that have run and whose replies are in flight."""
-        key = self._executor.activations.keys.get(packed)
-        if key is None or key.turn is None or key.turn.effects is None:
-            return
-        pending, answered = (
-            self._executor.timers.own_route.pending,
-            self._executor.runner.answered,
-        )
-        for calls, spare in key.turn.effects.waits.values():
-            unfinished = {
-                n: each
-                for n, each in calls.items()
-                if (n in pending and n not in answered) or n in self._session.timers
-            }
-            yield Wait(unfinished, spare)

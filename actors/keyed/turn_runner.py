@@ -5,19 +5,24 @@ the method makes are *held* in the turn's Effects (turn_hooks.py). At its end, t
 key's rows in one step, and reports its replies and its held calls to Commits. So its state, its
 timers and those calls commit together, also after an exception. A turn is undone if its state
 cannot be pickled, if its key was killed or has failed to start, or after an exception that the
-RestartPolicy lists. The next turn then loads the stored state again.
+RestartPolicy lists, and if it differs from an earlier attempt. Its activation then ends, and the
+next turn loads the stored state again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Generator
+from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from greenlet import getcurrent
 
 from zray import errors
 from zray.client.actor_client import STREAMING
+from zray.interrupts.reentrancy import calls_user_code
 from zray.journal.checkpoints import Reply
 from zray.protocol import outcome
 from zray.protocol.end_reasons import CRASHED, EXITED
@@ -33,7 +38,7 @@ from ..methods.call_executor import CallExecutor
 from ..recovery.recorded_clocks import monotonic as _now
 from .open_calls import open_row
 from .timers import END, FIRE
-from .turn import RESTARTS, Turn
+from .turn import RESTARTS, Activation, Turn, current_activation
 
 if TYPE_CHECKING:
     from .shard_executor import ShardExecutor
@@ -65,9 +70,15 @@ class TurnRunner:
 
     # -- Context switches ------------------------------------------------------------------------
 
+    def may_run(self, turn: Turn) -> bool:
+        return turn.is_killed or self._executor.may_run(turn.key, turn)
+
     def enter(self, turn: Turn) -> None:
         """Prepare to start or resume a turn. Commit first if it may be too slow to wait for."""
         executor, fibers = self._executor, self._executor.fibers
+        if turn.is_finished:  # One of its tasks has outlived it.
+            executor.random.enter(turn.activation)
+            return
         commits = self._commits
         if commits.is_dirty and not commits.may_wait_for(turn.target.method, is_interruptible=True):
             fibers.turn = None  # The checkpoint is no part of the turn.
@@ -75,36 +86,45 @@ class TurnRunner:
             self._context.runtime.sender.flush()
             fibers.turn = turn
         self._turn, current_task.main = turn, turn.running
-        self.blame(turn)
+        commits.blame(turn.call_id)
         if turn.is_deduplicated:
             self._deduplicator.hold_results()
         if turn.effects is not None:
             turn.effects.waits.pop(fibers.running, None)
             executor.hooks.idempotent_calls.idempotency_keys.resume(turn.effects.positions)
-        if executor.random.is_used:
-            executor.random.enter(turn)
+        generators = executor.random.enter(turn.activation)
+        if turn.fiber is None:
+            turn.found = generators
         self.entered_at = _now()
 
     def leave(self, turn: Turn) -> None:
         executor = self._executor
+        executor.random.leave(turn.activation)
+        if current_task.main is not turn.running:
+            return
         self._commits.record_run(turn.target.method, _now() - self.entered_at)
-        current_task.main = None
         if turn.is_deduplicated:
             self._deduplicator.hold_results(is_holding=False)
-        if not turn.is_finished:
-            executor.random.suspend(turn)
-            if turn.effects is not None:
-                executor.hooks.on_suspended(turn.effects)
+        if not turn.is_finished and turn.effects is not None:
+            executor.hooks.release(turn)
+            executor.hooks.on_suspended(turn.effects)
+        current_task.main = None
         self.blame(None)
         del self._turn
         if not executor.is_running:
             executor.run_soon()
 
     def blame(self, turn: Turn | None) -> None:
-        """Record the turn whose attempts count a crash of the worker from now on."""
+        """Record what a crash counts against from now on: the running turn, or the waiting ones."""
+        executor = self._executor
         if turn is None and self.in_thread:
             turn = next(reversed(self.in_thread))
-        self._commits.blame(None if turn is None else turn.call_id)
+        if turn is not None or not executor.turns:
+            self._commits.blame(None if turn is None else turn.call_id)
+        elif (turn := executor.turn_of(executor.suspects.only_call)) is not None:
+            self._commits.blame(turn.call_id)
+        else:
+            self._commits.blame(executor.suspects.blamed_id)
 
     # -- For the CallExecutor --------------------------------------------------------------------
 
@@ -127,8 +147,7 @@ class TurnRunner:
         self, value: Any, client: bytes, number: int, method: MethodField = ""
     ) -> bytes:
         turn = self._turn
-        if turn.attempts is not None and turn.attempts.is_repeat:
-            self._compare_held()
+        if turn.attempts is not None:
             turn.attempts.check_result()
         turn.may_park = False
         try:
@@ -136,11 +155,16 @@ class TurnRunner:
         finally:
             turn.may_park = True
 
-    def _compare_held(self) -> None:
-        self._executor.hooks.compare(self._turn, self._turn.own_effects().held.values())
-
-    def _checked_items(self, generator: Any) -> Any:
-        return self._executor.hooks.attempts_of(self._turn).checked_items(generator)
+    @calls_user_code
+    def _checked_items(self, generator: Any) -> Generator[Any]:
+        turn = self._turn
+        with closing(self._executor.hooks.attempts_of(turn).checked_items(generator)) as items:
+            for item in items:
+                turn.is_at_yield = True
+                try:
+                    yield item
+                finally:
+                    turn.is_at_yield = False
 
     def _reply(self, reply: Reply) -> None:
         self._turn.replies.append(reply)
@@ -169,14 +193,15 @@ class TurnRunner:
 
     def run(self, turn: Turn) -> None:
         executor, call, key = self._executor, turn.call, turn.key
-        sending_key.set(key.packed)  # Each turn has its own context.
+        if not turn.was_active:
+            sending_key.set(key.packed)  # Each activation has its own context.
+            current_activation.set(turn.activation)
         turn.fiber = getcurrent()
         turn.first_number, turn.running.thread = (
             self._session.tasks.next_number,
             self._context.main_thread,
         )
         if executor.hub.loop is not None:
-            executor.starting -= 1
             turn.running.task = asyncio.current_task()
             current_task.local.set(turn.running)
         # A call that is no repeat, and that no retry will repeat, needs none of _admit().
@@ -190,6 +215,8 @@ class TurnRunner:
             if executor.hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
             # Nothing waits from here to _finish(), so a checkpoint has all of it or none.
+            if call.items is not None and self._may_run_again(turn, encoded):
+                call.items = None
             self._apply(turn, encoded)
             turn.may_park = False
             if turn.is_deduplicated:
@@ -215,12 +242,29 @@ class TurnRunner:
                 self._fail(turn, self.make_error(poison, executor.methods.class_name))
                 return False
             executor.open_calls.add_record(turn, attempts.running.snapshot())
-            executor.random.repeat(turn)
+            executor.random.repeat(turn, is_loaded=False)
         if (earlier := deduplicator.admit(call)) is not None:
             turn.replies += earlier
             return False
         turn.is_deduplicated = deduplicator.is_holding
+        if executor.suspects.is_watching:
+            self._commits.add()  # A checkpoint lists the call before it waits.
+        if turn.was_active:
+            self.on_loaded(turn)
         return True
+
+    def on_loaded(self, turn: Turn) -> None:
+        """Prepare a turn whose key is in memory, just before its method runs."""
+        if turn.attempts is not None:
+            self._executor.random.repeat(turn, is_loaded=True)
+        if turn.call.items is not None:
+            turn.call.items.note_state(partial(self._executor.activations.encode, turn.key))
+
+    def _may_run_again(self, turn: Turn, encoded: EncodedState | None) -> bool:
+        items, effects = turn.call.items, turn.effects
+        if items is None or encoded is None or (effects and (effects.numbers or effects.timers)):
+            return False
+        return items.may_run_again(lambda: encoded)
 
     def _execute(self, turn: Turn) -> EncodedState | None:
         """Run the method. Return the new state, or None if the turn must be undone."""
@@ -232,6 +276,10 @@ class TurnRunner:
         turn.may_park = False
         if turn.is_killed and turn.end is not None:
             self._fail(turn, self.death_of(turn.key.packed, turn.end[1]))
+        elif turn.attempts is not None and not turn.has_crashed and turn.attempts.must_undo():
+            error = turn.attempts.refusal_error(turn.attempts.running)
+            self._fail(turn, self.make_error(error, turn.running.name))
+            return None
         if turn.has_crashed or turn.is_killed or turn.deletes or turn.key.transient is None:
             return None
         try:
@@ -259,14 +307,20 @@ class TurnRunner:
             return False
         attempts.running.rewind()
         attempts.is_repeat, turn.has_crashed = True, False
-        executor.random.repeat(turn)
+        # A running task can't change its context, so only the next activation gets a new one.
+        turn.activation = turn.key.activation = Activation(turn.activation.variables)
+        current_activation.set(turn.activation)
+        turn.found, turn.was_active = executor.random.enter(turn.activation), False
+        executor.random.repeat(turn, is_loaded=False)
         turn.replies.clear()
         turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
         return True
 
     def _shut_down(self, turn: Turn) -> None:
         turn.is_journaled, turn.may_park = False, not turn.is_killed
+        token = current_activation.set(None)  # The hook may send calls even after a kill.
         self._executor.activations.shut_down(turn.key, self._executor.fibers.drive)
+        current_activation.reset(token)
         turn.is_journaled, turn.may_park = True, False
 
     def _apply(self, turn: Turn, encoded: EncodedState | None) -> None:
@@ -278,15 +332,23 @@ class TurnRunner:
             executor.activations.save(key, encoded)
             if turn.end is None:
                 return
-        elif effects is not None:
-            executor.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
-            executor.timers.roll_back(key, effects.timers)
-            effects.timers.clear()
+        else:
+            self.undo(turn)
+            if effects is not None:
+                executor.timers.roll_back(key, effects.timers)
+                effects.timers.clear()
         if turn.deletes:
             executor.activations.delete(key)
         executor.activations.unload(key)
         if turn.end is not None and turn.end != RESTARTS:
             executor.notify_watches(key.packed, *turn.end)
+
+    def undo(self, turn: Turn) -> None:
+        """Keep a turn that will not commit, and the tasks of its key, from sending anything."""
+        turn.activation.is_undone = True
+        turn.activation.cancel_tasks()
+        if (effects := turn.effects) is not None:
+            self._executor.hooks.cancel_held(effects, [*effects.held], "its sender was undone")
 
     def _finish(self, turn: Turn) -> None:
         """Hand a turn's replies and calls to the next checkpoint."""
@@ -311,7 +373,7 @@ class TurnRunner:
         if effects.thread_calls is not None:
             idempotency_keys.resume(effects.thread_calls.idempotency_keys.suspend())
         idempotency_keys.end()
-        self._commits.add(replies, effects.held.values())
+        self._commits.add(replies, executor.hooks.take_outbox(effects))
         turn.effects = None
 
     def _note_answered(self, number: int) -> None:

@@ -12,6 +12,9 @@ Calls:
     incarnations.py        matches each call to the incarnation that it is meant for
     reply_cache.py         keeps the replies that a broken peer link may lose
     self_waits.py          detects an actor that waits for a call to itself
+    edge_chasing.py        the rule of the probes that find a cycle of waits between actors
+    deadlocks.py           its I/O layer
+    awaited_calls.py       finds what a running call is waiting for
     early_ready.py         answers __ray_ready__ while a resuming actor finishes old calls
 
 The life of an actor:

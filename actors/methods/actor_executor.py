@@ -43,6 +43,7 @@ from .batches import members_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
+from .deadlocks import Deadlocks
 from .dispatcher import Dispatcher
 from .event_loop import EventLoop
 from .handover import restore_handover
@@ -73,6 +74,7 @@ class ActorExecutor:
             self.incarnations.waiting() + context.queue.calls()
         )
         context.watch_tasks = self.watch_tasks
+        self.deadlocks = Deadlocks(self.dispatcher, self.instances)
         self._self_waits = SelfWaits(self)
         self.threads = ThreadPools(self.dispatcher)
         self.loop: EventLoop | None = None
@@ -323,6 +325,7 @@ class ActorExecutor:
         running.submitter, running.number = start.owner[0], 0
         with self.calls.entered(running):
             if instance.spec.is_journaled:
+                self.context.runtime.hooks.spared = self.dispatcher.cancellations.spared
                 # Patch the clocks before the class's module can import them by name.
                 instance.recovery = Recovery(
                     self.context, instance, self._exit, switcher=self.dispatcher.switcher

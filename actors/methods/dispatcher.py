@@ -25,6 +25,7 @@ from zray.serialization.exceptions import encode_exception
 from .. import current_task
 from ..actor_call import ActorCall, Delivery
 from ..kept_calls import ANSWERED
+from ..recovery.cancellation import Cancellations
 from ..recovery.context_switch import ContextSwitcher
 from ..telemetry.events import CoalescedSpan
 from .batches import BATCHED, members_of
@@ -61,6 +62,7 @@ class Dispatcher:
         context.streams.blocked_since = self._blocked_since
         self._unfinished_kept: deque[tuple[Instance, ActorCall]] = deque()
         """The duplicates from a keeper whose originals wait or run in a concurrent actor."""
+        self.cancellations = Cancellations(context.runtime, incarnations.current)
         self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
 
@@ -410,12 +412,15 @@ class Dispatcher:
                 self.calls.reply_cancelled(call)
                 context.runtime.sender.flush()
             elif execution is not None and recursive:
-                current_task.cancel_children(context.runtime, execution.children_to_cancel)
+                if instance.recovery is None:
+                    current_task.cancel_children(context.runtime, execution.children_to_cancel)
+                else:
+                    self.cancellations.cancel_children(execution.children_to_cancel)
             if call.returns == STREAMING:
                 context.runtime.connection.wake_waiters()  # It may be waiting for its consumer.
             return
         # If its mailbox has seen the early cancellation meanwhile, that has caused a reply.
-        if queued is not None and not queued.is_cancelled:
+        if queued is not None and not (queued.is_cancelled or queued.must_finish):
             queued.is_cancelled = queued.is_answered = True
             self.callers.early_cancels.pop((client, number), None)
             self.calls.reply_cancelled(queued)

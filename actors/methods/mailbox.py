@@ -339,7 +339,7 @@ class Mailbox:
         """
         waiting = self.find_waiting(client, number)
         call = waiting or self.find_running(client, number)
-        if call is None or call.is_answered:
+        if call is None or call.is_answered or call.must_finish:
             return None
         self._callers.early_cancels.pop((client, number), None)
         call.is_cancelled, call.is_answered = True, waiting is not None
@@ -523,7 +523,7 @@ class Mailbox:
         callers = self._callers
         if callers.early_cancels and (call.client, call.number) in callers.early_cancels:
             callers.early_cancels.pop((call.client, call.number), None)
-            call.is_cancelled = True
+            call.is_cancelled = not call.must_finish
         if call.stamp and (
             reason := callers.stamps[call.actor].admit(call.client, call.stamp, now)
         ):

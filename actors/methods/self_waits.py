@@ -66,6 +66,7 @@ class SelfWaits:
         current = current_task.current()
         if current is None:
             return
+        self._actors.deadlocks.watch()
         routes, timers = self._session.actors.by_number, self._session.timers
         identity, waiter, free = current.info.identity, None, len(ref_keys) - spare
         for ref_key in ref_keys:

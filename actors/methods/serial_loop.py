@@ -77,6 +77,8 @@ class SerialLoop:
         self._watched_until: float | None = None
         """The time at which the watcher wakes the loop, or None if it does not watch."""
         self._alarm: asyncio.TimerHandle | None = None
+        self._assigned: dict[contextvars.ContextVar[Any], Any] = {}
+        """The context variables that calls and hooks have set. They last, as in a plain actor."""
 
     # -- Calls -----------------------------------------------------------------------------------
 
@@ -148,8 +150,11 @@ class SerialLoop:
         """Make a coroutine the task of the running call, which a cancellation interrupts."""
         running, variables = current_task.current(), contextvars.copy_context()
         assert running is not None
+        for variable, value in self._assigned.items():
+            variables.run(variable.set, value)
         variables.run(current_task.local.set, running)
         variables.run(current_task.scope.set, scope := current_task.Scope())
+        before = variables.copy()
         # The loop's task factory may be eager, and the loop is not running yet.
         task = running.task = asyncio.Task(coroutine, loop=self._loop, context=variables)
         if running.is_cancelled:
@@ -158,6 +163,9 @@ class SerialLoop:
             yield task
         finally:
             running.task, scope.has_ended = None, True
+            for variable, value in variables.items():
+                if before.get(variable, before) is not value:
+                    self._assigned[variable] = value
             if task.done() and not task.cancelled():
                 task.exception()  # Otherwise asyncio would log a SystemExit.
 

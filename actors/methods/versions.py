@@ -18,7 +18,7 @@ class ClassVersion:
         self.cls, self.class_id = cls, class_id
         self.codec = StateCodec(cls, _bindings_of(cls, class_id))
         self.script: Source | None = None
-        self.revision, self.is_interim = 0, False
+        self.revision, self.is_interim, self.captured = 0, False, 0
         """See Origin."""
 
     def decode(self, state: bytes | memoryview) -> Any:
@@ -31,7 +31,15 @@ class ClassVersion:
         if self.script is not None:
             sources[SCRIPT] = self.script.store()
         return Origin(
-            identity, actor, self.class_id, {}, {}, sources, self.revision, self.is_interim
+            identity,
+            actor,
+            self.class_id,
+            {},
+            {},
+            sources,
+            self.revision,
+            self.is_interim,
+            self.captured,
         )
 
 

@@ -11,6 +11,7 @@ Files (P = pure state machine, S = does I/O):
     call_log.py            S  writes calls to the journal before they run
     restore.py             S  creates, restarts or resumes an actor
     code_selection.py      S  selects the code with which an incarnation recovers
+    captured_values.py     P  a checksum of the global variables in a class's pickle
     journaled_executor.py  S  logs and executes each call of a single actor
     attempts.py            P  what the attempts of an unfinished call have read and sent
     attempt_log.py         S  journals those attempts, and fails poison calls
@@ -33,5 +34,7 @@ Files (P = pure state machine, S = does I/O):
     idempotent_calls.py    S  attaches those to this worker's outgoing calls
     dedup_table.py         P  the outcomes of calls with idempotency keys
     deduplication.py       S  answers repeated calls from that table
+    stream_items.py        S  keeps the items of a generator for that table
+    cancellation.py        S  keeps cancellations and deadlines from the outgoing calls
     context_switch.py      S  switches between the journaled actors of a shared worker
 """

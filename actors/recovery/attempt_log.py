@@ -21,10 +21,13 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..generators import iterator_of
 from ..methods.instance import Instance
-from .attempts import POISON_CRASHES, REFUSED, Attempts, AttemptTable, call_id_of
+from .attempts import POISON_CRASHES, REFUSED, Attempts, AttemptTable, SentCall, call_id_of
 from .call_log import CallLog
 from .checksums import checksum_of_output
+from .idempotency_keys import STREAM, is_of_stream
 from .output_commit import OutputCommit
+
+NewCall = tuple[bytes, SentCall]
 
 
 class AttemptLog:
@@ -48,6 +51,8 @@ class AttemptLog:
         self._uncommitted: list[Attempts] = []
         """The finished calls that wait for a checkpoint. A later call's output depends on them."""
         self.is_repeat = False
+        self._placed: tuple[bytes, SentCall, int] | None = None
+        """The arguments of Attempts.on_submitted() for the call that is being submitted."""
 
     def begin(self, call: ActorCall) -> errors.CallRecoveryError | None:
         """Start an attempt of a call, or return why it must not run."""
@@ -57,11 +62,22 @@ class AttemptLog:
             if self._log.commits.is_dirty:
                 self._uncommitted.append(self.current)
             self.current, self.is_repeat = None, False
-        if self.earlier and (attempts := self.earlier.get(call_id_of(call))) is not None:
-            if attempts.crashes >= POISON_CRASHES:
-                attempts.crashes = REFUSED
-                return self._poison_error()
-            self.current, self.is_repeat = self.earlier.pop(attempts.call_id), True
+        if not self.earlier or (attempts := self.earlier.get(call_id_of(call))) is None:
+            return None
+        self.earlier.is_changed = True
+        if attempts.crashes >= REFUSED:
+            self.earlier.forgive(time.time())
+        if attempts.refusal:
+            return self.refusal_error(attempts)
+        if attempts.crashes >= POISON_CRASHES:
+            attempts.crashes = REFUSED
+            if call.target.idempotency_key is None:
+                attempts.forget_values()
+            print(error := self._poison_error(), file=sys.stderr)
+            return error
+        self.earlier.pop(attempts.call_id, None)
+        self.current, self.is_repeat = attempts, True
+        attempts.begin_repeat()
         return None
 
     @property
@@ -90,49 +106,86 @@ class AttemptLog:
         if has_record and self._output_commit is not None:
             self._output_commit.await_journal()
 
-    def add_call(self, route: ActorRoute, method: MethodField, checksum: int) -> None:
-        """Compare a call to a journaled actor with that of an earlier attempt."""
-        is_new = owner_of(route.actor) == self._process and route.durable is None
-        # Each attempt creates an actor of its own, which has seen no other attempt.
-        if not (is_new and number_of(route.actor) >= self.first_number):
-            self.running.add_call(
-                route.identity + (key_of(method) or b""), name_of(method), checksum
-            )
+    def place_call(
+        self, route: ActorRoute, method: MethodField, arguments: object, position: int
+    ) -> tuple[int, NewCall | None]:
+        """Match a call to a journaled actor with those of the earlier attempts.
+
+        Returns the position of its idempotency key, and the arguments of Attempts.add_call() unless
+        it is a repeat. Raises CallRecoveryError if it differs.
+        """
+        self._placed, attempts = None, self.running
+        self._refuse(attempts.refusal)
+        is_own = owner_of(route.actor) == self._process and route.durable is None
+        if is_own and number_of(route.actor) >= self.first_number:
+            return position, None  # Each attempt creates such an actor, which has seen no other.
+        target = route.identity + (key_of(method) or b"") + STREAM * is_of_stream(position)
+        call = SentCall(name_of(method), checksum_of_output(arguments), position)
+        placed, is_new = attempts.place_call(target, call)
+        if not placed:
+            self._refuse(attempts.difference())
+        self._placed = target, call, placed
+        if placed != position:
+            self._log.interactions.mark_unreplayable()  # A replay would count in its own order.
+            call = call._replace(position=placed)
+        return placed, (target, call) if is_new else None
+
+    def on_submitted(self) -> None:
+        if self._placed is not None:
+            self.running.on_submitted(*self._placed)
+            self._placed = None
 
     @calls_user_code
     def checked_items(self, generator: Any) -> Generator[Any]:
         """Yield the items of a generator, each after the journal has its checksum."""
-        iterator, count, has_consumer = iterator_of(generator), 0, True
+        iterator, has_consumer = iterator_of(generator), True
         with contextlib.ExitStack() as stack:
             stack.callback(getattr(iterator, "close", lambda: None))
-            self.is_repeat = False  # A generator may stop early, because its consumer has gone.
-            for count, item in enumerate(iterator, 1):
-                self._refuse(self.running.add_item(count - 1, checksum_of_output(item)))
-                self.before_output()
-                if has_consumer:
-                    try:
-                        yield item
-                    except GeneratorExit:
-                        has_consumer = False
-                # The state must include whatever has led to the calls of an earlier attempt.
-                if not (has_consumer or self.running.unrepeated_call()):
-                    return
-        self._refuse(self.running.difference(count))
+            is_repeat, self.is_repeat = self.is_repeat, False  # The items are no results.
+            try:
+                for index, item in enumerate(iterator):
+                    self._refuse(self.running.add_item(index, checksum_of_output(item)))
+                    self.before_output()
+                    if has_consumer:
+                        try:
+                            yield item
+                        except GeneratorExit:
+                            has_consumer = False
+                    # The state must include whatever has led to the calls of an earlier attempt.
+                    if not (has_consumer or self.running.unrepeated_call()):
+                        is_repeat = False  # It may stop early, because its consumer has gone.
+                        return
+            finally:
+                self.is_repeat = is_repeat
 
     def check_result(self) -> None:
         """Raise CallRecoveryError if a repeated call has returned with other outputs."""
         if self.is_repeat:
-            self._refuse(self.running.difference())
+            self._refuse(self.running.refusal or self.running.difference())
 
     def _refuse(self, difference: str) -> None:
         if difference:
-            self._log.interactions.mark_unreplayable()  # A replay would not raise.
-            raise self._error(
-                f"a repeated attempt of {self._label()} has {difference}",
-                "What the first attempt has sent stands, and the state is that of the last attempt."
-                " Let outputs depend only on the state, the arguments and recorded values:"
-                " time.time() is recorded, and datetime.now(), files and tasks are not",
-            )
+            self._note_refusal(difference)
+            raise self.refusal_error(self.running)
+
+    def _note_refusal(self, difference: str) -> None:
+        if not self.running.refusal:
+            self.running.refuse(difference)
+            print(self.refusal_error(self.running), file=sys.stderr)  # The caller may be gone.
+
+    def must_undo(self) -> bool:
+        """Return whether the attempt that has just ended differs, so that it must not commit."""
+        if self.is_repeat and (difference := self.running.difference()):
+            self._note_refusal(difference)
+        return bool(self.running.refusal)
+
+    def refusal_error(self, attempts: Attempts) -> errors.CallRecoveryError:
+        return self._error(
+            f"a repeated attempt of {self._label()} has {attempts.refusal}",
+            "The state is that from before the call, but what the call has sent stands. Let outputs"
+            " depend only on the state, the arguments and recorded values: time.time() is recorded,"
+            " and datetime.now(), files and tasks are not",
+        )
 
     # -- Failures --------------------------------------------------------------------------------
 
@@ -163,7 +216,6 @@ class AttemptLog:
 
     def _error(self, reason: str, advice: str) -> errors.CallRecoveryError:
         text = f"{self._instance.description} fails one call and goes on: {reason}. {advice}"
-        print(text, file=sys.stderr)  # The caller may be gone.
         return errors.CallRecoveryError(text, actor_id=self._instance.actor.hex(), reason=reason)
 
     # -- The journal -----------------------------------------------------------------------------
@@ -173,8 +225,8 @@ class AttemptLog:
         self._log.nbytes += len(data)
         self._log.journal.append(ATTEMPT, data)
 
-    def checkpoint(self) -> list[AttemptRecord]:
-        """Forget the finished calls, and return the records of the others for a checkpoint."""
+    def checkpoint(self, *, always: bool) -> list[AttemptRecord] | None:
+        """Forget the finished calls. Return the records of the others, if those have changed."""
         self._uncommitted.clear()
         self.current, self.is_repeat = None, False
-        return self.earlier.snapshot(time.time()) if self.earlier else []
+        return self.earlier.snapshot() if always or self.earlier.is_changed else None

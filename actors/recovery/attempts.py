@@ -2,17 +2,24 @@
 
 A call runs again if its worker dies, or if it raises an exception that the RestartPolicy lists.
 Other processes may have seen outputs of the earlier attempt. So the new attempt gets the values
-that preceded those outputs, and its own outputs are compared with them.
+that preceded those outputs, and its own outputs are compared with them. If they differ, the call is
+*refused*: it fails, and its state does not commit.
 
 Values and outputs are in *sequences*: one for each source of values, one for each actor that the
 call has called, and one for the items of a generator. Code that runs once per process, or that
-calls several actors in the order of a set, therefore disturbs no other sequence.
+calls several actors in the order of a set, therefore disturbs no other sequence. The calls
+to one actor may come in any order too: each takes the idempotency key of the earlier call with its
+method and arguments, and so gets that call's reply.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from zray.journal.checkpoints import AttemptRecord
 from zray.protocol import knobs
@@ -24,15 +31,38 @@ POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
 REFUSED = POISON_CRASHES + 1
 """The count of a poison call that has got its error."""
-_RETAINED_S = knobs.raises(3600.0)
-"""The time for which a journaled actor keeps the recorded values and outputs of an interrupted call
-that its caller has not sent again."""
+_POISON_S = knobs.tunes(3600.0)
+"""The time after which a poison call gets new attempts if it is repeated."""
 _VALUES_MAX = knobs.raises(100_000)
 """The number of clock readings or random values of one kind that a journal records for a call that
 may run again. If the call reads more, sends something and runs again, it ends with
 CallRecoveryError."""
 _ID_MODULUS = 0x9E3779B97F4A7C15
 _ITEMS = b""
+_REFUSAL, _EPOCH = "the refusal", "the epoch of the monotonic clock"
+_DRIFT_S = 1.0
+"""Monotonic clocks whose epochs are this close are taken to be the same clock."""
+
+
+class SteadyClock(Struct, frozen=True):
+    """A source of values that never goes back, but that starts anew in another boot or process."""
+
+    name: str
+    read: Callable[[], Any]
+    epoch: Callable[[], float] | None
+    """Returns the time.time() of the monotonic clock's zero. It is None for CPU time."""
+
+    def __call__(self) -> Any:
+        return self.read()
+
+
+class SentCall(NamedTuple):
+    """An entry in the sequence of one actor."""
+
+    method: str
+    checksum: int
+    position: int
+    """That of its idempotency key."""
 
 
 def call_id_of(call: ActorCall) -> int:
@@ -42,12 +72,53 @@ def call_id_of(call: ActorCall) -> int:
     return (int.from_bytes(call.client, "big") << 64 | call.number) % _ID_MODULUS
 
 
+class _EarlierCalls:
+    """The calls that earlier attempts have sent to one actor."""
+
+    def __init__(self, entries: Iterable[Sequence[Any]]) -> None:
+        self.missing: dict[int, str] = {}
+        """The method of each call that the running attempt has not repeated, by position."""
+        self._positions: dict[tuple[str, int], deque[int]] = {}
+        for index, (method, checksum, *stored) in enumerate(entries):
+            position = stored[0] if stored else ~index  # Release 0.3 has only kept the order.
+            positions = self._positions.setdefault((method, checksum), deque())
+            if not positions or positions[-1] != position:  # A failed submission was retried.
+                positions.append(position)
+            self.missing[position] = method
+        self._used, self._count = {*self.missing}, 0
+        self._spare: list[int] = []
+        """The unused positions that repeated calls have left."""
+
+    def match(self, call: SentCall) -> int | None:
+        """Return the position of the earlier call that this one repeats, if there is one."""
+        positions = self._positions.get((call.method, call.checksum))
+        if not positions or 0 > positions[0] != ~self._count:
+            return None
+        return call.position if positions[0] < 0 else positions[0]
+
+    def free_position(self, call: SentCall) -> int | None:
+        """Return a position for a new call, or None if it takes the place of an earlier one."""
+        if call.position not in self._used and ~self._count not in self.missing:
+            return call.position
+        return self._spare[-1] if self._spare and not self.missing else None
+
+    def take(self, call: SentCall, position: int) -> None:
+        """Note that a call has been submitted at the position that one of those has returned."""
+        if self.match(call) is not None:
+            self.missing.pop(self._positions[call.method, call.checksum].popleft(), None)
+            if call.position not in self._used and position != call.position:
+                self._spare.append(call.position)
+        elif position != call.position:
+            self._spare.pop()
+        self._count += 1
+
+
 class Attempts:
     """The attempts of one call, of which the last may be running."""
 
     __slots__ = (
-        *("_difference", "_positions", "_sequences", "call_id", "crashes", "failures"),
-        *("unlogged", "written_at"),
+        *("_difference", "_earlier", "_offsets", "_positions", "_sequences", "call_id", "crashes"),
+        *("failures", "unlogged", "written_at"),
     )
 
     def __init__(self, call_id: int) -> None:
@@ -60,6 +131,20 @@ class Attempts:
         """The values under the names of their sources, and the outputs under bytes."""
         self._positions: dict[str | bytes, int] = {}
         self._difference = ""
+        self._earlier: dict[bytes, _EarlierCalls] = {}
+        self._offsets: dict[str, Any] = {}
+        """The amount that is added to each SteadyClock, so that it continues the recorded one."""
+
+    def begin_repeat(self) -> None:
+        """Start an attempt that must repeat the outputs of the earlier ones."""
+        self._positions, self._difference, self._offsets = {}, "", {}
+        self._earlier = {
+            name: _EarlierCalls(sequence)
+            for name, sequence in self._sequences.items()
+            if type(name) is bytes and name != _ITEMS
+        }
+
+    # -- Values ----------------------------------------------------------------------------------
 
     def read(self, name: str | bytes, source: Callable[[], Any]) -> Any:
         """Return the next entry of a sequence: that of an earlier attempt, or else a new one."""
@@ -67,12 +152,35 @@ class Attempts:
         if position >= _VALUES_MAX and type(name) is str:
             if position == _VALUES_MAX:
                 self._overflow(name, sequence)
-            return source()
+            return self._new_value(source)
         if position == len(sequence):
-            sequence.append(value := source())
+            sequence.append(value := self._new_value(source))
             self.unlogged.append((name, value))
         self._positions[name] = position + 1
         return sequence[position]
+
+    def _new_value(self, source: Callable[[], Any]) -> Any:
+        if type(source) is not SteadyClock:
+            return source()
+        if source.name not in self._offsets:
+            self._offsets[source.name] = self._offset_of(source)
+        return source() + self._offsets[source.name]
+
+    def _offset_of(self, clock: SteadyClock) -> Any:
+        """Let a clock go on from its last recorded value, plus the time that has passed since."""
+        offset, prefix = 0, f"{clock.name} in "
+        if clock.epoch is not None:
+            epoch = clock.epoch()
+            self._positions[_EPOCH] = 0
+            if abs(shift_s := epoch - self.read(_EPOCH, lambda: epoch)) > _DRIFT_S:
+                offset = round(shift_s * 1e9) if clock.name.endswith("_ns") else shift_s
+        recorded = (
+            sequence[min(len(sequence), _VALUES_MAX) - 1]
+            for name, sequence in self._sequences.items()
+            if sequence and type(name) is str and name.startswith(prefix)
+        )
+        now = clock()
+        return max(offset, max(recorded, default=now + offset) - now)
 
     def _overflow(self, name: str, sequence: list[Any]) -> None:
         """End a full sequence with an extra entry, which tells later attempts that it has gaps."""
@@ -92,16 +200,46 @@ class Attempts:
         """Begin another attempt in the same process, after a listed exception."""
         for name, _entry in self.unlogged:
             self._sequences[name].pop()
-        self.unlogged, self._positions, self._difference = [], {}, ""
+        self.unlogged = []
+        self._sequences.pop(_REFUSAL, None)
         self.failures += 1
+        self.begin_repeat()
 
-    def add_call(self, target: bytes, method: str, checksum: int) -> None:
-        """Compare an outgoing call with the one whose idempotency key it has."""
-        earlier_method, earlier_checksum = self.read(target, lambda: (method, checksum))
-        if earlier_method != method:
-            self._difference = self._difference or f"called {method} in place of {earlier_method}"
-        elif earlier_checksum != checksum:
-            self._difference = self._difference or f"called {method} with other arguments"
+    # -- Outputs ---------------------------------------------------------------------------------
+
+    def place_call(self, target: bytes, call: SentCall) -> tuple[int, bool]:
+        """Return the position of an outgoing call, and whether the call is new.
+
+        `call` has the next position in the running attempt's own order. The result is 0 if the
+        call must not be sent, and difference() then says why.
+        """
+        if (earlier := self._earlier.get(target)) is None:
+            return call.position, True
+        if (position := earlier.match(call)) is not None:
+            return position, False
+        if (position := earlier.free_position(call)) is not None:
+            return position, True
+        methods = [*earlier.missing.values()] or [call.method]
+        how = "with other arguments" if call.method in methods else f"in place of {methods[0]}"
+        self._difference = self._difference or f"called {call.method} {how}"
+        return 0, True
+
+    @property
+    def has_earlier_calls(self) -> bool:
+        return bool(self._earlier)
+
+    def on_submitted(self, target: bytes, call: SentCall, position: int) -> None:
+        """Use up the position that place_call() has returned."""
+        if (earlier := self._earlier.get(target)) is not None:
+            earlier.take(call, position)
+
+    def add_call(self, target: bytes, call: SentCall) -> None:
+        """Record a new call, which is about to leave."""
+        self._add(target, call)
+
+    def _add(self, name: str | bytes, entry: Any) -> None:
+        self._sequences.setdefault(name, []).append(entry)
+        self.unlogged.append((name, entry))
 
     def add_item(self, index: int, checksum: int) -> str:
         """Return how a generator's item differs from that of an earlier attempt, or ""."""
@@ -109,20 +247,33 @@ class Attempts:
         is_same = self.read(_ITEMS, lambda: checksum) == checksum
         return "" if is_same else f"yielded another value as item {index}"
 
-    def difference(self, items: int = 0) -> str:
-        """Return how an attempt that has returned differs from the earlier ones, or ""."""
-        if items < len(self._sequences.get(_ITEMS, ())):
+    def difference(self) -> str:
+        """Return how an attempt that has ended differs from the earlier ones, or ""."""
+        if self._difference:
+            return self._difference
+        if (items := self._positions.get(_ITEMS, 0)) < len(self._sequences.get(_ITEMS, ())):
             return f"yielded only {items} items"
         method = self.unrepeated_call()
-        return self._difference or (method and f"left out a call of {method}")
+        return method and f"left out a call of {method}"
 
     def unrepeated_call(self) -> str:
         """Return the method of a call that only an earlier attempt has made so far, or ""."""
-        for name, sequence in self._sequences.items():
-            position = self._positions.get(name, 0)
-            if type(name) is bytes and name != _ITEMS and position < len(sequence):
-                return str(sequence[position][0])
-        return ""
+        return next((name for each in self._earlier.values() for name in each.missing.values()), "")
+
+    @property
+    def refusal(self) -> str:
+        """The difference for which the call has been refused, or ""."""
+        return self.first_of(_REFUSAL) or ""
+
+    def refuse(self, difference: str) -> None:
+        if not self.refusal:
+            self._add(_REFUSAL, difference)
+
+    # -- The journal -----------------------------------------------------------------------------
+
+    def forget_values(self) -> None:
+        """Drop all sequences, because no process will repeat the call."""
+        self._sequences = {}
 
     def add_record(self, record: AttemptRecord) -> None:
         self.written_at, self.crashes, self.failures = record.time, record.crashes, record.failures
@@ -136,14 +287,19 @@ class Attempts:
 
     def snapshot(self) -> AttemptRecord:
         """Return a record that replaces all earlier ones."""
-        sequences = self._sequences.items() if self.crashes < POISON_CRASHES else ()
-        entries = [(name, entry) for name, sequence in sequences for entry in sequence]
+        entries = [(name, entry) for name, each in self._sequences.items() for entry in each]
         self.unlogged = []
         return AttemptRecord(self.call_id, self.written_at, self.crashes, self.failures, entries)
 
 
 class AttemptTable(dict[int, Attempts]):
-    """The attempts of the calls that are neither running nor finished, by call id."""
+    """The attempts of the calls that are neither running nor finished, by call id.
+
+    A durable caller may repeat its call years later, so no attempt with an output expires.
+    """
+
+    is_changed = False
+    """Whether the last snapshot is out of date."""
 
     def __missing__(self, call_id: int) -> Attempts:
         self[call_id] = attempts = Attempts(call_id)
@@ -153,14 +309,14 @@ class AttemptTable(dict[int, Attempts]):
         for record in records:
             self[record.call_id].add_record(record)
 
-    def forget_refused(self) -> None:
-        """Let the poison calls run again if they are repeated, because the code has changed."""
-        for each in [each for each in self.values() if each.crashes >= REFUSED]:
-            del self[each.call_id]
+    def forgive(self, now: float = inf) -> None:
+        """Give the poison calls new attempts after a while, or at once if the code has changed."""
+        for each in [*self.values()]:
+            if each.crashes >= REFUSED and now - each.written_at > _POISON_S:
+                each.crashes, self.is_changed = 0, True
+                if not each.snapshot().entries:
+                    del self[each.call_id]
 
-    def snapshot(self, now: float) -> list[AttemptRecord]:
-        """Forget the calls that nobody has sent again, and return the records of the others."""
-        for each in [each for each in self.values() if now - each.written_at > _RETAINED_S]:
-            knobs.reached("_RETAINED_S")
-            del self[each.call_id]
+    def snapshot(self) -> list[AttemptRecord]:
+        self.is_changed = False
         return [each.snapshot() for each in self.values()]

@@ -34,7 +34,7 @@ from ..methods.versions import ClassVersion
 from .durability import abort_actor
 from .fencing import FencingToken
 from .object_archive import Ref
-from .pending_refs import PendingSubmissions, arguments_of
+from .pending_refs import PendingSubmissions, arguments_of, rows_for_resume
 from .rng_state import RngChanges
 from .state_store import store_of
 
@@ -127,6 +127,8 @@ class Checkpointer:
         """Let held calls leave (any thread)."""
         with self._runtime.lock:
             for each in calls:
+                if each.call.deadline is not None:
+                    self._runtime.deadlines.add(each.call.number, each.call.deadline)
                 self._runtime.session.actors.release(*each)
             self._runtime.session.after_arrival()
 
@@ -244,13 +246,15 @@ class Checkpointer:
         if moves_start:
             archive.forget()
             self.fencing.write(again=True)
-        if moves_start and table.parents:
+        if moves_start and (table.parents or table.marks):
             table.write_snapshot()
         else:
             table.write_update()
         archive.write(objects)
         if self._durability is not None:
             stored_code.fetch(self._version.class_id)  # This adds it to the used code.
+            for task in (row.task for row in rows_for_resume(pending) if row.task is not None):
+                stored_code.fetch(task.function_id)
         origin = self._origin(always=moves_start)  # This adds the sources to the used code.
         archive.write_code()
         log.pins.replicate([ref.id for ref in refs])
@@ -266,7 +270,7 @@ class Checkpointer:
             pending,
             timers,
             late=self._instance.mailbox.late_numbers(),
-            attempts=self._outgoing.attempts.checkpoint(),
+            attempts=self._outgoing.attempts.checkpoint(always=moves_start),
             transient=[*self._instance.transient.substitutes],
             expired=self._replies.expired,
             shard=store_of(self._instance.value).record(),

@@ -4,6 +4,10 @@ States may cross a change of code, but calls never do. If the journal has calls 
 and the code is to change, the stored code runs them first, and the actor then reloads
 (methods/code_changes.py). Each run of a script counts as such a change, even without an edit: the
 pickle of its class has that run's globals, and the logged arguments have that run's classes.
+
+The open calls of a shard (keyed/open_calls.py) are rows of its state, and may wait for days. They
+need the stored code only if the sources or the captured globals differ. check_state() decides that
+once the state is loaded.
 """
 
 from __future__ import annotations
@@ -23,7 +27,9 @@ from ..execution_context import ExecutionContext
 from ..methods.code_changes import Reload
 from ..methods.instance import SYSTEM_METHODS, TIMER_METHODS, Instance
 from ..methods.versions import ClassVersion
+from .captured_values import checksum_of_captured
 from .replay.replayer import ErrorFactory, Replayer
+from .state_store import HasStore, StateStore
 
 if TYPE_CHECKING:
     from .migrator import Migrator
@@ -34,6 +40,8 @@ def load_requested(context: ExecutionContext, class_id: bytes, revision: int = 0
     cls = context.load_code(class_id)
     version = ClassVersion(cls, class_id)
     version.script, version.revision = script_source(), revision
+    if issubclass(cls, HasStore):
+        version.captured = checksum_of_captured(cls)
     return version
 
 
@@ -63,6 +71,7 @@ class CodeSelection:
         """Whether the state has yet to move to the class of the program that resumes it."""
         self.is_changed = False
         """Whether the selected code is not the journal's, so a checkpoint must precede any call."""
+        self._is_edited = False
 
     def select(self, start: ActorStart) -> ClassVersion:
         """Load the code. Raises Reload if this process cannot run it."""
@@ -79,11 +88,15 @@ class CodeSelection:
         class_id = start.class_id if upgrade is None else upgrade.class_id
         revision = origin.revision if upgrade is None else changes.current.revision
         version = load_requested(self._context, class_id, revision)
+        is_same_script = self._script is None or self._script.is_same_code(version.script)
+        is_edited = upgrade is not None or not is_same_script or imported.changed(self._modules)
         if not self._has_calls():
             self.is_changed = changes.is_upgraded = True
+            has_same_values = origin.captured in (0, version.captured)
+            has_source = self._script is not None  # A notebook has none.
+            self._is_edited = bool(is_edited) or not (has_same_values and has_source)
             return version
-        is_same_script = self._script is None or self._script.is_same_code(version.script)
-        if upgrade is not None or not is_same_script or imported.changed(self._modules):
+        if is_edited:
             raise Reload(changes.to(REPLAY, self._modules))
         with sources.without_fetch():
             old = functions.load(self._contents.code[origin.class_id])
@@ -95,7 +108,7 @@ class CodeSelection:
             version = self._load_stored()
         finally:
             # Loading the class has set sys.path, even if an edit has broken one of its modules.
-            self.is_changed = bool(imported.changed(self._modules))
+            self.is_changed = self._is_edited = bool(imported.changed(self._modules))
             changes.may_roll_back |= self.is_changed
         if self.is_changed:
             if self._has_calls():
@@ -103,6 +116,11 @@ class CodeSelection:
             if self._context.shared and imported.edited():  # An earlier actor has imported them.
                 raise Reload(changes.to(NEW))
         return version
+
+    def check_state(self, store: StateStore) -> None:
+        """Raise Reload if the loaded state has calls that other code has begun."""
+        if self._is_edited and self._migrator is None and store.has_open_calls():
+            raise Reload(self._changes.to(REPLAY, self._modules))
 
     def _as_interim(self, version: ClassVersion) -> ClassVersion:
         version.is_interim, self._changes.next = self.has_new_creator, self._changes.to(NEW)
@@ -120,6 +138,7 @@ class CodeSelection:
             self._migrator.check_code(cls, self._error)
         version = ClassVersion(cls, origin.class_id)
         version.script, version.revision = self._script, origin.revision
+        version.captured = origin.captured
         return version
 
     def _finished_methods(self) -> set[str]:

@@ -4,8 +4,10 @@ A call with an idempotency key (idempotency_keys.py) is kept until its parent ha
 If any process repeats the call, it is answered from the table. Arguments are not compared. If a
 retried parent calls a different method than before, its calls from there on count as new.
 
-The table is bounded and evicts the oldest entries first, because a parent may have died with its
-worker, and another may read a gigabyte a minute. An evicted call runs again if it is repeated.
+No parent is ever forgotten, because it may still repeat its calls. The object store spills the
+large outcomes to disk. But one task may read a gigabyte a minute, so beyond a limit its oldest
+outcomes give way to a *low-water mark*: the last position in each lane whose outcome is gone. A
+repeat of such a call fails, and does not run.
 
 The journal has the table up to some call, and a replay rebuilds the later entries. So most calls
 need no record of their own.
@@ -28,17 +30,20 @@ from zray.protocol.packing import packb, unpackb
 
 from .idempotency_keys import LANE_LEN
 
-PARENTS_MAX = knobs.raises(10_000)
-"""The number of unfinished tasks and calls whose own calls one journaled actor deduplicates."""
 BYTES_MAX = knobs.raises(256 << 20)
-"""The size of the results that one journaled actor keeps for deduplication, including those in
-shared memory."""
+"""The size of the results that a journaled actor keeps for one unfinished task or call. Those in
+shared memory, which spill to disk, count a quarter. A repeat of an older call raises
+CallRecoveryError."""
+_HEAP_BYTES_MAX = knobs.raises(1 << 30)
+"""The same limit for all callers together. It leaves out the results in shared memory, and
+takes from the caller that has been silent longest."""
 _UNWRITTEN_MAX = knobs.tunes(4096, tiny=1)
 """The most entries of one parent that wait for a record of the journal."""
 _REMOTE_BYTES = 1 << 20
 """The assumed size of an outcome that is stored on its caller's node."""
 _END = 1 << 62
-_ENTRY_BYTES = 150
+"""The range from 0 to this position stands for all calls of a parent."""
+ENTRY_BYTES = 150
 """The overhead of one entry."""
 IN_MEMORY = (outcome.STORED, outcome.REMOTE)
 """The tags of outcomes that are in shared memory."""
@@ -47,6 +52,8 @@ _FULL_ENTRY = 0x94
 zero byte and a plain outcome, which needs no owner."""
 _NONE: dict[int, bytes] = {}
 _Calls = dict[ParentId, dict[int, bytes]]
+_LOST = True
+"""Ends a removed range whose calls may still be repeated."""
 
 
 class FinishedCall(Struct):
@@ -59,6 +66,7 @@ class FinishedCall(Struct):
     """The owner of those outcomes that are in shared memory."""
     number: int
     outcomes: list[bytes]
+    """Its return values, or the end of its stream and then the items."""
 
 
 class DedupTable:
@@ -75,7 +83,12 @@ class DedupTable:
         self.parents: OrderedDict[ParentId, dict[int, bytes]] = OrderedDict()
         """The entries by parent and position, least recently used parent first. They are bytes
         because a task may make a million calls, and the garbage collector must not scan them."""
+        self.marks: dict[ParentId, dict[int, int]] = {}
+        """The low-water marks by parent and lane."""
         self.nbytes = 0
+        """The size of the entries in this process."""
+        self._sizes: dict[ParentId, int] = {}
+        """The size of each parent's entries, with their outcomes in shared memory."""
         self.written_up_to = 0
         """The last call up to which the journal has the table."""
         self._last_added = 0
@@ -104,6 +117,16 @@ class DedupTable:
         entry = self.parents.get(parent, _NONE).get(position)
         return None if entry is None else _decode_entry(parent, position, entry)
 
+    def has_entry(self, idempotency_key: IdempotencyKey, method: MethodField) -> bool:
+        """Return whether find() would find a call, without changing the table."""
+        found = self.get(idempotency_key)
+        return found is not None and _callee_of(found.method) == _callee_of(method)
+
+    def is_lost(self, idempotency_key: IdempotencyKey) -> bool:
+        """Return whether a call without an entry may have run."""
+        marks, position = self.marks.get(idempotency_key.parent, {}), idempotency_key.position
+        return position <= marks.get(position // LANE_LEN, 0)
+
     def with_objects(self) -> Iterator[FinishedCall]:
         """Yield the calls whose outcomes may refer to objects."""
         for parent, calls in self.parents.items():
@@ -123,12 +146,13 @@ class DedupTable:
         parent, position = idempotency_key.parent, idempotency_key.position
         calls = self._latest_calls if parent == self._latest else self._calls_of(parent)
         calls[position] = entry = _entry_prefix(method) + result
-        self.nbytes += _ENTRY_BYTES + len(entry)
+        self.nbytes += (nbytes := ENTRY_BYTES + len(entry))
+        self._sizes[parent] = size = self._sizes[parent] + nbytes
         self._last_added = call
         unwritten = self._latest_unwritten
         unwritten.append(position)
-        if self.nbytes > BYTES_MAX or len(unwritten) > _UNWRITTEN_MAX:
-            self._evict()
+        if size > BYTES_MAX or self.nbytes > _HEAP_BYTES_MAX or len(unwritten) > _UNWRITTEN_MAX:
+            self._shrink(parent)
             self.write_update()
 
     def add(self, finished_call: FinishedCall, *, call: int) -> None:
@@ -140,8 +164,14 @@ class DedupTable:
         self.replace(finished_call)
         self._latest_unwritten.append(finished_call.position)
         self._last_added = call
-        self._evict()
+        self._shrink(finished_call.parent)
         self.write_update()
+
+    def add_lost(self, idempotency_key: IdempotencyKey, *, call: int) -> None:
+        """Do as add() does for a call whose outcomes are too large to keep."""
+        parent, position = idempotency_key.parent, idempotency_key.position
+        self._last_added = call
+        self._remove_and_write([[parent, position, position + 1, _LOST]])
 
     def replace(self, finished_call: FinishedCall) -> None:
         """Replace an entry in memory only. A snapshot must follow."""
@@ -152,8 +182,7 @@ class DedupTable:
         calls = self.parents.get(parent)
         if calls is None:
             calls = self.parents[parent] = {}
-            self._unwritten[parent] = []
-            self._evict()
+            self._sizes[parent] = 0
         else:
             self.parents.move_to_end(parent)
         self._latest, self._latest_calls = parent, calls
@@ -164,66 +193,76 @@ class DedupTable:
         if position in self.parents.get(parent, _NONE):
             self._remove([[parent, position, position + 1]])
         self._calls_of(parent)[position] = entry
-        self.nbytes += _ENTRY_BYTES + len(entry)
+        self.nbytes += ENTRY_BYTES + len(entry)
+        self._sizes[parent] += ENTRY_BYTES + len(entry)
         if entry[0] != _FULL_ENTRY:
             return
-        for result in _decode_entry(parent, position, entry).outcomes:
-            if result[0] in IN_MEMORY:
-                is_here = result[0] == outcome.STORED
-                _offset, nbytes = outcome.stored_location(result) if is_here else (0, _REMOTE_BYTES)
-                self._large[parent, position] = self._large.get((parent, position), 0) + nbytes
-                self.nbytes += nbytes
+        if nbytes := sum(map(stored_size, _decode_entry(parent, position, entry).outcomes)):
+            self._large[parent, position] = nbytes
+            self._sizes[parent] += nbytes
 
     # -- Removing calls --------------------------------------------------------------------------
 
     def remove_parents(self, parents: Iterable[ParentId]) -> None:
         """Remove the calls of parents that have finished for good."""
-        ranges = [[parent, 0, _END] for parent in parents if parent in self.parents]
+        ranges = [[each, 0, _END] for each in parents if each in self.parents or each in self.marks]
         if ranges:
             self._remove_and_write(ranges)
 
-    def _evict(self) -> None:
-        """Evict the oldest entries until the table is within its bounds."""
-        while len(self.parents) > PARENTS_MAX or self.nbytes > BYTES_MAX:
-            parent, calls = next(iter(self.parents.items()))
-            if not calls:
-                break  # This parent is about to get its first entry.
-            if len(self.parents) > PARENTS_MAX:
-                knobs.reached("PARENTS_MAX")
+    def _shrink(self, latest: ParentId) -> None:
+        """Replace old entries with marks until the table is within its limits."""
+        if self._sizes[latest] > BYTES_MAX and len(self.parents[latest]) > 1:
+            knobs.reached("BYTES_MAX")
+            self._lose_oldest(latest, BYTES_MAX - BYTES_MAX // 8)  # One record covers many.
+        while self.nbytes > _HEAP_BYTES_MAX:
+            knobs.reached("_HEAP_BYTES_MAX")
+            self._lose_oldest(next(iter(self.parents)), 0)
+
+    def _lose_oldest(self, parent: ParentId, kept_bytes: int) -> None:
+        """Shrink a parent's entries to a size. Unless that is 0, the newest one stays."""
+        size, ranges = self._sizes[parent], list[list[Any]]()
+        calls = self.parents[parent]
+        for position, entry in islice(calls.items(), len(calls) - bool(kept_bytes)):
+            if size <= kept_bytes:
+                break
+            size -= ENTRY_BYTES + len(entry) + self._large.get((parent, position), 0)
+            if ranges and ranges[-1][2] == position:
+                ranges[-1][2] += 1
             else:
-                knobs.reached("BYTES_MAX")
-            position = next(iter(calls))
-            self._remove_and_write([[parent, position, position + 1]])
+                ranges.append([parent, position, position + 1, _LOST])
+        self._remove_and_write(ranges)
 
     def _remove_and_write(self, calls: list[list[Any]]) -> None:
         self._remove(calls)
         self.write_update(calls)
 
     def _remove(self, forgotten: list[list[Any]]) -> None:
-        for parent, first, end in forgotten:
+        for parent, first, end, *is_lost in forgotten:
             calls = self.parents.get(parent, {})
-            if first == 0 and end == _END:  # Fast path: many entries, most of them plain.
-                self.nbytes -= _ENTRY_BYTES * len(calls) + sum(map(len, calls.values()))
-                full = [each for each, entry in calls.items() if entry[0] == _FULL_ENTRY]
-                for position in full:
-                    self.nbytes -= self._large.pop((parent, position), 0)
+            if is_lost:
+                marks, lane = self.marks.setdefault(parent, {}), first // LANE_LEN
+                marks[lane] = max(marks.get(lane, 0), end - 1)
+            elif first == 0 and end == _END:  # Fast path: many entries, most of them plain.
+                self.nbytes -= ENTRY_BYTES * len(calls) + sum(map(len, calls.values()))
+                for position in [each for each, entry in calls.items() if entry[0] == _FULL_ENTRY]:
+                    self._large.pop((parent, position), None)
                     self._dropped(parent, position)
+                self.marks.pop(parent, None)
                 self._remove_parent(parent)
                 continue
-            positions = (
-                (first,) if end == first + 1 else [each for each in calls if first <= each < end]
-            )
-            for position in positions:
-                entry = calls.pop(position, None)
-                if entry is not None:  # Otherwise its call never committed.
-                    self.nbytes -= _ENTRY_BYTES + len(entry)
-                    self.nbytes -= self._large.pop((parent, position), 0)
+            is_short = end - first <= len(calls)
+            for position in range(first, end) if is_short else [*calls]:
+                # The call of a missing entry has never committed.
+                if first <= position < end and (entry := calls.pop(position, None)) is not None:
+                    self.nbytes -= (nbytes := ENTRY_BYTES + len(entry))
+                    self._sizes[parent] -= nbytes + self._large.pop((parent, position), 0)
                     self._dropped(parent, position)
             if not calls:
                 self._remove_parent(parent)
 
     def _remove_parent(self, parent: ParentId) -> None:
         self.parents.pop(parent, None)
+        self._sizes.pop(parent, None)
         self._unwritten.pop(parent, None)
         self._latest = b""
 
@@ -258,7 +297,7 @@ class DedupTable:
                 is_complete = False
                 continue
             if kind == journal_reader.DEDUP_SNAPSHOT:
-                self._remove([[parent, 0, _END] for parent in list(self.parents)])
+                self._remove([[parent, 0, _END] for parent in {*self.parents, *self.marks}])
             for each in forgotten:
                 self._remove(each)
             for parent, calls in rows.items():
@@ -275,7 +314,18 @@ class DedupTable:
         """Write a snapshot of the whole table, which replaces all earlier records."""
         self._mark_written()
         self.written_up_to = max(self.written_up_to, self._last_added)
-        self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents)))
+        lasts = ((parent, last) for parent, marks in self.marks.items() for last in marks.values())
+        lost = [[parent, last, last + 1, _LOST] for parent, last in lasts]
+        self._append(journal_reader.DEDUP_SNAPSHOT, (self.written_up_to, dict(self.parents), lost))
+
+
+def stored_size(result: bytes) -> int:
+    """Return how much an outcome's value in shared memory counts towards BYTES_MAX."""
+    if result[0] not in IN_MEMORY:
+        return 0
+    is_here = result[0] == outcome.STORED
+    _offset, nbytes = outcome.stored_location(result) if is_here else (0, _REMOTE_BYTES)
+    return nbytes // 4
 
 
 def _callee_of(method: MethodField) -> tuple[str, bytes | None]:

@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any
 
 from zray import errors
+from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
 from zray.protocol import messages, outcome
 from zray.protocol.ids import object_id, return_number, task_number_of
@@ -24,6 +25,7 @@ from zray.protocol.method_names import (
 )
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
+from zray.serialization.exceptions import encode_exception
 
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
@@ -32,6 +34,7 @@ from ..methods.instance import Instance
 from .call_log import CallLog
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
 from .idempotency_keys import parent_id_of
+from .stream_items import StreamItems
 
 _REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
 """Answers a call that only reports finished parents, with None."""
@@ -50,7 +53,7 @@ class Deduplicator:
         self._journal = log.journal
         self.identity: bytes = instance.actor
         """The actor's id in idempotency keys. It stays the same if the actor resumes."""
-        self._running = instance.running
+        self._instance, self._running = instance, instance.running
         self.early_refs: list[ObjectRef[Any]] = []
         """References to the running call's results, taken before the node learns of them. The node
         would otherwise free a result whose caller is dead."""
@@ -117,11 +120,39 @@ class Deduplicator:
         target = call.decoded = call.decoded or target_of(call.method)  # Inlines call.target.
         if (idempotency_key := target.idempotency_key) is not None:
             calls = self.table.parents.get(idempotency_key.parent, ())
-            is_new = idempotency_key.position not in calls and not idempotency_key.finished
-            if not is_new and (entry := self._find(target)) is not None:
-                return self.replies(call, entry)
+            if idempotency_key.position in calls or idempotency_key.finished or self.table.marks:
+                if (entry := self._find(target)) is not None:
+                    return self._repeat(call, entry)
+                if self.table.is_lost(idempotency_key):
+                    return self._refuse_lost(call)
             self._objects.before_result = self._hold_early
+            if call.returns == STREAMING:
+                call.items = StreamItems(self._make_item)
         return None
+
+    def _repeat(self, call: ActorCall, entry: FinishedCall) -> list[Reply]:
+        if call.returns != STREAMING:
+            return self.replies(call, entry)
+        end, *items = self.replies(call, entry)
+        for index, (client, _number, result, _special) in enumerate(items):
+            self._context.outbound.send_item(client, call.number, index, result)
+        return [end]
+
+    def _refuse_lost(self, call: ActorCall) -> list[Reply]:
+        error = self._error(
+            call,
+            "the actor no longer has its result",
+            "An actor keeps only a limited size of results for a caller that may be retried:"
+            " split the caller's work into smaller tasks or calls",
+        )
+        numbers = (return_number(call.number, index) for index in range(max(1, call.returns)))
+        return [(call.client, number, error, True) for number in numbers]
+
+    def _error(self, call: ActorCall, reason: str, advice: str) -> bytes:
+        label = f"{self._instance.class_name}.{call.target.name}"
+        text = f"this call of {label} has run before, and does not run again: {reason}. {advice}"
+        error = errors.CallRecoveryError(text, actor_id=self._instance.actor.hex(), reason=reason)
+        return outcome.error(encode_exception(error, where=label))
 
     def _find(self, target: CallTarget) -> FinishedCall | None:
         idempotency_key = target.idempotency_key
@@ -134,10 +165,16 @@ class Deduplicator:
         )
 
     def entry_of(self, call: ActorCall) -> FinishedCall | None:
-        """Return the entry that answers a call, without changing the table."""
-        if (idempotency_key := call.target.idempotency_key) is None:
+        """Return the entry whose replies answer a call, without changing the table."""
+        if (idempotency_key := call.target.idempotency_key) is None or call.returns == STREAMING:
             return None
         return self.table.get(idempotency_key) if idempotency_key.parent else _REPORT
+
+    def has_run(self, call: ActorCall) -> bool:
+        """Return whether admit() would answer a call (any thread)."""
+        if (idempotency_key := call.target.idempotency_key) is None:
+            return False
+        return self.table.has_entry(idempotency_key, call.target.address)
 
     def is_repeat(self, call: ActorCall, seen: set[Any]) -> bool:
         """Return whether the table or `seen` has a call's idempotency key, and add it to `seen`."""
@@ -145,6 +182,8 @@ class Deduplicator:
             return False
         identity = idempotency_key.parent, idempotency_key.position
         if identity in seen or self.table.find(idempotency_key, call.target.address) is not None:
+            return True
+        if self.table.marks and self.table.is_lost(idempotency_key):
             return True
         seen.add(identity)
         return False
@@ -167,6 +206,13 @@ class Deduplicator:
             with self._interactions.suspended():
                 self.early_refs += map(restore, outcome.split_refs(result)[0])
         return result
+
+    def _make_item(
+        self, value: Any, client: bytes, number: int, method: MethodField
+    ) -> tuple[bytes, list[ObjectRef[Any]]]:
+        result = self.make_outcome(value, client, number, method)
+        refs, self.early_refs = self.early_refs, []
+        return result, refs
 
     def record(self, call: ActorCall, replies: list[Reply], number: int) -> None:
         """Add an admitted call that has run to the table.
@@ -198,8 +244,19 @@ class Deduplicator:
         self, call: ActorCall, outcomes: list[bytes], number: int, *, is_admitted: bool
     ) -> None:
         idempotency_key = call.target.idempotency_key
-        if idempotency_key is None or call.returns < 0 or not outcomes:
+        if idempotency_key is None or not outcomes:
             return
+        if call.returns == STREAMING:
+            items, call.items = call.items, None
+            if items is None:
+                return  # The generator may run again.
+            if items.is_too_large:
+                self.table.add_lost(idempotency_key, call=number)
+                return
+            if items.is_cut:
+                reason = "its generator has changed the state, and has stopped with its consumer"
+                outcomes = [self._error(call, reason, "Make a new call for the remaining items")]
+            outcomes = [outcomes[0], *items.outcomes]
         if not is_admitted and self._find(call.target) is not None:
             return
         identity = idempotency_key.parent, idempotency_key.position
@@ -209,8 +266,8 @@ class Deduplicator:
             # The node must know the objects that the journal names.
             self._context.runtime.sender.flush()
         self.table.add(entry, call=number)
-        if refs:
-            self._refs[identity] = refs  # Last, because add() may drop an old entry.
+        if refs and self.table.get(idempotency_key) is not None:
+            self._refs[identity] = refs  # Last, because add() may drop this or an older entry.
 
     def record_replayed(self, call: ActorCall, result: bytes, number: int) -> None:
         """Add a call that has just been replayed, unless the journal already has its entry."""

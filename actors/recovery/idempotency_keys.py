@@ -7,7 +7,7 @@ to that actor. The actor can thus deduplicate (dedup_table.py), and is told whic
 finished for good. Calls from several threads of one parent may get other positions in a retry.
 
 The calls to each key of KeyedActors are counted apart, in a *lane*: the high bits of the position
-are a hash of that key.
+are a hash of that key. The calls of generators have lanes of their own, above all others.
 """
 
 from __future__ import annotations
@@ -25,12 +25,20 @@ from zray.protocol.packing import packb
 _FEW = 8
 LANE_LEN = 1 << 32
 _LANES = (1 << 30) - 1
+_STREAM_LANES = 1 << 62
+STREAM = b"\xc1"
+"""Ends the name of a sequence of such calls (attempts.py)."""
 
 
-def lane_of(method: MethodField) -> int:
+def lane_of(method: MethodField, is_stream: bool = False) -> int:
     """Return the position below a parent's first call with this method field."""
     key = key_of(method)
-    return 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
+    lane = 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
+    return lane + _STREAM_LANES if is_stream else lane
+
+
+def is_of_stream(position: int) -> bool:
+    return position >= _STREAM_LANES
 
 
 def parent_id_of(

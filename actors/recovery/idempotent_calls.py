@@ -24,10 +24,11 @@ from zray.protocol.method_names import (
     IdempotencyKey,
     MethodField,
     ParentId,
+    as_awaited,
     idempotent_prefix,
     with_idempotency_key,
 )
-from zray.session.routes import ActorRoute, persistent
+from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -101,32 +102,33 @@ class IdempotentCalls:
                     raise
                 generator.record_number(actor, number)
                 return number
-        # A generator always runs again, because it is unknown which of its items were read.
-        parent = b"" if returns == STREAMING else self._parent_id()
+        parent = self._parent_id()
         if not parent:
+            if sending_key.get():  # A key's hook or background task, whose calls are not held.
+                method = as_awaited(method)
             return call(route, method, returns, args, kwargs, retries, *rest)
-        journaled, lane = self._context.journaled, lane_of(method)
+        journaled, lane = self._context.journaled, lane_of(method, returns == STREAMING)
         if self.of_thread is not None and (other := self.of_thread()) is not None:
-            return other.call(route, method, returns, args, kwargs, retries, *rest)
-        if lane and journaled is not None and journaled.call_form is not None:
+            return other.call(route, as_awaited(method), returns, args, kwargs, retries, *rest)
+        is_old = lane and returns != STREAMING
+        if is_old and journaled is not None and journaled.call_form is not None:
             method, leading = journaled.call_form(method)  # The shard may have run it in that form.
             args, lane = (*leading, *args), 0
-        if journaled is not None:
-            if journaled.is_skipping:
-                self.idempotency_keys.begin(parent)
-                self.idempotency_keys.next_position(route.identity, lane)
-                self.has_unreported = True
-                return 0
-            values: object = (args, kwargs) if kwargs else args
-            if args and isinstance(args[0], Arguments):
-                values = args[0].plain
-            journaled.before_outgoing_call(route, method, values)
-            retries = persistent(retries) if route.durable else retries
-        idempotency_key = self._next_idempotency_key(parent, route.identity, lane)
+        if journaled is not None and journaled.is_skipping:
+            self.idempotency_keys.begin(parent)
+            self.idempotency_keys.next_position(route.identity, lane)
+            self.has_unreported = True
+            return 0
+        placed = idempotency_key = self._next_idempotency_key(parent, route.identity, lane)
         try:
+            if journaled is not None:
+                values = _values_of(args, kwargs)
+                position = journaled.before_outgoing_call(route, method, values, placed.position)
+                placed = IdempotencyKey(parent, position, placed.finished)
+                retries = persistent(retries) if route.durable else retries
             number = call(
                 route,
-                with_idempotency_key(method, idempotency_key),
+                with_idempotency_key(method, placed),
                 returns,
                 args,
                 kwargs,
@@ -221,3 +223,10 @@ class IdempotentCalls:
             tracker.dismiss(number)
             tracker.passed_on(number)
         runtime.garbage.append(number)
+
+
+def _values_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+    """Return the arguments of a call as its checksum covers them."""
+    if args and isinstance(args[0], Arguments):
+        return args[0].plain
+    return (args, kwargs) if kwargs else args

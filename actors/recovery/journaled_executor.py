@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
 from zray.protocol.outcome import RECORD
+from zray.serialization.instance_state import EncodedState
 from zray.serialization.stored_code import used as used_code
 
 from ..actor_call import ActorCall
@@ -26,6 +27,7 @@ from .checkpointer import LOG_BYTES_MAX, REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .deduplication import PLAIN
 from .rng_state import NUMPY_RNG_MODULE, TORCH_RNG_MODULE
+from .stream_items import StreamItems
 
 if TYPE_CHECKING:
     from .components import Components
@@ -95,8 +97,8 @@ class JournaledExecutor:
         if may_repeat and (earlier := self._deduplicator.admit(call)) is not None:
             self._finish_skipped(earlier)
         else:
-            if call.returns == STREAMING:  # A generator sends its items before it commits.
-                self._interactions.mark_unreplayable()
+            if call.returns == STREAMING:
+                self._begin_stream(call)
             commits.begin(0 if log.is_replayed else call_id_of(call))
             self._execute(self._instance, call, self._instance.running, span)
             self._finish(call, may_repeat)
@@ -126,11 +128,34 @@ class JournaledExecutor:
             log.is_rerun = False
             self._recorder.load(None)
 
+    def _begin_stream(self, call: ActorCall) -> None:
+        self._interactions.mark_unreplayable()  # A generator sends its items before it commits.
+        if call.items is not None:
+            call.items.note_state(self._encode_state)
+
+    def _encode_state(self) -> EncodedState:
+        instance = self._instance
+        assert instance.version is not None
+        return instance.version.codec.encode(instance.value, instance.transient)
+
+    def _undo(self) -> None:
+        """Restart from the journal, which then fails the running call. That uses up no restart."""
+        changes = self._instance.code_changes
+        self._attempts.before_output()
+        self._commits.excuse()
+        changes.next = changes.to(changes.current.stage)
+        self._instance.end()
+
     def _finish(self, call: ActorCall, may_repeat: bool) -> None:
         """Journal the effects of a call that has run, and commit it with all its replies."""
         commits, tracker, replies = self._commits, self._interactions, self._replies
         digest, self._values.digest = self._values.digest, 0
+        if self._attempts.current is not None and replies and self._attempts.must_undo():
+            self._undo()
+            return
         if may_repeat:
+            if call.items is not None and self._may_run_again(call.items):
+                call.items = None
             self._deduplicator.record(call, replies, commits.running)
         if not replies:
             return  # The method has exited or crashed the actor.
@@ -146,6 +171,10 @@ class JournaledExecutor:
         replies.clear()
         if commits.is_dirty and not (is_replayable and self._shares_checkpoint(call)):
             self._checkpointer.commit()
+
+    def _may_run_again(self, items: StreamItems) -> bool:
+        has_submitted = self._attempts.tasks.next_number != self._attempts.first_number
+        return not has_submitted and items.may_run_again(self._encode_state)
 
     def _journal_effects(self) -> None:
         """Journal what a replay of the running call will need, before the call commits."""

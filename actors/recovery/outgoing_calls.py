@@ -14,7 +14,6 @@ from zray.session.routes import ActorRoute, retries_of
 from ..execution_context import CallForm, ExecutionContext
 from .attempt_log import AttemptLog
 from .call_log import CallLog
-from .checksums import checksum_of_output
 from .deduplication import Deduplicator
 from .output_commit import OutputCommit
 from .sent_calls import SentCalls
@@ -43,6 +42,8 @@ class OutgoingCalls:
         self.call_form: CallForm | None = None
         self._is_resubmitting = False
         self._last_sender = 0
+        self.last_position = 0
+        """That of the running call's latest outgoing call."""
 
     @property
     def parent_id(self) -> ParentId:
@@ -55,22 +56,28 @@ class OutgoingCalls:
         return bool(self.calls.pending) and not self.calls.has_resubmitted
 
     def before_outgoing_call(
-        self, route: ActorRoute, method: MethodField, arguments: object
-    ) -> None:
+        self, route: ActorRoute, method: MethodField, arguments: object, position: int
+    ) -> int:
         log = self._log
         if not log.commits.is_in_call:
-            return
+            return position
         if self._is_actor_thread():  # No other thread may write to the journal.
+            position, new = self.attempts.place_call(route, method, arguments, position)
+            self.last_position = position
             is_first = self._last_sender != log.commits.running
             self._last_sender = log.commits.running
             if is_first:
                 log.mark_sending()
-            self.attempts.add_call(route, method, checksum_of_output(arguments))
+            if new is not None:
+                self.attempts.running.add_call(*new)
             self.attempts.before_output(has_record=is_first)
         elif self._output_commit is not None:
             self._output_commit.await_started(log.commits.running)
+        return position
 
     def on_sent(self, actor: bytes, number: int) -> None:
+        if self._is_actor_thread():
+            self.attempts.on_submitted()
         with self._runtime.lock:
             self.calls.add(actor, number)
 

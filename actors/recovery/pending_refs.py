@@ -7,7 +7,7 @@ are mapped to the new result: copies in other processes raise OwnerDiedError.
 
 Maps, generators, tasks without retries and calls that must not run twice are not resubmitted, and
 their references raise OwnerDiedError too. An actor that resumes in another run resubmits only its
-watches and its calls to journaled actors.
+watches, its calls to journaled actors, and the tasks that compute the arguments of those.
 """
 
 from __future__ import annotations
@@ -21,7 +21,15 @@ from zray.journal.checkpoints import PendingCall, Submission
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.deadlines import Deadline, slack_of
-from zray.protocol.ids import ObjectId, number_of, object_id, return_number, task_number_of
+from zray.protocol.ids import (
+    OWNER_VARIABLE,
+    ObjectId,
+    number_of,
+    object_id,
+    owner_of,
+    return_number,
+    task_number_of,
+)
 from zray.protocol.method_names import WATCH_KEY, idempotency_bytes_of, key_of, name_of
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import TaskSpec
@@ -177,7 +185,7 @@ class PendingSubmissions:
         return [row for row in rows if _is_lost(replies.get(row.result))], refs
 
     def resubmit(
-        self, rows: list[Submission], values: ValueIO, sent: SentCalls
+        self, rows: list[Submission], values: ValueIO, sent: SentCalls, is_resumed: bool = False
     ) -> list[ObjectRef[Any]]:
         """Resubmit rows, and map their old ids to the new results.
 
@@ -187,7 +195,9 @@ class PendingSubmissions:
         refs: list[ObjectRef[Any]] = []
         for row in rows:
             inputs = [restore(each) for each in row.inputs]
-            if row.call is None:
+            if row.call is None and is_resumed:
+                number = self._resume_task(row, inputs, values)
+            elif row.call is None:
                 number = self._resubmit_task(row, inputs)
             else:
                 token = sending_key.set(row.sender)
@@ -226,6 +236,17 @@ class PendingSubmissions:
             if deadline is not None:
                 self._runtime.deadlines.add(number, deadline)
             return number
+
+    def _resume_task(self, row: Submission, inputs: list[Any], values: ValueIO) -> int:
+        """Submit a task of an earlier run, whose job, nodes and object ids are gone."""
+        assert row.task is not None
+        variables = {k: v for k, v in row.task.env_vars.items() if k != OWNER_VARIABLE}
+        variables |= {k: v for k, v in self._runtime.job.env_vars.items() if k.startswith("ZRAY_")}
+        task = row.task._replace(where=None, env_vars=variables)
+        with self._runtime.lock:
+            task_class = self._session.tasks.register_class(task)
+        args, kwargs = load_arguments(values, row.arguments, row.unresolved)
+        return self._runtime.tasks.submit(task_class, args, kwargs)
 
     def _restarted(self, deadline: Sequence[Any]) -> Deadline | None:
         """Start a timeout again, because its clock may be that of another machine or boot."""
@@ -286,7 +307,7 @@ def arguments_of(rows: Iterable[Submission]) -> dict[ObjectId, list[ObjectRef[An
     }
 
 
-def outlives_run(row: Submission) -> bool:
+def _outlives_run(row: Submission) -> bool:
     """Return whether a row is a watch, or a call to a journaled actor."""
     if row.call is None:
         return False
@@ -296,15 +317,33 @@ def outlives_run(row: Submission) -> bool:
     return bool(is_journaled)
 
 
-def calls_without_arguments(rows: list[Submission], finished: Container[ObjectId]) -> list[str]:
-    """Return the methods of the calls that wait for a result which has ended with its run."""
-    kept = {row.result: row for row in rows if outlives_run(row) and row.result not in finished}
-    return [
-        name_of(row.call.method)
-        for row in kept.values()
-        if row.call
-        and any(each not in kept and each not in finished for each, _positions in row.unresolved)
-    ]
+def rows_for_resume(rows: Sequence[Submission]) -> list[Submission]:
+    """Return the rows that outlive their run, and the tasks that they need."""
+    kept, needed = list[Submission](), set[ObjectId]()
+    for row in reversed(rows):  # Each follows its dependencies.
+        if _outlives_run(row) or (row.task is not None and not needed.isdisjoint(_results(row))):
+            kept.append(row)
+            needed.update(each for each, _positions in row.unresolved)
+    return kept[::-1]
+
+
+def resumed_rows(
+    rows: Sequence[Submission], finished: Container[ObjectId]
+) -> tuple[list[Submission], list[str]]:
+    """Return the rows to submit, and the methods of those calls that lack an argument for good."""
+    kept = rows_for_resume([row for row in rows if row.result not in finished])
+    coming, lost = set[ObjectId](), list[str]()
+    for row in kept:
+        if all(each in coming or each in finished for each, _positions in row.unresolved):
+            coming.update(_results(row))
+        elif row.call is not None:
+            lost.append(name_of(row.call.method))
+    return kept, lost
+
+
+def _results(row: Submission) -> list[ObjectId]:
+    owner, number = owner_of(row.result), number_of(row.result)
+    return [object_id(owner, return_number(number, at)) for at in range(max(1, row.returns))]
 
 
 def _is_lost(location: bytes | None) -> bool:

@@ -3,7 +3,8 @@
 In a replay or a retry, the clocks of the `time` module and os.urandom() return their recorded
 values. So does everything that is built on urandom: uuid4, secrets and numpy's seeds.
 datetime.now() and an unseeded random.Random() bypass these functions and are not recorded. Threads
-other than the actor's are unaffected.
+other than the actor's are unaffected. After its recorded values, a monotonic clock goes on from the
+last of them, even in another boot (attempts.py).
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from types import ModuleType
 from typing import Any
 
 from zray.host.stdlib_patches import CLOCKS, patch
+
+from .attempts import SteadyClock
 
 monotonic = time.monotonic
 """The unpatched clock, for the modules that are imported after install()."""
@@ -44,7 +47,16 @@ def install(
     running_thread = thread or (lambda: this_thread)
     _exempt_zray()
 
+    wall_clock = time.time
+
     def watched(source: Callable[..., Any]) -> Callable[..., Any]:
+        name = source.__name__
+        steady: Callable[[], Any] | None = None
+        if name.startswith(("monotonic", "perf_counter")):
+            steady = SteadyClock(name, source, lambda: wall_clock() - monotonic())
+        elif name.startswith(("process_time", "thread_time")):
+            steady = SteadyClock(name, source, None)
+
         def patched(*arguments: Any) -> Any:
             if (
                 get_ident() != running_thread()
@@ -53,7 +65,7 @@ def install(
             ):
                 return source(*arguments)
             return recorded(
-                f"{source.__name__}{arguments or ''} in {module}", lambda: source(*arguments)
+                f"{name}{arguments or ''} in {module}", steady or (lambda: source(*arguments))
             )
 
         return patched

@@ -55,6 +55,7 @@ from .components import Components
 from .context_switch import ContextSwitcher
 from .idempotency_keys import IdempotencyKeys
 from .restore import Construct, Restorer, checkpoint_for_reload
+from .state_store import store_of
 
 
 class Recovery:
@@ -133,10 +134,12 @@ class Recovery:
 
     def end_for_reload(self) -> None:
         """Checkpoint and end the incarnation, once its interrupted calls have finished."""
-        if not (self.log.interrupted or self._instance.ended) and checkpoint_for_reload(
-            self._instance, self.parts
-        ):
-            self._instance.end()
+        instance = self._instance
+        is_busy = (
+            instance.ended or self.log.interrupted or store_of(instance.value).has_open_calls()
+        )
+        if not is_busy and checkpoint_for_reload(instance, self.parts):
+            instance.end()
 
     def before_exit(self) -> None:
         """Write a durable actor's last checkpoint, from which changed code can resume."""

@@ -45,7 +45,7 @@ from .checkpointer import REPLAY_S_MAX
 from .checksums import ChecksummedValues
 from .code_selection import CodeSelection, load_requested
 from .components import Components
-from .pending_refs import arguments_of, calls_without_arguments, outlives_run
+from .pending_refs import arguments_of, resumed_rows
 from .replay.hook_runner import HookRunner
 from .replay.replayer import Replayer, call_of
 from .state_store import store_of
@@ -91,6 +91,7 @@ class Restorer:
         self._replayer = Replayer(self._error, self._contents, parts)
         self._hook = HookRunner(context.runtime.call_timers, instance, parts)
         parts.checkpointer.fencing.load(self._contents)
+        self._selection: CodeSelection
         self._migrator: Migrator | None = None
         if (origin := self._contents.origin) is not None and origin.is_old:
             from . import migrator  # It imports the shards and their database.
@@ -183,7 +184,7 @@ class Restorer:
 
     def _bring_back(self, construct: Construct) -> None:
         contents, instance, checkpointer = self._contents, self._instance, self._parts.checkpointer
-        selection = CodeSelection(
+        selection = self._selection = CodeSelection(
             self._context, instance, contents, self._replayer, self._error, self._migrator
         )
         if selection.is_resumed:
@@ -194,7 +195,7 @@ class Restorer:
         imported.store()
         self._replayer.count_crash(instance)
         if selection.is_changed:
-            self._parts.attempts.earlier.forget_refused()
+            self._parts.attempts.earlier.forgive()
         if selection.is_resumed:
             is_saved = self._resume(version, construct)
         else:
@@ -205,6 +206,8 @@ class Restorer:
             raise errors.SerializationError(checkpointer.failure)
         if (change := changes.next) is None or self._log.interrupted:
             return
+        if store_of(instance.value).has_open_calls():
+            return  # The shard reloads after them.
         if is_saved or checkpoint_for_reload(instance, self._parts):
             if version.is_interim and changes.current.stage == REPLAY:
                 self._kill_started_actors()
@@ -314,17 +317,18 @@ class Restorer:
         rows = [*checkpoint.pending]
         if is_resumed:
             finished = contents.answered | contents.objects.keys()
-            for method in calls_without_arguments(rows, finished):
-                text = f"can't call {method}: an argument was to come from a task of the last run"
-                print(f"{instance.description} {text}", file=sys.stderr)
-            rows = [row for row in rows if outlives_run(row) and row.result not in finished]
+            rows, lost = resumed_rows(rows, finished)
+            for method in lost:
+                reason = "an argument was to come from work of the last run that can't run again"
+                text = f"{instance.description} can't call {method}: {reason}"
+                self._context.report_failure(instance.class_name, errors.OwnerDiedError(text))
             held = list[Any]()
         else:
             rows, held = pending.lost(rows, contents.answered)
             log.pins.sent_arguments = arguments_of(rows)  # A further crash needs them again.
             parts.replies.expired.update(checkpoint.expired)
         held += parts.timers.reserve(checkpoint.timers)
-        held += pending.resubmit(rows, self._context.values, parts.outgoing.calls)
+        held += pending.resubmit(rows, self._context.values, parts.outgoing.calls, is_resumed)
         with parts.replaying(), log_prefix.silent():
             instance.value = version.decode(contents.state)
             parts.timers.load(checkpoint.timers)
@@ -333,6 +337,7 @@ class Restorer:
         if self._migrator is not None:
             self._migrator.convert_state()
         self._hook.run()
+        self._selection.check_state(store_of(instance.value))
         rng_state.load_rng_state(contents.rng_state)
 
     # -- Interrupted calls -----------------------------------------------------------------------
@@ -345,6 +350,7 @@ class Restorer:
             attempts.append(JournaledCall(running.row))
         for attempt in attempts:
             call = call_of(attempt, instance)
+            call.must_finish = attempt.has_sent
             if instance.mailbox.is_new(members_of(call)[0]):
                 log.interrupted.append(InterruptedCall(call, attempt))
                 self._parts.recorder.pin_earlier(attempt)
@@ -367,3 +373,5 @@ class Restorer:
                 if call.returns == STREAMING:
                     self._context.outbound.abandon_stream(call.client, call.number)
                 self._parts.executor.run(call, None)
+                if instance.ended and (change := instance.code_changes.next) is not None:
+                    raise Reload(change)  # The call has been undone.

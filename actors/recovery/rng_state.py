@@ -5,14 +5,18 @@ A generator counts from the time at which its module is imported.
 
 from __future__ import annotations
 
+import _random
 import pickle
 import random
 from sys import modules
-from typing import Any
+from types import MethodType
+from typing import Any, cast
 
 NUMPY_RNG_MODULE = "numpy.random.mtrand"
 """This module is imported, and seeds itself, when numpy's global RNG is first used."""
 TORCH_RNG_MODULE = "torch.random"
+_MT19937_BYTES = 4 * 625
+"""The 624 words of a Mersenne Twister, and its position."""
 
 
 def seed_rngs(seed: int) -> None:
@@ -36,14 +40,18 @@ def dump_rng_state() -> bytes:
 
 
 def _library_states() -> tuple[Any, list[bytes]]:
-    numpy_state, torch_states = None, []
+    numpy_state = None
     if NUMPY_RNG_MODULE in modules:
         numpy_state = modules["numpy"].random.get_state(legacy=False)
+    return numpy_state, _torch_states()
+
+
+def _torch_states() -> list[bytes]:
     torch: Any = modules.get("torch")
-    if TORCH_RNG_MODULE in modules and hasattr(torch, "cuda"):  # Its import may be incomplete.
-        on_devices = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else ()
-        torch_states = [each.numpy().tobytes() for each in (torch.get_rng_state(), *on_devices)]
-    return numpy_state, torch_states
+    if TORCH_RNG_MODULE not in modules or not hasattr(torch, "cuda"):  # Its import is incomplete.
+        return []
+    on_devices = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else ()
+    return [each.numpy().tobytes() for each in (torch.get_rng_state(), *on_devices)]
 
 
 def with_first_numpy_state(packed: bytes) -> bytes:
@@ -74,12 +82,60 @@ def load_rng_state(packed: bytes) -> None:
             torch.cuda.set_rng_state_all(devices)
 
 
+def count_libraries() -> int:
+    """Return the number of imported libraries with a generator."""
+    return (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
+
+
+class RngWatch:
+    """Notices any use of the generators, cheaply enough to ask after each call.
+
+    getstate() takes a quarter of the time of a quick call. So this class compares the memory in
+    which `random` and numpy keep their states, and only reads it.
+    """
+
+    def __init__(self) -> None:
+        self._generator = cast("MethodType", random.getstate).__self__
+        start, end = object.__basicsize__, _random.Random.__basicsize__
+        self._python = _view(id(self._generator) + start, end - start)
+        self._numpy: tuple[object, memoryview] | None = None
+        """The global bit generator, and the memory of its state."""
+        self._seen = self._read()
+
+    def _read(self) -> bytes:
+        seen = self._python.tobytes()
+        if NUMPY_RNG_MODULE in modules:
+            seen += self._read_numpy(modules["numpy"].random)
+        if TORCH_RNG_MODULE in modules:
+            seen += b"".join(_torch_states())
+        return seen
+
+    def _read_numpy(self, module: Any) -> bytes:
+        generator = module.get_bit_generator()
+        if self._numpy is None or self._numpy[0] is not generator:
+            if type(generator) is not module.MT19937:
+                return pickle.dumps(generator.state, 5)
+            self._numpy = generator, _view(generator.ctypes.state_address, _MT19937_BYTES)
+        return self._numpy[1].tobytes()
+
+    def reset(self) -> None:
+        self._seen = self._read()
+
+    def has_changed(self) -> bool:
+        return self._read() != self._seen
+
+
+def _view(address: int, nbytes: int) -> memoryview:
+    import ctypes  # Only shards need it.
+
+    return memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B").toreadonly()
+
+
 class RngChanges:
     """Dumps the generators only if they have changed, because some actors checkpoint every call."""
 
     def __init__(self) -> None:
         self._seen: tuple[Any, ...] = ()
-        self.last = b""
 
     def dump(self, *, always: bool) -> bytes:
         """Return dump_rng_state(), or b"" if the previous call has returned the same."""
@@ -89,8 +145,7 @@ class RngChanges:
         seen, self._seen = self._seen, (random.getstate(), libraries)
         if not always and seen == self._seen:
             return b""
-        self.last = dump_rng_state()
-        return self.last
+        return dump_rng_state()
 
 
 class RngState:

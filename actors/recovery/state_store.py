@@ -29,6 +29,10 @@ class StateStore:
     def after_checkpoint(self, _sync: Callable[[], None], /) -> None:
         """Use a new checkpoint. The function waits until the disk and the replica have it."""
 
+    def has_open_calls(self) -> bool:
+        """Return whether the state lists calls that the code which began them must finish."""
+        return False
+
     def check_code(self) -> None:
         """Raise if new code cannot load the state outside those attributes."""
 

@@ -15,7 +15,14 @@ from operator import attrgetter
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zray.client.debug_state import ROWS_MAX, awaited_by, fold_rows, is_user_code, stack_of
+from zray.client.debug_state import (
+    ROWS_MAX,
+    awaited_by,
+    describe_wait,
+    fold_rows,
+    is_user_code,
+    stack_of,
+)
 from zray.client.task_context import Execution
 from zray.protocol import knobs
 from zray.protocol.ids import object_id
@@ -27,11 +34,12 @@ from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.actor_executor import ActorExecutor
+from ..methods.awaited_calls import AwaitedObjects, has_thread
 from ..methods.concurrency_groups import GroupLoops
 from ..methods.event_loop import EventLoop
 from ..methods.instance import Instance
 from ..work_queue import TaskRange
-from .stalls import has_thread, queue_waits
+from .stalls import queue_waits
 
 if TYPE_CHECKING:
     from ..keyed.shard_executor import ShardExecutor
@@ -55,6 +63,7 @@ class WorkerInspector:
     def __init__(self, context: ExecutionContext, actors: ActorExecutor) -> None:
         self._context = context
         self._actors = actors
+        self._awaited: AwaitedObjects
 
     def details(self, threads: dict[int, FrameType], stacks: bool) -> dict[str, Any]:
         """Return the running and the queued work (I/O thread).
@@ -67,7 +76,7 @@ class WorkerInspector:
         runtime, until = self._context.runtime, time.monotonic() + _READ_S
         while not runtime.receiver.read_pending(ROWS_MAX) and time.monotonic() < until:
             continue
-        runs = [*self._running()]
+        runs, self._awaited = [*self._running()], AwaitedObjects(runtime)
         running = [run.row | self._stack(run, threads) if stacks else run.row for run in runs]
         queued, waits = self._queued(), [*queue_waits(self._actors, time.monotonic())]
         longest = nlargest(_WAITS_MAX, waits, key=attrgetter("stalled_s"))
@@ -121,13 +130,21 @@ class WorkerInspector:
     def _stack(self, run: _Run, threads: dict[int, FrameType]) -> dict[str, Any]:
         running = run.execution
         if run.parked is not None:
-            return {"stack": _parked_stack(run.parked), "waits_for": []}
+            from ..keyed.fibers import driven_by  # Only a shard imports greenlet.
+
+            steps, awaited = driven_by(run.parked), self._awaited_by_turn(running)
+            return {"stack": _coroutine_stack(steps) if steps else stack_of(run.parked), **awaited}
         thread = running.thread or self._context.main_thread
         if (task := running.task) is not None and running.info.key is None:
             if not has_thread(running):
                 return {"stack": _coroutine_stack(task.get_coro()), "waits_for": []}
             thread = _thread_of(task.get_loop()) or thread
         return {"stack": stack_of(threads.get(thread)), **awaited_by(self._context.runtime, thread)}
+
+    def _awaited_by_turn(self, running: Execution) -> dict[str, Any]:
+        runtime, shard = self._context.runtime, self._actors.instances[running.info.actor_id].shard
+        ref_keys = shard and shard.parked_for(running)
+        return describe_wait(runtime, ref_keys or self._awaited.of(running))
 
     def _loop_stack(self, runs: list[_Run], threads: dict[int, FrameType]) -> list[str]:
         """Return the stack of an event loop that background work keeps from its waiting calls."""
@@ -198,11 +215,6 @@ def _coroutine_stack(coroutine: Any) -> list[str]:
         stack += stack_of(frame) if is_user_code(frame) else ()
         coroutine = coroutine.cr_await
     return stack
-
-
-def _parked_stack(frame: FrameType) -> list[str]:
-    is_awaiting = frame.f_code.co_name == "drive"  # Fibers.drive() has the coroutine.
-    return _coroutine_stack(frame.f_locals.get("steps")) if is_awaiting else stack_of(frame)
 
 
 def _running_row(running: Execution, since_s: float | None, *, direct: bool) -> dict[str, Any]:

@@ -7,19 +7,18 @@ The node decides which of these waits are stalls (brokers/state_api/stalled_acto
 
 from __future__ import annotations
 
-import asyncio
 import reprlib
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from zray.client.task_context import Execution
 from zray.protocol.ids import object_id
 from zray.protocol.rows import QueueWait
 from zray.serialization.routing_keys import unpack_key
 
 from ..actor_call import ActorCall
 from ..methods.actor_executor import ActorExecutor
+from ..methods.awaited_calls import has_thread
 from ..methods.concurrency_groups import GroupLoops
 from ..methods.instance import Instance
 from ..methods.mailbox import Group
@@ -80,12 +79,6 @@ def _queues_of(
         blocking = [call for call in started if call.execution and has_thread(call.execution)]
         advanced_at = _last_start(instance, group) if is_own else executor_started_at
         yield _Queue(advanced_at, waiting, blocking or (started if is_full else []))
-
-
-def has_thread(running: Execution) -> bool:
-    """Return False for an async call that awaits, which leaves its thread to the others."""
-    task = running.task
-    return task is None or asyncio.current_task(task.get_loop()) is task
 
 
 def _queues_of_shard(instance: Instance, arrived: list[ActorCall]) -> Iterator[_Queue]:

@@ -167,8 +167,8 @@ DURABLE = (
     Fault(
         "keys: a call leaves before its sender commits",
         "actors/keyed/turn_hooks.py",
-        "None if turn is None else turn.own_effects().held",
-        "None",
+        "        return turn.own_effects().held\n",
+        "        return None\n",
         "tests/cluster/test_key_turns.py::"
         "test_state_timers_and_unawaited_calls_commit_together_or_not_at_all",
     ),

@@ -130,8 +130,8 @@ RECOVERY = (
     Fault(
         "random generators restart after a checkpoint",
         "actors/recovery/restore.py",
-        "self._hook.run()\n        rng_state.load_rng_state(contents.rng_state)",
-        "self._hook.run()\n        rng_state.seed_rngs(1)",
+        "value))\n        rng_state.load_rng_state(contents.rng_state)",
+        "value))\n        rng_state.seed_rngs(1)",
         _RECOVERY + "test_replay_reproduces_random_numbers_and_clocks",
     ),
     Fault(
@@ -158,8 +158,8 @@ RECOVERY = (
     Fault(
         "a repeated call may have other arguments",
         "actors/recovery/attempts.py",
-        "earlier_checksum != checksum",
-        "False",
+        "self._positions.get((call.method, call.checksum))",
+        "next(iter(self._positions.values()))",
         _REPEATED + "test_a_second_attempt_that_sends_something_else_is_an_error",
     ),
     Fault(

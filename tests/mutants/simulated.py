@@ -54,9 +54,9 @@ SIMULATED = (
     ),
     Fault(
         "simulated shards: a repeated turn draws other random numbers",
-        "actors/keyed/turn_random.py",
-        "turn.random_state = self._attempts_of(turn).first_of(_SEQUENCE)",
-        "turn.random_state = None",
+        "actors/keyed/key_random.py",
+        "attempts.first_of(_AT_CALL if is_loaded else _AT_LOAD)",
+        "None",
         _BANK,
     ),
     Fault(

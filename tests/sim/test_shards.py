@@ -139,7 +139,6 @@ def test_a_key_that_waits_for_itself_gets_a_deadlock_error(cluster):
         assert [entry.amount for entry in zray.get(ann.statement.remote())] == [-30]
 
 
-@pytest.mark.xfail(reason="a cancellation removes a call from the outbox of a committed turn")
 @scenario
 def test_a_cancelled_transfer_keeps_both_of_its_halves_or_neither(cluster):
     with cluster.driver(cluster.start()):
@@ -164,7 +163,6 @@ class Hasty(AsyncAccount):
         return await self.pay("rent", 30, other)
 
 
-@pytest.mark.xfail(reason="the asyncio task of a killed turn goes on, and sends its call")
 @scenario
 def test_the_task_of_a_killed_key_sends_nothing(cluster):
     with cluster.driver(cluster.start()):
@@ -176,7 +174,6 @@ def test_the_task_of_a_killed_key_sends_nothing(cluster):
         assert balances(bank, ["ann", "bob"]) == [0, 0]
 
 
-@pytest.mark.xfail(reason="no shard detects a cycle of waits through another shard")
 @scenario
 def test_keys_of_two_shards_that_wait_for_each_other_get_a_deadlock_error(cluster):
     with cluster.driver(cluster.start(2)):

@@ -394,7 +394,7 @@ class ActorClient:
                     session.actors.call(route, call)
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
-                    if deadline is not None:
+                    if deadline is not None and held is None:  # Its release starts the timeout.
                         self._deadlines.add(reserved, deadline)
                         if may_flush and slack_of(deadline):
                             may_flush = False  # The caller may be about to drop the reference.

@@ -11,7 +11,7 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import CodeType, FrameType
 from typing import Any
 
@@ -22,6 +22,7 @@ from zray.protocol.codec import encode
 from zray.protocol.limits import PROCESS_STATE_BYTES_MAX
 from zray.session import debug_state
 from zray.session.debug_state import Row
+from zray.session.reference_counter import RefKey
 
 ROWS_MAX = knobs.counts(1000)
 """The maximum number of rows of each kind. The rest are only counted."""
@@ -127,10 +128,14 @@ def _is_internal(code: CodeType) -> bool:
 
 def awaited_by(runtime: CoreWorker, thread: int) -> dict[str, Any]:
     """Describe what a thread waits for in get(), wait() or a generator, if any."""
+    keys, _is_strict = runtime.receiver.awaited.get(thread, ((), False))
+    return describe_wait(runtime, keys)
+
+
+def describe_wait(runtime: CoreWorker, keys: Collection[RefKey]) -> dict[str, Any]:
     with runtime.lock:
-        keys = [*runtime.receiver.awaited.get(thread, ())]
         missing = [key for key in keys if not runtime.waiter.is_ready(key)]
-        return debug_state.awaited_fields(runtime.session, missing or keys[:1])
+        return debug_state.awaited_fields(runtime.session, missing or [*keys][:1])
 
 
 # -- stacks ----------------------------------------------------------------------------------------

@@ -135,13 +135,17 @@ class Turns(Protocol):
     """Lets the other keys of a shard run while one of them waits."""
 
     def suspend(
-        self, is_ready: Callable[[], bool], timeout_s: float | None, ref_keys: Collection[RefKey]
+        self,
+        is_ready: Callable[[], bool],
+        timeout_s: float | None,
+        ref_keys: Collection[RefKey],
+        needs_all: bool,
     ) -> bool:
         """Wait for these objects. Return False if the calling thread must block instead."""
         ...
 
     def before_await(self, ref_keys: Collection[RefKey]) -> None:
-        """Send the held calls that these objects need."""
+        """Send the held calls that the calling code may wait for."""
 
 
 class ReaderLoop(Struct):
@@ -257,6 +261,8 @@ class Hooks(Struct):
     reader_loop: ReaderLoop | None = None
     deadline: Callable[[], float | None] | None = None
     """Returns the deadline of the calling task or call. It is set when the first one has one."""
+    spared: Callable[[], Callable[[int], bool]] | None = None
+    """Returns a test for the tasks and calls that outlast an inherited deadline for now."""
     before_send: Callable[[], None] | None = None
     """Syncs the journals of durable actors before any message leaves."""
     before_wait: Callable[[], None] | None = None

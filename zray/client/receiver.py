@@ -60,8 +60,9 @@ class Receiver:
         self.reads = 0
         """How often a waiting thread has become the reader."""
         self.io_thread_reads = False
-        self.awaited: dict[int, Collection[RefKey]] = {}
-        """The objects that each thread waits for, for the state API."""
+        self.awaited: dict[int, tuple[Collection[RefKey], bool]] = {}
+        """The objects that each thread waits for, and whether it needs them all, without a timeout.
+        The state API and the detection of deadlocks read this."""
 
     def wait_until(
         self,
@@ -71,6 +72,7 @@ class Receiver:
         first: RefKey | None = None,
         only: RefKey | None = None,
         keys: Collection[RefKey] = (),
+        needs_all: bool = True,
     ) -> bool:
         """Flush, then receive until ready() is true or the timeout expires; return ready().
 
@@ -81,6 +83,7 @@ class Receiver:
             only: the one object that can make ready() true, if there is one. Other messages then
                 need not wake this thread.
             keys: all awaited objects, if there are others than `first`.
+            needs_all: False if some of them are enough.
         """
         if ready():
             return True
@@ -100,10 +103,10 @@ class Receiver:
             self._refuse_reentry()
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         thread, keys = get_ident(), keys if keys or first is None else (first,)
-        if hooks.turns is not None and hooks.turns.suspend(ready, timeout_s, keys):
+        if hooks.turns is not None and hooks.turns.suspend(ready, timeout_s, keys, needs_all):
             return ready()
         try:
-            self.awaited[thread] = keys
+            self.awaited[thread] = keys, needs_all and timeout_s is None
             if hooks.before_wait is not None:
                 hooks.before_wait()
             is_worker = connection.role == "worker"

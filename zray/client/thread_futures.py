@@ -82,7 +82,11 @@ class RefFuture(concurrent.futures.Future[T]):
             ref.client.hooks.check_wait((ref.key,), None)
         if ref is not None and (turns := ref.client.hooks.turns) is not None:
             is_ready = partial(ref.client.waiter.is_ready, ref.key)
-            if not is_ready() and turns.suspend(is_ready, timeout, (ref.key,)) and not is_ready():
+            if (
+                not is_ready()
+                and turns.suspend(is_ready, timeout, (ref.key,), True)
+                and not is_ready()
+            ):
                 raise TimeoutError
         client, self._unsent = self._unsent, None
         if client is not None and not self.done():

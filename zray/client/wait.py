@@ -49,7 +49,10 @@ class CompletionQueue:
             if timeout_s is None and (check := self._client.hooks.check_wait) is not None:
                 check(self._refs.keys(), None, 1)
             self._client.receiver.wait_until(
-                partial(self._wait_set.has_at_least, 1), timeout_s, keys=self._wait_set.keys
+                partial(self._wait_set.has_at_least, 1),
+                timeout_s,
+                keys=self._wait_set.keys,
+                needs_all=len(self._refs) == 1,
             )
         ready = min(count_max, len(arrived))
         return [self._refs.pop(arrived.popleft()) for _ in range(ready)]
@@ -186,7 +189,10 @@ class _Wait:
             needed += len(wait_set.arrived) - len(self.ready_positions())
         try:
             return client.receiver.wait_until(
-                partial(wait_set.has_at_least, needed), timeout_s, keys=wait_set.keys
+                partial(wait_set.has_at_least, needed),
+                timeout_s,
+                keys=wait_set.keys,
+                needs_all=self.num_returns == len(self.keys),
             )
         finally:
             wait_set.closed = True

@@ -17,7 +17,9 @@ from zray.protocol.specs import TaskSpec
 
 from .journal import DamagedJournalError
 
-_FORMAT = 2
+_FORMAT = 3
+"""In format 3 the attempts may be left out, their calls have positions, and the deduplication table
+has marks and streams."""
 _MSGPACK_LIST = 0x90
 """A small checkpoint of release 0.1 has no format byte, and starts with this or a higher one."""
 
@@ -42,6 +44,8 @@ class Origin(NamedTuple):
     """The number of upgrades."""
     is_interim: bool = False
     """Whether this is an earlier run's code, which the class of the actor's creator replaces."""
+    captured: int = 0
+    """For a shard, the checksum of the values in its class's pickle. It is 0 in format 2."""
 
     @property
     def is_old(self) -> bool:
@@ -160,8 +164,8 @@ class Checkpoint(NamedTuple):
     timers: Sequence[TimerRecord] = ()
     late: Sequence[tuple[bytes, Sequence[int]]] = ()
     """Each caller's finished calls that later ones had overtaken."""
-    attempts: Sequence[AttemptRecord] = ()
-    """Those of the unfinished calls."""
+    attempts: Sequence[AttemptRecord] | None = ()
+    """Those of the unfinished calls, or None if they are the same as in the previous checkpoint."""
     transient: Sequence[str] | None = None
     """The attributes that the state lacks, or has with their values from before __zray_start__.
     None in earlier releases, where that applies to all that the hook sets."""
@@ -206,7 +210,7 @@ def _from_fields(*stored: Any) -> Checkpoint:
         [*map(Submission.from_row, pending)],
         [*map(TimerRecord._make, timers)],
         late,
-        [*map(AttemptRecord._make, attempts)],
+        None if attempts is None else [*map(AttemptRecord._make, attempts)],
         transient,
         dict(expired),
         ShardRecord(database and DatabaseVersion(*database), key_count, timer_count),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 from array import array
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, cast
 
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId, ObjectId
@@ -36,9 +36,10 @@ UNRECOVERABLE = 6
 """The reason why later calls cannot be recovered: a required checkpoint could not be pickled."""
 DEDUP_UPDATE = 7
 """An update of the call deduplication table (actors/recovery/dedup_table.py): [call number, added
-calls by parent task and position, removed ranges as [[parent task, first, end], ...]]."""
+calls by parent task and position, removed ranges as [[parent task, first, end], ...]]. A range ends
+with true if its calls may still be repeated."""
 DEDUP_SNAPSHOT = 9
-"""[call number, calls as above]: a snapshot of that table, which replaces all earlier updates."""
+"""A snapshot of that table in the same form, which replaces all earlier updates."""
 PINNED_OBJECTS = 11
 """[objects] that the next checkpoint or the next calls refer to. It is written only if the actor
 may restart on another node, which keeps the objects alive until then."""
@@ -130,6 +131,7 @@ class JournalContents:
         self.attempt_records: list[AttemptRecord] = []
         self._attempts: dict[tuple[bytes, int], JournaledCall] = {}
         # A checkpoint does not reset the following.
+        self._checkpointed_attempts: Sequence[AttemptRecord] = ()
         self.fencing: Fencing | None = None
         self.dedup_records: list[tuple[int, Any]] = []
         self.code: dict[bytes, bytes] = {}
@@ -185,7 +187,9 @@ class JournalContents:
         self.first = checkpoint.completed + 1
         self.unrecoverable_reason = ""
         self.calls, self.answered, self._attempts = [], set(), {}
-        self.attempt_records = [*checkpoint.attempts]
+        if checkpoint.attempts is not None:
+            self._checkpointed_attempts = checkpoint.attempts
+        self.attempt_records = [*self._checkpointed_attempts]
 
     def _read_calls(self, fields: list[Any]) -> None:
         first, rows, packed = fields

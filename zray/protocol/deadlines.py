@@ -6,6 +6,7 @@ also cancels the work when its own clock reaches the deadline (zray/client/deadl
 
 A deadline that an actor call has inherited applies only while its reference is held. Only the
 submitter knows that, so it alone enforces such a deadline. The worker passes it on to nested work.
+The tasks of a journaled actor are treated in the same way.
 """
 
 from collections.abc import Sequence

@@ -34,6 +34,7 @@ from .rows import (
     CallsToKeep,
     ErrorRow,
     MethodCall,
+    Probe,
     Report,
     TaskStats,
     check_range,
@@ -199,6 +200,13 @@ class Consumed(ToWorker, tag=18):
     sender = "client"
     number: Count
     index: CountOrMinusOne
+
+
+class WaitProbes(ToWorker, tag=30):
+    """Calls of the sender have been waited for so long that they may be part of a deadlock."""
+
+    sender = "client"
+    probes: list[Probe]
 
 
 class ResultCredit(ToWorker, tag=31):

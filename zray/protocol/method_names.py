@@ -27,6 +27,8 @@ DELETE_KEY, KILL_KEY, WATCH_KEY = "__zray_delete__", "__zray_kill__", "__zray_wa
 UPGRADE = "__zray_upgrade__"
 IF_EXISTS = "if exists"
 """The option of a call that must not create its key, unless that key has subscribed to a topic."""
+AWAITED = "awaited"
+"""The option of a call to a key that another key may wait for (actors/keyed/interleaving.py)."""
 CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
 DISCONNECT_HOOK = "__zray_disconnect__"
@@ -69,7 +71,7 @@ class CallTarget(Struct, frozen=True, gc=False):
     name: str
     group: str
     options: Mapping[str, Any]
-    """The options of the call, except its key and its gateway's client."""
+    """The options of the call, except its key, AWAITED and its gateway's client."""
     key: bytes | None
     """The packed key, in a call to KeyedActors."""
     method: MethodField
@@ -77,6 +79,7 @@ class CallTarget(Struct, frozen=True, gc=False):
     address: MethodField
     """The whole field without its idempotency key."""
     idempotency_key: IdempotencyKey | None = None
+    is_awaited: bool = False
 
 
 def target_of(field: MethodField) -> CallTarget:
@@ -86,17 +89,24 @@ def target_of(field: MethodField) -> CallTarget:
     base, parent, finished = _decode_prefix(field[:-POSITION_BYTES])
     idempotency_key = IdempotencyKey(parent, _from_bytes(field[-POSITION_BYTES:]), finished)
     return CallTarget(
-        base.name, base.group, base.options, base.key, base.method, base.address, idempotency_key
+        base.name,
+        base.group,
+        base.options,
+        base.key,
+        base.method,
+        base.address,
+        idempotency_key,
+        base.is_awaited,
     )
 
 
 @lru_cache(maxsize=knobs.memoized(8192))
 def _decode(field: MethodField) -> CallTarget:
     name, group, options = _parts(field)
-    key = options.pop("key", None)
+    key, is_awaited = options.pop("key", None), options.pop(AWAITED, False)
     is_shared = options.pop(CLIENT, None) is None and key is None
     method = field if is_shared else method_field(name, group, options)
-    return CallTarget(name, group, options, key, method, field)
+    return CallTarget(name, group, options, key, method, field, None, is_awaited)
 
 
 @lru_cache(maxsize=knobs.memoized(256))
@@ -188,6 +198,20 @@ def with_options(field: MethodField, options: dict[str, Any]) -> bytes:
     """Add options to a field that has no idempotency key."""
     name, group, earlier = _parts(field)
     return packb((name, group, earlier | options))
+
+
+def as_awaited(field: MethodField) -> MethodField:
+    """Add AWAITED to a field, if it is that of a call to a key."""
+    if isinstance(field, str):
+        return field
+    name, group, options, *rest = unpackb(field)
+    if "key" not in options:
+        return field
+    address = packb((name, group, options | {AWAITED: True}))
+    if not rest:
+        return address
+    ((finished, parent, position),) = rest
+    return with_idempotency_key(address, IdempotencyKey(parent, position, finished))
 
 
 def with_idempotency_key(field: MethodField, idempotency_key: IdempotencyKey) -> bytes:

@@ -229,3 +229,17 @@ class QueueWait(NamedTuple):
     """The time since the queue last advanced."""
     unlisted: int = 0
     """In a worker's last row, the number of its actors with shorter waits that have no row."""
+
+
+class Waiter(NamedTuple):
+    """A running actor call on the path of a Probe."""
+
+    call: ObjectId
+    label: str
+
+
+class Probe(NamedTuple):
+    """Says that each call of `path` waits for the next, and the last for the sender's call."""
+
+    number: int
+    path: Sequence[Waiter]

@@ -296,12 +296,7 @@ class ActorSubmitter:
 
     def _lift_if_one_way(self, call: ActorCall) -> None:
         """Remove the inherited deadline of a call if no process holds any of its references."""
-        references = self.references
-        numbers = [return_number(call.number, index) for index in range(max(1, call.returns))]
-        is_one_way = call.returns >= 0 and all(
-            each in references.dropped_pending and each not in references.unpublished
-            for each in numbers
-        )
+        is_one_way = call.returns >= 0 and self.references.is_dropped(call.number, call.returns)
         if is_one_way and call.deadline is not None:
             call.deadline = without_inherited(call.deadline)
 

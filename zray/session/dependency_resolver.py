@@ -15,14 +15,14 @@ forgets a dependency only after it has acted on it. All methods need the session
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, outcome
 from zray.protocol.arguments import SOLE_ENTRY, ArgumentRecord, Entry, Position, sole_argument
-from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number
+from zray.protocol.ids import TASK_NUMBER_MAX, ObjectId, return_number, task_number_of
 from zray.protocol.limits import COPIED_BYTES_MAX, COPIED_VALUE_BYTES_MIN
 from zray.protocol.method_names import MethodField
 from zray.protocol.packing import pack_bytes
@@ -419,6 +419,19 @@ class DependencyResolver:
     def calls(self) -> Iterable[Waiting]:
         """Return each waiting call once."""
         return dict.fromkeys(call for calls in self.waiting.values() for call in calls)
+
+    def with_dependencies(self, ref_keys: Collection[RefKey]) -> Collection[RefKey]:
+        """Add the unresolved arguments that keep these tasks and calls from being sent."""
+        if not self.waiting:
+            return ref_keys
+        arguments = {each.origin.first: each.ref_args for each in self.calls()}
+        found, stack = set[RefKey](), [*ref_keys]
+        while stack:
+            if (ref_key := stack.pop()) not in found:
+                found.add(ref_key)
+                needs = arguments.get(task_number_of(ref_key), {}) if type(ref_key) is int else {}
+                stack += [each for each, positions in needs.items() if positions]
+        return found
 
     def check(self) -> None:
         """Raise AssertionError if an invariant is broken."""

@@ -48,6 +48,7 @@ from zray.protocol.ids import (
     number_of,
     object_id,
     owner_of,
+    return_number,
     task_number_of,
 )
 from zray.protocol.limits import PIGGYBACK_BYTES_MAX, PIGGYBACK_FIRST_REFS_MAX
@@ -160,6 +161,11 @@ class ReferenceCounter:
     def has_refs_at_node(self) -> bool:
         """Whether the node holds any object for this process."""
         return bool(self.units or self.registered)
+
+    def is_dropped(self, number: int, returns: int) -> bool:
+        """Return whether no process holds a reference to a pending call, as of collect()."""
+        numbers = (return_number(number, index) for index in range(max(1, returns)))
+        return all(n in self.dropped_pending and n not in self.unpublished for n in numbers)
 
     def is_shared(self, key: RefKey) -> bool:
         """Return whether the node counts this process among the holders."""

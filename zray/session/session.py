@@ -66,9 +66,12 @@ class Session:
         self.resolver = resolver = DependencyResolver(self.references, self.tasks, self.actors)
         self.callbacks: dict[RefKey, list[Callable[[], None]]] = {}
         self.wait_sets: list[WaitSet] = []
+        self.parked: dict[int | bytes, dict[Callable[[], None], None]] = {}
+        """Called after each arrival for an object, or for any result of a task by its number. They
+        fetch nothing, and stay until the waiter removes them."""
         self.timers: dict[int, Any] = {}
         """The timers of zray/client/call_timers.py, by the numbers of their results."""
-        self.references.waiting = (resolver.waiting, self.callbacks, self.wait_sets)
+        self.references.waiting = (resolver.waiting, self.callbacks, self.wait_sets, self.parked)
         self.dead_workers: set[ProcessId] = set()
         """Workers whose deaths the node has reported since the last RECONCILE."""
         self.is_reconciling = False
@@ -192,6 +195,10 @@ class Session:
                     for callback in self.callbacks[key]:
                         callback()
                     del self.callbacks[key]
+        if self.parked:
+            for key in arrived:
+                for wake in self.parked.get(task_number_of(key) if type(key) is int else key, ()):
+                    wake()
         for wait_set in list(self.wait_sets):
             if wait_set.closed:
                 self.wait_sets.remove(wait_set)

@@ -6,8 +6,9 @@ A replay does not repeat them. It returns what they returned before:
     get     the outcome of each object, or a mark if it is in the store and pinned there
     wait    the positions of the ready references
     observe the members that a group or topic has chosen for a call
-    call    the id of the result. An unanswered call to a journaled actor is sent again, with its
-            old idempotency key (sent_calls.py).
+    call    the id of the result, and a mark of the actor and the position of the call. An
+            unanswered call to a journaled actor is sent again, with its old idempotency key
+            (sent_calls.py).
     timer   its id and its due time (timer_table.py)
 
 Results are looked up by a label and not by their order, because code that runs once per process,
@@ -26,11 +27,12 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
+from zlib import crc32
 
 from zray.journal import journal_reader
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol import outcome
-from zray.protocol.ids import ObjectId
+from zray.protocol.ids import OBJECT_ID_BYTES, ObjectId
 from zray.protocol.method_names import MethodField, name_of
 from zray.protocol.packing import packb
 from zray.refs import ObjectRef, restore
@@ -196,8 +198,10 @@ class InteractionLog:
         if self._outgoing.call_form is not None:
             method, _leading = self._outgoing.call_form(method)
         label = f"call of {name_of(method)}"
-        earlier_id = self._earlier[label].popleft() if self._earlier[label] else None
-        if not self._pins.is_replaying or earlier_id is None:
+        earlier, earlier_id = self._earlier[label], None
+        if self._pins.is_replaying and earlier:
+            earlier_id = earlier.popleft()[:OBJECT_ID_BYTES]
+        if earlier_id is None:
             number = self._inside(submit)
         elif route.is_journaled and earlier_id not in self.answered:
             number = self._inside(lambda: self._outgoing.resubmit(earlier_id, submit))
@@ -206,10 +210,14 @@ class InteractionLog:
                 self._outgoing.skip(submit)
             return restore(earlier_id)
         ref: Ref = ObjectRef(self._runtime, number)
+        position = self._outgoing.last_position if route.is_journaled else 0
+        mark = crc32(position.to_bytes(8), crc32(route.identity)).to_bytes(4)
+        if earlier and not self._pins.is_replaying:
+            earlier_id = _take_marked(earlier, mark)
         if earlier_id is not None:
             self._earlier_ids[number] = earlier_id
         self._pins.created.append(weakref.ref(ref))
-        self._record(label, ref.id)
+        self._record(label, ref.id + mark)
         return ref
 
     def is_in_actor(self) -> bool:
@@ -255,3 +263,12 @@ class InteractionLog:
             data = packb((log.commits.running, label, result))
             log.nbytes += len(data)
             log.journal.append(journal_reader.INTERACTION, data)
+
+
+def _take_marked(records: deque[bytes], mark: bytes) -> ObjectId | None:
+    """Remove the first record of a call with this mark, and return the id of its result."""
+    for record in records:
+        if record[OBJECT_ID_BYTES:] in (mark, b""):  # Checkpoint format 2 has no marks.
+            records.remove(record)
+            return record[:OBJECT_ID_BYTES]
+    return None

@@ -1,10 +1,13 @@
-"""Tests what a repeated call gets if its first attempt has exceeded a limit."""
+"""Tests the values and the idempotency keys that a repeated call gets."""
 
 from itertools import count
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from zray.actors.recovery.attempts import Attempts, AttemptTable
+from zray.actors.recovery.attempts import REFUSED, Attempts, AttemptTable, SentCall, SteadyClock
+from zray.journal.checkpoints import AttemptRecord
 
 CALL = 7
 
@@ -36,18 +39,77 @@ def test_a_repeat_differs_if_an_output_has_followed_unrecorded_values(sends_afte
     assert repeat.difference() == expected
 
 
-@pytest.mark.reaches("actors.recovery.attempts._RETAINED_S", 10.0)
-def test_a_checkpoint_leaves_out_the_values_of_a_call_that_is_not_sent_again():
-    first = Attempts(CALL)
-    read(first, 1, 0)
-    table = after_crash(first.take_record(0.0))
-    assert [each.entries for each in table.snapshot(10.0)] == [[("time", 0)]]
-    assert not any(each.entries for each in table.snapshot(11.0))
-
-
-@pytest.mark.xfail(reason="a call that is repeated after an hour silently gets other values")
-def test_a_late_repeat_gets_the_values_of_its_first_attempt_or_fails():
+def test_a_late_repeat_gets_the_values_of_its_first_attempt():
     first = Attempts(CALL)
     values = read(first, 2, 0)
-    repeat = after_crash(*after_crash(first.take_record(0.0)).snapshot(86_400.0))[CALL]
-    assert read(repeat, 2, 100) == values or repeat.difference()
+    first.crashes = REFUSED
+    table = after_crash(first.take_record(0.0))
+    table.forgive(now=86_400.0)
+    repeat = after_crash(*table.snapshot())[CALL]
+    assert (read(repeat, 2, 100), repeat.crashes) == (values, 0)
+
+
+def send(attempts, asks, unsent=()):
+    """Make calls to one actor. Return the position of each, which is 0 if it was refused."""
+    attempts.begin_repeat()
+    positions = []
+    for own, ask in enumerate(asks, 1):
+        call = SentCall("price", ask, own)
+        position, is_new = attempts.place_call(b"catalog", call)
+        positions.append(position)
+        if not position:
+            break
+        attempts.on_submitted(b"catalog", call, position)
+        if is_new and own not in unsent:
+            attempts.add_call(b"catalog", call._replace(position=position))
+    return positions
+
+
+asks = st.lists(st.integers(0, 3), max_size=6)
+
+
+@given(st.lists(asks, min_size=2, max_size=4), st.sets(st.integers(1, 6)))
+def test_a_position_never_stands_for_two_different_calls(runs, unsent):
+    attempts, receiver = Attempts(CALL), {}
+    for index, run in enumerate(runs):
+        skipped, earlier = () if index else unsent, {*receiver}
+        positions = send(attempts, run, skipped)
+        assert len({*positions}) == len(positions)
+        for own, (ask, position) in enumerate(zip(run, positions, strict=False), 1):
+            if position and own not in skipped:
+                assert receiver.setdefault(position, ask) == ask
+        assert bool(attempts.difference()) == (0 in positions or not earlier <= {*positions})
+        attempts = after_crash(attempts.snapshot())[CALL]
+
+
+@given(asks.flatmap(lambda run: st.tuples(st.just(run), st.permutations(run))), asks)
+def test_the_same_calls_in_another_order_are_no_difference(runs, more):
+    attempts, (first, second) = Attempts(CALL), runs
+    send(attempts, first)
+    positions = send(attempts, [*second, *more])
+    assert [first[each - 1] for each in positions[: len(first)]] == second
+    assert not attempts.difference()
+
+
+@pytest.mark.parametrize(("run", "expected"), [([5, 6, 7], [1, 2, 3]), ([6, 5], [0]), ([7], [0])])
+def test_the_calls_that_release_0_3_has_recorded_must_keep_their_order(run, expected):
+    record = AttemptRecord(CALL, 0.0, 0, 0, [(b"catalog", ["price", each]) for each in (5, 6)])
+    assert send(after_crash(record)[CALL], run) == expected
+
+
+@pytest.mark.parametrize(
+    ("uptime_s", "wall_s", "expected"),
+    [(1030.0, 30.0, 1030.0), (5.0, 30.0, 1030.0), (9e6, 30.0, 1030.0), (5.0, -60.0, 1000.0)],
+    ids=["the same boot", "a reboot", "an older machine", "a wall clock that was set back"],
+)
+def test_a_monotonic_clock_goes_on_from_its_recorded_value(uptime_s, wall_s, expected):
+    def clock(now, wall):
+        return SteadyClock("monotonic", lambda: now, lambda: wall - now)
+
+    first = Attempts(CALL)
+    first.read("monotonic in shop", clock(1000.0, 0.0))
+    repeat = after_crash(first.take_record(0.0))[CALL]
+    repeat.begin_repeat()
+    names = "monotonic in shop", "monotonic in shop", "monotonic in library"
+    readings = [repeat.read(name, clock(uptime_s, wall_s)) for name in names]
+    assert readings == [1000.0, expected, expected]

@@ -1,4 +1,4 @@
-"""Tests a journaled actor's deduplication table: lookup, eviction and recovery."""
+"""Tests a journaled actor's deduplication table: lookup, limits and recovery."""
 
 from __future__ import annotations
 
@@ -85,27 +85,38 @@ def test_an_unfinished_call_is_unknown_to_all_later_incarnations() -> None:
     assert found(book.read_again(), TASK, 2) is None
 
 
-@pytest.mark.reaches("actors.recovery.dedup_table.PARENTS_MAX", 3)
-def test_the_oldest_parent_tasks_are_evicted_at_the_limit() -> None:
-    book = Book()
-    for each in range(5):
-        book.ran(bytes([each]) * 16, 1)
-    assert [maker[0] for maker in book.known.parents] == [2, 3, 4]
-    assert book.read_again().known.parents == book.known.parents
-    for each in range(5, 9):
-        book.ran_plainly(bytes([each]) * 16, 1)
-    assert [maker[0] for maker in book.known.parents] == [6, 7, 8]
+def lost(book: Book, maker: bytes, positions: range) -> list[int]:
+    marks = (IdempotencyKey(maker, each, []) for each in positions)
+    return [
+        each.position for each in marks if not book.known.get(each) and book.known.is_lost(each)
+    ]
 
 
-@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 4_194_304)
-def test_the_oldest_results_are_evicted_at_the_byte_limit() -> None:
+@pytest.mark.reaches("actors.recovery.dedup_table._HEAP_BYTES_MAX", 500)
+def test_a_full_table_keeps_a_mark_for_the_parents_that_were_silent_longest() -> None:
+    book, makers = Book(), [bytes([each]) * 16 for each in range(5)]
+    for maker in makers:
+        book.ran_plainly(maker, 1)
+    book.known.write_snapshot()
+    for each in (book, book.read_again()):
+        assert [lost(each, maker, range(1, 3)) for maker in makers] == [[1], [1], [], [], []]
+    book.known.remove_parents(makers)
+    assert not book.read_again().known.marks
+
+
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", LARGE_BYTES)
+def test_a_parent_beyond_its_limit_loses_only_its_own_oldest_results() -> None:
     book = Book()
+    book.ran(OTHER_TASK, 1)
     for position in range(1, 8):
         outcomes = [outcome.stored(0, LARGE_BYTES)]
         book.known.add(FinishedCall(TASK, position, "add", CALLER, 1, outcomes), call=1)
-    assert list(book.known.parents[TASK]) == [5, 6, 7]
-    assert found(book, TASK, 1) is None
-    assert book.read_again().known.parents == book.known.parents
+    for each in (book, book.read_again()):
+        assert (lost(each, TASK, range(1, 9)), [*each.known.parents[TASK]]) == (
+            [1, 2, 3, 4],
+            [5, 6, 7],
+        )
+        assert found(each, OTHER_TASK, 1)
     assert not book.read_again(ended=0).known.parents
 
 

@@ -29,6 +29,9 @@ class Bank:
         self.payments.append(payer)
         return bytes(1000)
 
+    def pay_all(self, payers):
+        yield from map(self.pay, payers)
+
     def paid(self):
         return self.payments
 
@@ -60,16 +63,29 @@ def test_a_retried_task_pays_once(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
 
 
-@pytest.mark.xfail(reason="the deduplication table evicts a live caller", raises=AssertionError)
-@pytest.mark.reaches("actors.recovery.dedup_table.PARENTS_MAX", 2)
-def test_a_retried_task_pays_once_beside_more_callers_than_the_table_holds(tmp_path):
-    assert payments_after_retries(tmp_path) == ["a", "b", "c"]
-
-
-@pytest.mark.xfail(reason="the deduplication table evicts a live caller", raises=AssertionError)
-@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 2500)
+@pytest.mark.reaches("actors.recovery.dedup_table._HEAP_BYTES_MAX", 2500)
 def test_a_retried_task_pays_once_beside_more_results_than_the_table_holds(tmp_path):
     assert payments_after_retries(tmp_path) == ["a", "b", "c"]
+
+
+@zray.remote(num_cpus=0, max_retries=1)
+def pay_thrice(bank, path, method):
+    if method == "pay":
+        zray.get([bank.pay.remote(payer) for payer in "abc"])
+    else:
+        zray.get([*bank.pay_all.remote("abc")])
+    if not os.path.exists(path):
+        open(path, "w").close()
+        os._exit(1)
+
+
+@pytest.mark.reaches("actors.recovery.dedup_table.BYTES_MAX", 2500)
+@pytest.mark.parametrize("method", ["pay", "pay_all"])
+def test_a_repeat_whose_result_is_gone_fails_and_does_not_run(tmp_path, method):
+    bank = Bank.remote()
+    with pytest.raises(errors.CallRecoveryError, match="no longer has its result"):
+        zray.get(pay_thrice.remote(bank, str(tmp_path / "first"), method))
+    assert zray.get(bank.paid.remote()) == ["a", "b", "c"]
 
 
 @zray.remote(num_cpus=0, recovery="state")

@@ -79,7 +79,7 @@ class Client(AllParts):
         if self.session.references.arrivals:
             self.session.after_arrival()
 
-    def wait_until(self, ready, timeout_s=None, keys=()) -> bool:
+    def wait_until(self, ready, timeout_s=None, keys=(), needs_all=True) -> bool:
         while not ready():
             if not self.inbox:
                 assert timeout_s is not None, "the wait would hang"

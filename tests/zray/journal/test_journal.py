@@ -20,7 +20,7 @@ from zray.journal.cells import DONE
 from zray.journal.checkpoints import Checkpoint, Origin, unpack_checkpoint
 from zray.journal.journal import DamagedJournalError, Journal, journal_exists, read_journal
 from zray.journal.journal_files import read_part, write_part
-from zray.journal.journal_reader import CHECKPOINT, JournalContents
+from zray.journal.journal_reader import ATTEMPT, CHECKPOINT, JournalContents
 
 WRITER = """
 import sys
@@ -142,14 +142,24 @@ def test_a_checkpoint_of_format_2_opens(path: str) -> None:
     found = JournalContents(written.records())
     assert (found.checkpoint.completed, found.checkpoint.last_numbers) == (3, {b"caller": 7})
     assert (found.checkpoint.expired, found.state) == ({b"caller": 5}, b"state")
-    assert found.checkpoint.header().hex() == stored
+    assert found.checkpoint.header().hex()[2:] == stored[2:]
+
+
+def test_a_checkpoint_of_format_3_inherits_the_attempts_that_it_omits(path: str) -> None:
+    written, record = Journal(path, create=True), [8, 1.0, 0, 1, [[b"bank", ["pay", 5, 1]]]]
+    written.append(CHECKPOINT, Checkpoint(2, {}, [], b"", True, attempts=[record]).header())
+    written.append(ATTEMPT, msgpack.packb([9, 1.0, 0, 0, []]))  # That call finishes.
+    written.append(
+        CHECKPOINT, bytes.fromhex("0300000000000000119f038090c400c3c09090c0c090c0c00080")
+    )
+    assert [[*each] for each in JournalContents(written.records()).attempt_records] == [record]
 
 
 def test_a_checkpoint_keeps_the_stored_order_of_its_fields() -> None:
     call = [b"actor", [False, True, True], "add", 3]
     fields = [
         *(9, {b"caller": 7}, [[b"caller", 7, b"reply", False]], b"rng", True),
-        [b"first", b"actor", b"class", {}, {}, {}, 2, False],
+        [b"first", b"actor", b"class", {}, {}, {}, 2, False, 77],
         [
             [b"id", 1, None, each, b"arguments", [[b"ref", [0, "x"]]], [b"ref"], False, b"key"]
             for each in (call, [*call, [b"node", 1.0, 2.0, 0.0]])
@@ -158,7 +168,7 @@ def test_a_checkpoint_keeps_the_stored_order_of_its_fields() -> None:
         *([1, 2, 3], 40, [[b"caller", [4]]], [[8, 1.0, 0, 1, []]], ["socket"], 50, {b"caller": 5}),
     ]
     packed = msgpack.packb(fields)
-    header = b"\x02" + len(packed).to_bytes(8) + packed
+    header = b"\x03" + len(packed).to_bytes(8) + packed
     checkpoint, _state = unpack_checkpoint(header)
     assert checkpoint.shard == ((1, 2, 3), 40, 50)
     assert [each.call.deadline is None for each in checkpoint.pending] == [True, False]
@@ -167,8 +177,8 @@ def test_a_checkpoint_keeps_the_stored_order_of_its_fields() -> None:
 
 
 def test_a_checkpoint_of_a_later_format_is_refused() -> None:
-    with pytest.raises(DamagedJournalError, match="has format 3"):
-        unpack_checkpoint(b"\x03" + Checkpoint(3, {}, [], b"", True).header()[1:])
+    with pytest.raises(DamagedJournalError, match="has format 4"):
+        unpack_checkpoint(b"\x04" + Checkpoint(3, {}, [], b"", True).header()[1:])
 
 
 def test_a_killed_writer_has_written_every_record_that_it_marked_done(path: str) -> None:

@@ -1,0 +1,75 @@
+"""Gives each activation of a key its own global random generators.
+
+A key that has never used them has none. It runs with the *spare* ones, and takes them as its own
+once it has changed them. So a switch between two such keys only checks for a change.
+
+A turn that has drawn numbers logs the state in which it found them before its first output. If it
+runs again, it starts from that state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..recovery import rng_state
+from ..recovery.attempts import Attempts
+from .turn import Activation, Generators, Turn
+
+_AT_LOAD, _AT_CALL = "the global generators", "the global generators of an active key"
+"""The sequences for a turn that loads its key, whose hooks may seed them, and for any other."""
+
+
+class KeyRandom:
+    """The global generators of one shard."""
+
+    def __init__(self, attempts_of: Callable[[Turn], Attempts]) -> None:
+        self._attempts_of = attempts_of
+        self._watch = rng_state.RngWatch()
+        self._installed = self._read()
+        self._spare: Generators | None = self._installed
+
+    def _read(self) -> Generators:
+        self._watch.reset()
+        return Generators(rng_state.dump_rng_state(), rng_state.count_libraries())
+
+    def enter(self, activation: Activation) -> Generators:
+        """Install the generators of a key, and return their state."""
+        wanted = activation.generators or self._spare
+        if wanted is self._installed:
+            return self._installed
+        if wanted is None or wanted.libraries < rng_state.count_libraries():
+            rng_state.reseed_rngs()  # The key must not continue the numbers of another.
+        if wanted is None:
+            self._installed = self._spare = self._read()
+        else:
+            rng_state.load_rng_state(wanted.state)
+            self._watch.reset()
+            self._installed = wanted
+        return self._installed
+
+    def leave(self, activation: Activation) -> None:
+        """Save the generators of the running key, if it has used them."""
+        if self._watch.has_changed():
+            if self._installed is self._spare:
+                self._spare = None
+            activation.generators = self._installed = self._read()
+
+    def claim(self, turn: Turn) -> None:
+        """Have the running turn log the generators before its next output, if it has used them."""
+        self.leave(turn.activation)
+        if (found := turn.found) is not None and turn.activation.generators not in (None, found):
+            turn.found = None
+            name = _AT_CALL if turn.was_active else _AT_LOAD
+            self._attempts_of(turn).read(
+                name, lambda: rng_state.with_first_numpy_state(found.state)
+            )
+
+    def repeat(self, turn: Turn, *, is_loaded: bool) -> None:
+        """Give a turn that runs again its first state, before or after its key is loaded."""
+        attempts = self._attempts_of(turn)
+        state = attempts.first_of(_AT_CALL if is_loaded else _AT_LOAD)
+        if state is not None:
+            self.leave(turn.activation)
+            rng_state.load_rng_state(state)
+            turn.activation.generators = self._installed = self._read()
+            turn.found = None

@@ -1,0 +1,276 @@
+"""Carries out the waits of a shard's turns: the I/O layer of interleaving.py and wait_graph.py.
+
+Every wait first releases the held calls whose references the method still has (turn_hooks.py).
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator
+from threading import get_ident
+from typing import TYPE_CHECKING
+
+from greenlet import getcurrent
+
+from zray import errors
+from zray.protocol.ids import task_number_of
+from zray.protocol.method_names import KILL_KEY, WATCH_KEY, key_of, name_of
+from zray.session.reference_counter import RefKey
+
+from .interleaving import HELD_UP_S_MAX, Interleaving, Mode
+from .timers import KeyTimer
+from .turn import Turn
+from .wait_graph import Wait, deadlocked_keys
+
+if TYPE_CHECKING:
+    from .shard_executor import ShardExecutor
+
+_CHECK_S = 0.25
+"""The interval at which the I/O thread looks for what an exclusive wait holds up."""
+
+
+class TurnWaits:
+    """The Turns (zray/client/hooks.py) of a shard's keys."""
+
+    def __init__(self, executor: ShardExecutor, option: bool | None) -> None:
+        self._executor, self._fibers = executor, executor.fibers
+        self._runtime, self._thread = executor.context.runtime, executor.context.main_thread
+        self._session = self._runtime.session
+        self.interleaving = Interleaving[Turn](option)
+        self.blocked: Turn | None = None
+        """The turn that blocks the shard's thread in a wait."""
+        self._is_hub_needed = self._is_checking = False
+        self._checked_at = 0.0
+        self._warned: set[str] = set()
+
+    # -- The Turns protocol ----------------------------------------------------------------------
+
+    def before_await(self, ref_keys: Collection[RefKey]) -> None:
+        if self.blocked is None or get_ident() != self._thread:
+            self._executor.hooks.release_now(ref_keys)
+
+    def suspend(
+        self,
+        is_ready: Callable[[], bool],
+        timeout_s: float | None,
+        ref_keys: Collection[RefKey],
+        needs_all: bool,
+    ) -> bool:
+        turn = self._fibers.turn
+        if turn is None or not turn.may_park or getcurrent() is not self._fibers.running:
+            self.before_await(ref_keys)
+            return False
+        self._executor.hooks.release(turn, ref_keys)
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        mode = Mode.OPEN if turn.is_at_yield else self._begin(turn, ref_keys)
+        try:
+            if mode is Mode.BLOCKING:
+                self._block(turn, is_ready, timeout_s, ref_keys, needs_all)
+            if mode is not Mode.BLOCKING or (self._is_hub_needed and not is_ready()):
+                self._park(is_ready, deadline, ref_keys, needs_all)
+        finally:
+            if mode is not Mode.OPEN:
+                with self._runtime.lock:
+                    self.interleaving.end(turn)
+                self._executor.on_wait_ended()
+        if turn.is_killed:
+            raise turn.running.exit_request or SystemExit()
+        return True
+
+    def _begin(self, turn: Turn, ref_keys: Collection[RefKey]) -> Mode:
+        if self.interleaving.option:
+            return Mode.OPEN
+        with self._runtime.lock:
+            ref_keys = self._session.resolver.with_dependencies(ref_keys)
+            own = {key for _number, key in self._calls_to_keys(turn, ref_keys)}
+            is_for_key = bool(own) or any(map(self._is_call_to_key, ref_keys))
+            mode = self.interleaving.begin(turn, own, is_for_key=is_for_key)
+        if mode is Mode.OPEN:
+            return mode
+        self._executor.hurry(own)
+        if not self._is_checking:
+            self._check_later()
+        # The I/O thread would miss the short waits of a polling loop.
+        if (now := time.monotonic()) > max(turn.running.started_at, self._checked_at) + _CHECK_S:
+            self._checked_at = now
+            if self._open_if_due():
+                return Mode.EXCLUSIVE
+        return mode
+
+    def _is_call_to_key(self, ref_key: RefKey) -> bool:
+        number = task_number_of(ref_key) if type(ref_key) is int else 0
+        route = self._session.actors.by_number.get(number)
+        return route is not None and key_of(route.pending[number].method) is not None
+
+    def _block(
+        self,
+        turn: Turn,
+        is_ready: Callable[[], bool],
+        timeout_s: float | None,
+        ref_keys: Collection[RefKey],
+        needs_all: bool,
+    ) -> None:
+        """Wait as an ordinary actor does, so that a signal handler raises in the method."""
+        executor = self._executor
+        executor.hooks.commit_now(turn)
+        self.blocked, self._is_hub_needed, turn.may_park = turn, False, False
+        executor.runner.blame(None)
+        try:
+            self._runtime.receiver.wait_until(
+                lambda: self._is_hub_needed or is_ready(),
+                timeout_s,
+                first=next(iter(ref_keys), None),
+                keys=ref_keys,
+                needs_all=needs_all,
+            )
+        finally:
+            self.blocked, turn.may_park = None, True
+            executor.runner.blame(turn)
+
+    def _park(
+        self,
+        is_ready: Callable[[], bool],
+        deadline: float | None,
+        ref_keys: Collection[RefKey],
+        needs_all: bool,
+    ) -> None:
+        worker = self._runtime.hooks.worker
+        assert worker is not None
+        frees_cpu = worker.blocked_after_s(False) is not None
+        if frees_cpu:
+            worker.on_blocked(True)
+        try:
+            self._fibers.park(is_ready, deadline, ref_keys, needs_all=needs_all)
+        finally:
+            if frees_cpu:
+                worker.on_blocked(False)
+
+    # -- Exclusive waits that last (I/O thread) --------------------------------------------------
+
+    def _check_later(self) -> None:
+        self._is_checking = True
+        with self._runtime.lock:
+            self._runtime.timers.set_alarm(self._check, time.monotonic() + _CHECK_S)
+
+    def _check(self) -> None:
+        self._is_checking = False
+        executor, waits = self._executor, self.interleaving.waits.copy()
+        if not waits:
+            return
+        self._check_later()
+        own = {turn.key.packed for turn in waits}
+        is_killed = any(
+            each.target.name == KILL_KEY and each.target.key in own for each in executor.unrouted()
+        )
+        if (self._open_if_due() or is_killed) and self.blocked is not None:
+            self._is_hub_needed = True
+            self._runtime.connection.wake_waiters()
+
+    def _open_if_due(self) -> bool:
+        executor, waits = self._executor, self.interleaving.waits.copy()
+        holds_up_others = executor.has_other_work({turn.key.packed for turn in waits})
+        with self._runtime.lock:
+            turn = self.interleaving.check(time.monotonic(), holds_up_others=holds_up_others)
+        if turn is None:
+            return False
+        if (name := turn.running.name) not in self._warned:
+            self._warned.add(name)
+            print(
+                f"zray: {name} has held up the other keys of its shard for {HELD_UP_S_MAX:g} s, so"
+                " they now run while it waits. Make the method async, or pass interleave=True to"
+                " KeyedActors to allow that at once, or interleave=False to forbid it",
+                file=sys.stderr,
+            )
+        executor.hub.soon(executor.on_wait_ended)
+        return True
+
+    # -- Deadlocks within the shard --------------------------------------------------------------
+
+    def check_await(self, ref_key: RefKey) -> None:
+        self._check_cycle((ref_key,), None, 0)
+        number = task_number_of(ref_key) if type(ref_key) is int else 0
+        own = self._executor.timers.own_route.pending.get(number)
+        if own and own.returns >= 0 and self._executor.hub.loop is None and self._fibers.turn:
+            self._runtime.waiter.await_keys([ref_key], None)  # The method's own loop would block.
+
+    def check_wait(
+        self, ref_keys: Collection[RefKey], timeout_s: float | None, needed: int | None = None
+    ) -> None:
+        spare = 0 if needed is None else len(ref_keys) - needed
+        calls, turn = self._check_cycle(ref_keys, timeout_s, spare), self._fibers.turn
+        if self.interleaving.option is False and turn is not None and len(calls) > spare:
+            label = self._executor.activations.label(next(iter(calls.values())))
+            self._give_up(turn, calls)
+            raise errors.DeadlockError(
+                f"deadlock in {turn.running.name}: it waits for {label} of its own shard, which"
+                " can't run meanwhile with interleave=False. Await the call in an async method, or"
+                " leave that option out"
+            )
+
+    def _check_cycle(
+        self, ref_keys: Collection[RefKey], timeout_s: float | None, spare: int
+    ) -> dict[int, bytes]:
+        """Raise if a wait closes a cycle. Otherwise return its unfinished calls to this shard."""
+        turn = self._fibers.turn
+        self._executor.deadlocks.watch()
+        if turn is None or get_ident() != self._thread:
+            return {}
+        with self._runtime.lock:
+            awaited = ref_keys if spare else self._session.resolver.with_dependencies(ref_keys)
+            calls = dict(self._calls_to_keys(turn, awaited))
+        if not calls:
+            return calls
+        effects, fiber = turn.own_effects(), self._fibers.running
+        # The deduplication table may answer a repeat. If it does not, a probe finds the cycle.
+        effects.waits[fiber] = Wait(
+            {n: k for n, k in calls.items() if n not in effects.repeats}, spare
+        )
+        if not (cycle := deadlocked_keys(turn.key.packed, self._waits_of)):
+            return {n: key for n, key in calls.items() if n not in self._executor.runner.answered}
+        labels = " waits for ".join(map(self._executor.activations.label, (*cycle, cycle[0])))
+        text = (
+            f"deadlock in {turn.running.name}: {labels}, and a key runs one call at a time. Pass"
+            " the needed values as arguments, or do not wait for one of these calls"
+        )
+        if timeout_s is not None and len(cycle) == 1:
+            del effects.waits[fiber]
+            raise errors.GetTimeoutError(text, timeout_s=timeout_s)
+        self._give_up(turn, [number for number, key in calls.items() if key in cycle])
+        raise errors.DeadlockError(text)
+
+    def _give_up(self, turn: Turn, numbers: Collection[int]) -> None:
+        effects = turn.own_effects()
+        del effects.waits[self._fibers.running]
+        self._executor.hooks.cancel_held(effects, numbers, "of a deadlock")
+
+    def _calls_to_keys(
+        self, turn: Turn, ref_keys: Collection[RefKey]
+    ) -> Iterator[tuple[int, bytes]]:
+        pending = self._executor.timers.own_route.pending
+        for each in ref_keys:
+            number = task_number_of(each) if type(each) is int else 0
+            timer = self._session.timers.get(number)
+            if isinstance(timer, KeyTimer) and timer.result is None:
+                yield number, timer.key  # It fires in a turn of that key.
+            elif (call := pending.get(timer.tick if timer else number)) is not None:
+                key, name = key_of(call.method), name_of(call.method)
+                if key and name != KILL_KEY and (name != WATCH_KEY or key == turn.key.packed):
+                    yield call.number, key
+
+    def _waits_of(self, packed: bytes) -> Iterator[Wait]:
+        """Yield a key's waits, without the calls that have run and whose replies are in flight."""
+        key = self._executor.activations.keys.get(packed)
+        if key is None or key.turn is None or key.turn.effects is None:
+            return
+        pending, answered = (
+            self._executor.timers.own_route.pending,
+            self._executor.runner.answered,
+        )
+        for calls, spare in key.turn.effects.waits.values():
+            unfinished = {
+                n: each
+                for n, each in calls.items()
+                if (n in pending and n not in answered) or n in self._session.timers
+            }
+            yield Wait(unfinished, spare)

@@ -1,0 +1,295 @@
+"""Tests that state and outgoing calls commit together, and that a repeat gets its first replies."""
+
+import asyncio
+import itertools
+
+import numpy as np
+import pytest
+
+import zray
+from tests.cluster.test_repeated_calls import attempt, die
+from tests.printed import printed
+from tests.waiting import wait_until
+from zray import errors
+
+
+def get(refs):
+    return zray.get(refs, timeout=60)
+
+
+class Account:
+    def __init__(self, _key=None):
+        self.rows = []
+
+    def add(self, row):
+        self.rows.append(row)
+        return row
+
+    def read(self):
+        return self.rows
+
+    def run(self, function, *args):
+        return function(self, *args)
+
+    def drain(self):
+        while self.rows:
+            yield self.rows.pop(0)
+
+    def count(self, adds):
+        for each in itertools.count():
+            yield self.add(each) if adds else each
+
+
+class AsyncAccount(Account):
+    async def run_async(self, function, *args):
+        return await function(self, *args)
+
+
+@pytest.fixture
+def make(node):
+    made = []
+
+    def create(kind, cls=Account):
+        if kind != "key":
+            return zray.remote(cls).options(num_cpus=0, recovery=kind).remote()
+        made.append(zray.KeyedActors(cls, name=f"k{len(made)}", shards=1))
+        return made[-1]["a"]
+
+    yield create
+    for each in made:
+        each.close()
+
+
+KINDS = pytest.mark.parametrize("kind", ["key", "state", "replay"])
+
+
+@zray.remote(num_cpus=0)
+def after(path, value):
+    wait_until(path.exists, timeout_s=60)
+    return value
+
+
+# -- Repeats ---------------------------------------------------------------------------------------
+
+
+def ask_in_order(self, other, path, first, second):
+    number = attempt(path)
+    for item in first if number == 1 else second:
+        self.rows.append((item, zray.get(other.add.remote(item))))
+    if number == 1:
+        die()
+
+
+@KINDS
+@pytest.mark.parametrize("receiver", ["key", "state"])
+def test_calls_in_another_order_get_their_own_first_replies(make, kind, receiver, tmp_path):
+    caller, other = make(kind), make(receiver)
+    get(caller.run.remote(ask_in_order, other, tmp_path / "n", "abc", "cabd"))
+    zray.kill(zray.get_actor("k0/0") if kind == "key" else caller, no_restart=False)
+    assert get(caller.read.remote()) == [(each, each) for each in "cabd"]
+    assert get(other.read.remote()) == [*"abcd"]
+
+
+@KINDS
+@pytest.mark.parametrize("second", ["ax", "a"], ids=["differs", "is left out"])
+def test_a_repeat_that_differs_does_not_commit(make, kind, second, tmp_path):
+    caller, other = make(kind), make("state")
+    calls = [
+        caller.add.remote(1),
+        caller.run.remote(ask_in_order, other, tmp_path / "n", "ab", second),
+    ]
+    calls.append(caller.add.remote(2))
+    with pytest.raises(errors.CallRecoveryError, match="repeated attempt"):
+        get(calls[1])
+    assert get([caller.read.remote(), other.read.remote()]) == [[1, 2], ["a", "b"]]
+    assert (tmp_path / "n").stat().st_size == 2
+
+
+@KINDS
+def test_a_repeat_that_raises_before_its_calls_does_not_commit(make, kind, tmp_path):
+    def pay(self, other):
+        self.rows.append("begun")
+        if attempt(tmp_path / "n") > 1:
+            raise FileNotFoundError
+        zray.get(other.add.remote("paid"))
+        die()
+
+    caller = make(kind)
+    with pytest.raises(errors.CallRecoveryError, match="left out a call of add"):
+        get(caller.run.remote(pay, make("state")))
+    assert get(caller.read.remote()) == []
+
+
+def test_a_repeat_is_answered_while_its_receiver_waits_for_the_caller(node, tmp_path):
+    keys = zray.KeyedActors(Account, name="both", shards=1, interleave=True)
+
+    def pay_back(_self):
+        (tmp_path / "waits").touch()
+        return zray.get(keys["a"].add.remote("back"))
+
+    def pay(self):
+        self.rows.append(zray.get(keys["b"].add.remote("forth")))
+        if attempt(tmp_path / "n") == 1:
+            zray.get(after.remote(tmp_path / "never", 0))
+
+    first = keys["a"].run.remote(pay)
+    wait_until((tmp_path / "n").exists)
+    second = keys["b"].run.remote(pay_back)
+    wait_until((tmp_path / "waits").exists)
+    get(keys["c"].add.remote("commits"))
+    zray.kill(keys, no_restart=False)
+    get([first, second])
+    assert get([keys[each].read.remote() for each in "ab"]) == [["forth", "back"], ["forth"]]
+    (tmp_path / "never").touch()
+    keys.close()
+
+
+def collect(self, method, args, path, count=None):
+    items = [zray.get(each) for each in itertools.islice(method.remote(*args), count)]
+    if attempt(path) == 1:
+        die()
+    return items
+
+
+def consume(make, kind, *args):
+    if kind == "task":
+        return zray.remote(collect).options(num_cpus=0).remote(None, *args)
+    return make(kind).run.remote(collect, *args)
+
+
+@pytest.mark.parametrize("kind", ["key", "state", "replay", "task"])
+@pytest.mark.parametrize("producer", ["key", "replay"])
+def test_a_repeat_gets_the_items_of_its_first_stream(make, kind, producer, tmp_path):
+    inbox, large = make(producer), np.arange(1 << 17)
+    get([inbox.add.remote(each) for each in ("a", large, [zray.put("inside")])])
+    small, array, (ref,) = get(consume(make, kind, inbox.drain, (), tmp_path / "n"))
+    assert (small, get(ref), get(inbox.read.remote())) == ("a", "inside", [])
+    assert np.array_equal(array, large)
+
+
+@pytest.mark.parametrize("producer", ["key", "state"])
+def test_a_stream_that_has_stopped_early_runs_again_only_if_it_changed_nothing(
+    make, producer, tmp_path
+):
+    def read(_self, source, adds, path):
+        count = 3 if attempt(path) == 1 else 500
+        items = [zray.get(each) for each in itertools.islice(source.count.remote(adds), count)]
+        return items if count == 500 else die()
+
+    caller, source = make("key"), make(producer)
+    assert get(caller.run.remote(read, source, False, tmp_path / "m")) == [*range(500)]
+    with pytest.raises(errors.CallRecoveryError, match="has changed the state"):
+        get(caller.run.remote(read, source, True, tmp_path / "n"))
+    rows = get(source.read.remote())
+    assert rows == [*range(len(rows))]
+
+
+# -- Cancellations and deadlines -------------------------------------------------------------------
+
+
+def transfer(self, other, folder, early):
+    amount = after.remote(folder / "converted", 30) if early else None
+    if early == "sends":
+        other.add.remote(amount)
+    (folder / "begun").touch()
+    wait_until((folder / "stopped").exists)
+    if early != "sends":
+        other.add.remote(amount or after.remote(folder / "converted", 30))
+    self.rows.append(-30)
+
+
+@pytest.mark.parametrize(("kind", "receiver"), [("key", "key"), ("key", None), ("state", "replay")])
+@pytest.mark.parametrize("early", ["sends", "converts", None])
+@pytest.mark.parametrize("stop", ["cancel", "deadline"])
+def test_no_cancellation_or_deadline_takes_a_call_from_its_state(
+    make, kind, receiver, early, stop, tmp_path
+):
+    sender, other = make(kind), make(receiver)
+    get([sender.read.remote(), other.read.remote()])
+    method = sender.run.options(timeout=1.0) if stop == "deadline" else sender.run
+    call = method.remote(transfer, other, tmp_path, early)
+    wait_until((tmp_path / "begun").exists)
+    if stop == "cancel":
+        zray.cancel(call)
+    zray.wait([call], timeout=2.0 if stop == "deadline" else 0.3)
+    (tmp_path / "stopped").touch()
+    assert get(sender.read.remote()) == [-30]
+    zray.wait([other.read.options(after=0.3).remote()])  # The sender checks its work again.
+    (tmp_path / "converted").touch()
+    wait_until(lambda: get(other.read.remote()) == [30])
+
+
+@pytest.mark.parametrize("kind", ["key", "state"])
+@pytest.mark.parametrize("stop", ["cancel", "deadline"])
+def test_the_tasks_that_a_stopped_call_waits_for_or_drops_are_stopped(make, kind, stop, tmp_path):
+    @zray.remote(num_cpus=0)
+    def endless(name):
+        (tmp_path / name).touch()
+        try:
+            wait_until(bool, timeout_s=60)
+        finally:
+            (tmp_path / name).unlink()
+
+    def wait(_self):
+        refs = [endless.remote(name) for name in "ab"]
+        zray.get(refs[0])
+
+    actor = make(kind)
+    get([actor.read.remote(), *(after.remote(tmp_path, 0) for _ in "ab")])
+    call = actor.run.options(timeout=3.0 if stop == "deadline" else None).remote(wait)
+    if stop == "cancel":
+        wait_until(lambda: len([*tmp_path.iterdir()]) == 2)
+        zray.cancel(call)
+    assert get(actor.read.remote()) == []
+    wait_until(lambda: not any(tmp_path.iterdir()))
+
+
+@pytest.mark.parametrize("kind", ["key", "state"])
+def test_a_cancellation_does_not_stop_a_repeat_whose_calls_stand(make, kind, tmp_path):
+    async def pay(self, other):
+        if attempt(tmp_path / "n") > 1:
+            await after.remote(tmp_path / "go", 0)
+        self.rows.append(-await other.add.remote(30))
+        if not (tmp_path / "go").exists():
+            die()
+
+    caller = make(kind, AsyncAccount)
+    call = caller.run_async.remote(pay, make("state"))
+    wait_until(lambda: (tmp_path / "n").exists() and (tmp_path / "n").stat().st_size == 2)
+    zray.cancel(call)
+    zray.wait([call], timeout=0.5)
+    (tmp_path / "go").touch()
+    assert get(caller.read.remote()) == [-30]
+
+
+# -- Changes of code -------------------------------------------------------------------------------
+
+
+class Order(AsyncAccount):
+    price = 10
+
+    async def buy(self, wallet, path):
+        await wallet.add.remote(self.price)
+        while not path.exists():
+            await asyncio.sleep(0.01)
+        self.rows.append(self.price)
+
+
+class DearOrder(Order):
+    price = 25
+
+
+def test_an_upgrade_leaves_an_open_call_to_the_old_code(make, tmp_path):
+    order, wallet = make("key", Order), make("state")
+    orders, call = zray.get_actor("k0"), order.buy.remote(wallet, tmp_path / "go")
+    wait_until(lambda: get(wallet.read.remote()))
+    with printed() as output:
+        with pytest.raises(
+            errors.UpgradeError, match=r"old code must finish the call of Order\('a'\)"
+        ):
+            zray.upgrade(orders, DearOrder, drain_timeout=0.2)
+        wait_until(lambda: "goes on with its old code" in output())
+    orders["b"].run.options(after=1.5).remote(lambda _self: (tmp_path / "go").touch())
+    zray.upgrade(orders, DearOrder, drain_timeout=1.0)
+    get([call, order.buy.remote(wallet, tmp_path)])
+    assert get([order.read.remote(), wallet.read.remote()]) == [[10, 25]] * 2

@@ -1,0 +1,181 @@
+"""Tests that a cycle of waits through several shards or actors raises DeadlockError."""
+
+import asyncio
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zray
+from tests.waiting import wait_until
+from zray import errors
+
+
+class Plain:
+    def __init__(self, _key=None):
+        self.count = 0
+
+    def add(self):
+        self.count += 1
+        return self.count
+
+    def items(self):
+        yield self.add()
+
+    def pay(self, wait, other, folder, count):
+        meet(folder, count)
+        return wait(other)
+
+
+class Async(Plain):
+    async def pay(self, wait, other, folder, count):
+        meet(folder, count)
+        return await wait(other)
+
+
+def meet(folder, count):
+    (folder / str(os.getpid())).touch()
+    wait_until(lambda: len([*folder.iterdir()]) >= count)
+
+
+def by_get(other):
+    return zray.get(other.add.remote())
+
+
+def by_wait(other):
+    return zray.get(zray.wait([other.add.remote()])[0][0])
+
+
+def by_future(other):
+    return other.add.remote().future().result()
+
+
+def by_stream(other):
+    return zray.get(next(other.items.remote()))
+
+
+def by_thread(other):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(by_get, other).result()
+
+
+async def by_await(other):
+    return await other.add.remote()
+
+
+async def by_gather(other):
+    return (await asyncio.gather(by_await(other), asyncio.sleep(0)))[0]
+
+
+async def by_task_group(other):
+    try:
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(by_await(other))
+    except* errors.DeadlockError as failures:
+        raise failures.exceptions[0] from None
+    return task.result()
+
+
+async def by_asyncio_wait(other):
+    await asyncio.wait([task := asyncio.create_task(by_await(other))])
+    return task.result()
+
+
+async def by_async_stream(other):
+    return await (await anext(other.items.remote()))
+
+
+async def by_to_thread(other):
+    return await asyncio.to_thread(by_get, other)
+
+
+WAITS = [by_get, by_wait, by_future, by_stream, by_thread]
+WAITS += [by_await, by_gather, by_task_group, by_asyncio_wait, by_async_stream, by_to_thread]
+
+
+@pytest.fixture
+def make(node):
+    made = []
+
+    def create(kind, cls):
+        if kind != "key":
+            return zray.remote(cls).options(num_cpus=0, recovery=kind).remote()
+        made.append(zray.KeyedActors(cls, name=f"k{len(made)}", shards=1))
+        return made[-1]["a"]
+
+    yield create
+    for each in made:
+        each.close()
+
+
+def outcomes(actors, wait, folder):
+    calls = [
+        each.pay.remote(wait, actors[at - 1], folder, len(actors)) for at, each in enumerate(actors)
+    ]
+    return [call.future().exception(60) for call in calls]
+
+
+def assert_one_deadlock(actors, wait, folder):
+    (error,) = filter(None, outcomes(actors, wait, folder))
+    assert isinstance(error, errors.DeadlockError), error
+    assert str(error).count(".pay waits for") >= len(actors)
+    assert sum(zray.get([each.add.remote() for each in actors])) == 2 * len(actors) - 1
+
+
+def class_for(wait):
+    return Async if asyncio.iscoroutinefunction(wait) else Plain
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        pytest.param(each, marks=() if each in (by_get, by_await) else pytest.mark.slow)
+        for each in WAITS
+    ],
+)
+def test_one_call_of_a_cycle_of_keys_and_actors_fails_without_running(make, wait, tmp_path):
+    actors = [make(kind, class_for(wait)) for kind in ("key", "state", "key")]
+    assert_one_deadlock(actors, wait, tmp_path)
+
+
+@pytest.mark.slow
+def test_a_cycle_of_actors_without_a_journal_fails_too(make, tmp_path):
+    assert_one_deadlock([make(None, Plain), make(None, Plain)], by_get, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["key", "state"])
+def test_a_pool_thread_that_waits_for_its_own_process_gets_the_error(make, kind, tmp_path):
+    actor = make(kind, Plain)
+    other = zray.get_actor("k0")["b"] if kind == "key" else actor
+    with pytest.raises(errors.DeadlockError):
+        zray.get(actor.pay.remote(by_thread, other, tmp_path, 1), timeout=60)
+
+
+def with_timeout(other):
+    return zray.get(other.add.remote(), timeout=4)
+
+
+async def with_asyncio_timeout(other):
+    async with asyncio.timeout(4):
+        return await by_gather(other)
+
+
+async def with_wait_for(other):
+    return await asyncio.wait_for(other.add.remote(), 4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wait", [with_timeout, with_asyncio_timeout, with_wait_for])
+def test_a_cycle_with_timeouts_ends_by_those(make, wait, tmp_path):
+    failures = outcomes([make("key", class_for(wait)) for _ in "ab"], wait, tmp_path)
+    assert any(failures)
+    assert all(isinstance(each, TimeoutError) for each in failures if each)
+
+
+@pytest.mark.slow
+def test_a_long_chain_of_waits_is_no_cycle(make, tmp_path):
+    first, second = make("key", Plain), make("state", Plain)
+    slow = second.pay.remote(lambda _other: time.sleep(4), None, tmp_path, 2)
+    calls = [slow, first.pay.remote(by_get, second, tmp_path, 2), first.add.remote()]
+    assert zray.get(calls, timeout=60) == [None, 1, 1]
