@@ -10,6 +10,8 @@ them (brokers/journals/). Start with journal.py.
     durable_journal.py    A journal that survives a power cut.
     journal_files.py      The inspection and replication of journal files.
     journal_copy.py       Reads a journal and its key database as the parts of a copy.
+    journal_mark.py       Marks a journal's position for a backup, and reads up to it.
+    output_hold.py        The lease with which a node pauses its durable actors for a backup.
     lmdb_pages.py         Checksums and reads the pages of a key database without LMDB.
     durable_directory.py  The permissions, file names and locks of a `durable=` directory.
     durable_manifest.py   The manifest of a `durable=` directory.

@@ -44,10 +44,15 @@ class _PageCopy(Struct):
 
 
 class CopyCursor:
-    """The progress of one copy of a journal, whose worker may be writing to it."""
+    """The progress of one copy of a journal, whose worker may be writing to it.
 
-    def __init__(self, path: str, part_bytes: int) -> None:
+    Args:
+        page: an earlier first page of the journal, at which the copy ends (journal_mark.py).
+    """
+
+    def __init__(self, path: str, part_bytes: int, page: bytes = b"") -> None:
         self._path, self._part_bytes = path, part_bytes
+        self._page = page
         self._is_shard = False
         """This stays true, so that a database which disappears counts as damage."""
         self.rewind()
@@ -100,7 +105,9 @@ class CopyCursor:
     def _read_records(self) -> JournalPart:
         self._planned = None
         with open(self._path, "rb", buffering=0) as journal:
-            part = read_open_part(journal.fileno(), self._file, self._end, self._part_bytes)
+            part = read_open_part(
+                journal.fileno(), self._file, self._end, self._part_bytes, self._page
+            )
             self._is_shard = self._is_shard or has_database(self._path)
             if not (part.page and self._is_shard):
                 return part

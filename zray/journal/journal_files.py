@@ -1,6 +1,6 @@
 """What a node does with journals that workers write: it inspects and replicates their files.
 
-read_part() returns the bytes that a replica lacks, while the worker keeps writing. The
+read_open_part() returns the bytes that a replica lacks, while the worker keeps writing. The
 last part includes the first page, which commits the replica up to that point. Compaction changes
 the file id, and replication then starts over into a temporary file, so the previous complete
 replica remains usable until the new one replaces it. journal_copy.py adds the parts with the
@@ -24,6 +24,7 @@ from .journal import (
     DATABASE_SUFFIX,
     DURABLE_MAGICS,
     PAGE_BYTES,
+    DamagedJournalError,
     is_partial,
     partial_path,
     staged_database_path,
@@ -85,31 +86,36 @@ class JournalPart(Struct, frozen=True):
         return self.begin + len(self.data)
 
 
-def read_part(path: str, file: int, end: int, nbytes_max: int) -> JournalPart:
+def read_first_page(descriptor: int) -> bytes:
+    """Return the first page of a journal, whose worker may be writing to it."""
+    # Read the progress cells before the end offset, so that the range covers every finished
+    # call.
+    page = os.pread(descriptor, PAGE_BYTES, 0)
+    return page[: 8 * START] + os.pread(descriptor, 16, 8 * START) + page[8 * END + 8 :]
+
+
+def read_open_part(
+    descriptor: int, file: int, end: int, nbytes_max: int, page: bytes = b""
+) -> JournalPart:
     """Return the next part for a replica. The worker may be writing to the journal.
 
     Args:
         file: the id of the file that the replica was copied from, or 0 if there is no replica.
         end: the end offset of the replica.
         nbytes_max: the maximum size of the part's data.
+        page: an earlier first page of this file, up to which to read.
     """
-    with open(path, "rb", buffering=0) as journal:
-        return read_open_part(journal.fileno(), file, end, nbytes_max)
-
-
-def read_open_part(descriptor: int, file: int, end: int, nbytes_max: int) -> JournalPart:
-    # Read the progress cells before the end offset, so that the range covers every finished
-    # call.
-    page = os.pread(descriptor, PAGE_BYTES, 0)
-    bounds = os.pread(descriptor, 16, 8 * START)
-    start, journal_end = struct.unpack("=QQ", bounds)
+    page = page or read_first_page(descriptor)
+    start, journal_end = struct.unpack_from("=QQ", page, 8 * START)
     # The inode would not identify the file, because a replacement may reuse an earlier inode.
     (file_id,) = struct.unpack_from("=Q", page, 8 * FILE_ID)
     is_first = file_id != file
     begin = max(start, PAGE_BYTES if is_first else end)
     data = os.pread(descriptor, min(nbytes_max, journal_end - begin), begin)
     is_complete = begin + len(data) == journal_end
-    page = page[: 8 * START] + bounds + page[8 * END + 8 :] if is_complete else b""
+    if not (data or is_complete):
+        raise DamagedJournalError(f"a journal is shortened: it ends before byte {journal_end}")
+    page = page if is_complete else b""
     started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
     return JournalPart(file_id, is_first, begin, data, page, done, started)
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import NamedTuple
 from zlib import crc32
 
+from zray.host.syscalls import copy_file_range
 from zray.protocol import knobs
 
 from .checkpoints import DatabaseVersion
@@ -41,6 +42,9 @@ _BRANCH, _LEAF, _OVERFLOW_NODE = 1, 2, 1
 _NO_PAGE = 2**64 - 1
 _READ_PAGES = knobs.tunes(64, tiny=1)
 """The pages that one system call reads for a checksum."""
+_DEFERRED_BYTES_MAX = knobs.waits(16 << 20, tiny=64)
+"""The changed rows that a shard keeps in its checkpoints while a backup copies its key database.
+With more, the shard waits for that copy."""
 
 Row = tuple[bytes, bytes]
 
@@ -125,7 +129,7 @@ class PageFile:
         """Make LMDB open this generation, by replacing the other meta page with an older copy."""
         slot, data = (generation + 1) % _META_PAGES, self.meta_of(generation).data
         older = _WORD.pack(slot) + data[_WORD.size : -_WORD.size] + _WORD.pack(generation - 1)
-        with open(self.path, "r+b", buffering=0) as file:
+        with self.locked(), open(self.path, "r+b", buffering=0) as file:
             os.pwrite(file.fileno(), older, slot * PAGE_BYTES)
 
     # -- Checksums -------------------------------------------------------------------------------
@@ -191,16 +195,48 @@ class PageFile:
         self.meta_of(version.generation)  # LMDB replaces this page before it reuses the others.
         return b"".join(page.ljust(PAGE_BYTES, b"\0") for page in pages)
 
-    @contextlib.contextmanager
-    def locked(self, operation: int) -> Generator[None]:
-        """Hold an flock(). Writers share it, and a backup holds it alone for its snapshot."""
-        with contextlib.suppress(OSError):  # Without locks, a backup fails at its checksum.
-            fcntl.flock(self._descriptor, operation)
+    def lock_for_backup(self) -> None:
+        """Keep all writers out until close(). Raises BlockingIOError during a write."""
+        if not self._flock(fcntl.LOCK_EX | fcntl.LOCK_NB):
+            raise BlockingIOError(f"{self.path} is being written")
+
+    def copy_to(self, path: str) -> None:
+        """Copy the whole file, which the caller has locked, to a new one."""
+        target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            yield
+            at, (end, _changed_at) = 0, self.last_change()
+            while nbytes := copy_file_range(
+                self._descriptor, target, end - at, read_at=at, write_at=at
+            ):
+                at += nbytes
         finally:
-            with contextlib.suppress(OSError):
-                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+            os.close(target)
+
+    @contextlib.contextmanager
+    def locked(self, deferrable_bytes: int | None = None) -> Generator[bool]:
+        """Hold the writers' shared flock(), or yield False if the write should be deferred.
+
+        Args:
+            deferrable_bytes: the size of a write that need not wait for a backup's lock.
+        """
+        is_locked = self._flock(fcntl.LOCK_SH | fcntl.LOCK_NB)
+        if not is_locked and deferrable_bytes is None:
+            is_locked = self._flock(fcntl.LOCK_SH)
+        elif not is_locked and (deferrable_bytes or 0) > _DEFERRED_BYTES_MAX:
+            knobs.reached("_DEFERRED_BYTES_MAX")
+            is_locked = self._flock(fcntl.LOCK_SH)
+        try:
+            yield is_locked
+        finally:
+            self._flock(fcntl.LOCK_UN)
+
+    def _flock(self, operation: int) -> bool:
+        """Return False if another process has the lock."""
+        try:
+            fcntl.flock(self._descriptor, operation)
+        except OSError as error:  # Without locks, a backup fails at its checksum.
+            return not isinstance(error, BlockingIOError)
+        return True
 
     # -- Rows ------------------------------------------------------------------------------------
 

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.zray.journal.parts import read_part
 from zray.journal import durable_journal
 from zray.journal.cells import DONE
 from zray.journal.durable_journal import DurableJournal, mark_synced, stage_durable_part
 from zray.journal.journal import DamagedJournalError, Journal
-from zray.journal.journal_files import is_open, read_part
+from zray.journal.journal_files import is_open
 
 SECTOR = 512
 

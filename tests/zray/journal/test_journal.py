@@ -15,11 +15,12 @@ from typing import Any
 import msgpack
 import pytest
 
+from tests.zray.journal.parts import read_part
 from zray.journal import journal
 from zray.journal.cells import DONE
 from zray.journal.checkpoints import Checkpoint, Origin, unpack_checkpoint
 from zray.journal.journal import DamagedJournalError, Journal, journal_exists, read_journal
-from zray.journal.journal_files import read_part, write_part
+from zray.journal.journal_files import write_part
 from zray.journal.journal_reader import ATTEMPT, CHECKPOINT, JournalContents
 
 WRITER = """
