@@ -28,7 +28,6 @@ replaces it atomically. A kill during that migration only makes the next open re
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -140,16 +139,22 @@ class StateDatabase:
         except _FAILURES as error:
             raise self._error(error) from None
 
-    def commit(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Write rows as the next generation. A value of None deletes its row."""
+    def commit(self, rows: Mapping[bytes, bytes | None], deferrable: int | None = None) -> bool:
+        """Write rows as the next generation. A value of None deletes its row.
+
+        If `deferrable` gives their size, a backup may defer the commit, which then returns False.
+        """
         try:
             version = self._verified_version()
-            with self._pages.locked(fcntl.LOCK_SH):
+            with self._pages.locked(deferrable) as is_locked:
+                if not is_locked:
+                    return False
                 _commit(self._environment, rows)
             self.anchor.version = self._pages.version_after(version)
             self._last_change = self._pages.last_change()
         except _FAILURES as error:
             raise self._error(error) from None
+        return True
 
 
 def slot_of(key: bytes) -> bytes:

@@ -103,7 +103,8 @@ class ShardStore(StateStore):
             return
         sync()
         self._add_code()
-        self._database.commit(self._rows)
+        if not self._database.commit(self._rows, deferrable=self._row_bytes):
+            return
         self._rows.clear()
         self._new.clear()
         self._row_bytes = self._checkpointed_bytes = 0
