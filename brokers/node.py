@@ -81,6 +81,7 @@ from .handlers.process_messages import MESSAGE_HANDLERS
 from .handlers.process_rpc import (
     RPC_HANDLERS,
 )
+from .journals.backup_marks import BackupMarks
 from .journals.disk_jobs import DiskJobs
 from .journals.journaled_names import JournaledNames
 from .journals.revival import Revival
@@ -106,7 +107,6 @@ from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
 from .state_api.autoscaler_status import AutoscalerStatus
 from .state_api.deadlock_monitor import DeadlockMonitor
-from .state_api.journal_backup import ShardSnapshots
 from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
 
@@ -275,7 +275,7 @@ class Node:
         self.shared_tables: SharedTables = StandaloneTables(self)
         """join() replaces these tables with those of the GCS."""
         self.replica_syncs = DiskJobs(self.loop)
-        self.shard_snapshots = ShardSnapshots(self.loop, DiskJobs(self.loop))
+        self.backup_marks = BackupMarks(self)
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self)
         self.lost_jobs = LostJobs(self, io.restart_jobs)
@@ -739,7 +739,7 @@ class Node:
             self.output_log.close()
         self.driver_exits.close()
         self.replica_syncs.close()
-        self.shard_snapshots.close()
+        self.backup_marks.close()
         self.revival.close()
         self.local_tables.close(self.clock())
         if self.cluster is not None:

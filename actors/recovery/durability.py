@@ -16,6 +16,7 @@ from zray.client.core_worker import CoreWorker
 from zray.journal import durable_directory, durable_files
 from zray.journal.durable_journal import DurableJournal
 from zray.journal.journal import DamagedFileError
+from zray.journal.output_hold import OutputHold
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
 from zray.protocol.end_reasons import CRASHED
@@ -57,6 +58,8 @@ class Durability:
         hooks, variables = context.runtime.hooks, context.runtime.job.env_vars
         gate = hooks.before_send
         self._gate = hooks.before_send = gate if isinstance(gate, SyncGate) else SyncGate()
+        if not spec.directory:
+            self._gate.hold = OutputHold(self._directory)
         self.activate()
         if variables.get("PYTHONHASHSEED") == spec.hash_seed:
             del variables["PYTHONHASHSEED"]  # The actor's tasks need no workers of their own.

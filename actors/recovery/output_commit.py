@@ -8,7 +8,9 @@
   flight at a time, and its acknowledgement covers all calls that had finished by then. The node
   chooses the replica (brokers/journals/journal_replication.py).
 
-Without either option, it leaves with the worker's next flush.
+A backup also holds all output at the SyncGate for a moment (brokers/journals/backup_cut.py).
+
+Without either option, an output leaves with the worker's next flush.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from weakref import WeakValueDictionary
 from zray.client.core_worker import CoreWorker
 from zray.journal.cells import MARK_MASK, MARK_UNIT, NUMBER_MASK
 from zray.journal.checkpoints import Reply
+from zray.journal.output_hold import OutputHold
 from zray.protocol import messages, outcome
 from zray.protocol.ids import ActorId, ObjectId, object_id
 
@@ -44,6 +47,8 @@ class SyncGate:
     def __init__(self) -> None:
         self.unsynced: dict[Durability, None] = {}
         self.active: Durability | None = None
+        self.hold: OutputHold | None = None
+        """Set if the worker has an actor that backups include."""
 
     def __call__(self) -> None:
         for each in list(self.unsynced):
@@ -52,6 +57,8 @@ class SyncGate:
                 if each is self.active:  # Another thread has switched to it meanwhile.
                     self.unsynced[each] = None
             each.sync()
+        if self.hold is not None:
+            self.hold.wait()
 
 
 class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):

@@ -14,7 +14,7 @@ from itertools import groupby
 
 from zray.errors import GcsError
 from zray.protocol import knobs
-from zray.protocol.journal_records import BACKUP_PART
+from zray.protocol.journal_records import BACKUP_PART, OMITTED_PART
 from zray.protocol.packing import packb, unpackb
 
 from ..storage.store import Change, Row
@@ -72,6 +72,6 @@ def rows_from_parts(parts: Iterable[bytes]) -> list[Row]:
             receiver.add_chunk(number, rows)
         elif kind == _CHANGES:
             changes += rows
-        elif kind != BACKUP_PART:
+        elif kind not in (BACKUP_PART, OMITTED_PART):
             raise GcsError(f"the backup has a part {kind!r}, which this release does not know")
     return receiver.finish(changes)

@@ -38,6 +38,7 @@ from zray.protocol.journal_records import (
     CATALOG_ID_KEY,
     ENDED,
     LOST,
+    OMITTED_PART,
     RECORD_PREFIX,
     JournalRecord,
 )
@@ -208,7 +209,10 @@ def restore_journals(node_directory: str, parts: Iterable[bytes], rows: list[Row
     store = JournalStore(node_directory)
     new_ids: dict[ActorId, ActorId] = {}
     records: dict[bytes, JournalRecord] = {}
+    omitted: set[bytes] | None = None
     for kind, fields in map(unpackb, parts):
+        if kind == OMITTED_PART:
+            omitted = set(fields)
         if kind != BACKUP_PART:
             continue
         packed, *part_fields = fields
@@ -227,14 +231,22 @@ def restore_journals(node_directory: str, parts: Iterable[bytes], rows: list[Row
             actor=actor, previous=b"", state=state, holders=(store.holder,)
         )
     sync_directory(store.directory)
-    kept = [row for row in rows if _is_kept(row, records)]
+    kept = [row for row in rows if _is_kept(row, records, omitted)]
     return kept + [Row("cluster", key, Entry(each.pack(), 1, 1)) for key, each in records.items()]
 
 
-def _is_kept(row: Row, restored: dict[bytes, JournalRecord]) -> bool:
-    """Keep the record of a durable actor whose node was absent, so that the actor waits for it."""
+def _is_kept(row: Row, restored: dict[bytes, JournalRecord], omitted: set[bytes] | None) -> bool:
+    """Keep the record of a durable actor whose node was absent, so that the actor waits for it.
+
+    The tables are newer than the journals. An actor that was created in between must not wait.
+
+    Args:
+        omitted: None for the formats before 4, which do not tell these two cases apart.
+    """
     if row.table != "cluster" or not row.key.startswith(RECORD_PREFIX):
         return True
+    if omitted is not None:
+        return row.key in omitted
     return row.key not in restored and JournalRecord.unpack(row.entry.value).is_durable
 
 

@@ -13,5 +13,7 @@ Files (P = pure state machine, S = does I/O):
     journal_catalog.py      S  the records of those actors, in the GCS or on a standalone node
     journal_claims.py       S  starts a new actor on the journal of an earlier one
     journaled_names.py      S  creations, lookups and deletions of names that have a journal
+    backup_cut.py           P  makes a backup a consistent cut of all durable actors
+    backup_marks.py         S  holds this node's output for a backup, and marks its journals
     disk_jobs.py            S  runs syncs and repairs outside the event loop
 """

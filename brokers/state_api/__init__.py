@@ -1,6 +1,6 @@
 """The node's side of the state API: status, listings, health checks and `why`.
 
-The modules of this package read the state of the other packages and never change it.
+The modules of this package read the state of the other packages. Only a backup changes it.
 
 Files (P = pure state machine, S = does I/O):
 
@@ -20,7 +20,7 @@ Files (P = pure state machine, S = does I/O):
     demand.py            S  This node's report for the autoscaler.
     autoscaler_status.py P  The autoscaler's last status.
     lineage_rows.py      S  Handlers for queries about lineage.
-    journal_backup.py    S  The queries with which a backup reads journals.
+    journal_backup.py    S  Coordinates the cut of a backup, and reads its journals.
     usage.py             S  The CPU time and memory of processes and of the host.
     node_status.py       S  The status of a node, and other local INSPECT queries.
     health.py            S  Health checks of a node and its cluster.

@@ -25,7 +25,7 @@ from zray.protocol.packing import packb
 from zray.protocol.roles import Role
 
 from ..processes.futures import gather
-from . import device_rows, gcs_rows, node_status, state_rows
+from . import device_rows, gcs_rows, journal_backup, node_status, state_rows
 from .filters import StateQuery, parse_query
 from .gcs_rows import ROWS_MAX, read_detached_jobs
 from .incremental import Steps, in_steps
@@ -483,11 +483,6 @@ async def _log(node: Node, arguments: dict[str, Any]) -> Any:
     return [matching[0].hex(), *await _query_one(node, matching[0], "log", arguments)]
 
 
-async def _journal_part(node: Node, arguments: dict[str, Any]) -> Any:
-    """Get the next part of a journal for a backup, from the node that the arguments name."""
-    return await _query_one(node, arguments["node"], "journal_part", arguments)
-
-
 # -- lineage ---------------------------------------------------------------------------------------
 
 _LINEAGE_QUERIES = ("ledgers", "ledger", "runs")
@@ -519,7 +514,7 @@ HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[Any]]] = {
     "shards": _shards,
     "actor_activity": _actor_activity,
     "log": _log,
-    "journal_part": _journal_part,
+    "backup": journal_backup.coordinate,
     "lineage": _lineage,
     "identify": _identify,
 }

@@ -1,129 +1,146 @@
-"""The queries with which a backup reads the journals of durable actors from their nodes.
+"""The query "backup", with which a backup takes a cut of the durable actors and reads it.
 
-A shard may commit faster than a backup reads. Its node therefore first writes all parts to a
-temporary file, and the shard's next commit waits only for that local copy.
+The node of the backup command coordinates the cut (brokers/journals/backup_cut.py), so the pause
+does not depend on that command. It passes each step on to the nodes under the same query name.
 """
 
 from __future__ import annotations
 
-import fcntl
-import os
-import tempfile
-from contextlib import closing
-from typing import TYPE_CHECKING, Any
+import time
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+import msgspec
 from msgspec.structs import astuple, replace
 
 from zray import errors
-from zray.journal.durable_journal import is_from_this_boot
-from zray.journal.journal import DATABASE_SUFFIX, DamagedFileError, write_at
-from zray.journal.journal_copy import CopyCursor, has_database
-from zray.journal.journal_files import JournalPart, read_part
-from zray.journal.lmdb_pages import PageFile
-from zray.protocol import knobs
-from zray.protocol.journal_records import Holder, JournalRecord
+from zray.journal.journal import DamagedFileError
+from zray.protocol.ids import ActorId, NodeId
+from zray.protocol.journal_records import RECORD_PREFIX, JournalRecord
+from zray.protocol.limits import QUERY_REPLY_S
+from zray.protocol.roles import Role
 
-from ..processes.loop import SWEEP_S, Loop
+from ..gcs import commands as gcs_commands
+from ..gcs.records import NodeRecord
+from ..journals.backup_cut import CutPlan, HeldNode
 
 if TYPE_CHECKING:
-    from ..journals.disk_jobs import DiskJobs
+    from ..cluster import Cluster
     from ..node import Node
 
-_PART_BYTES = knobs.waits(256 << 10, tiny=4096)
-"""The size of one part of a journal in a backup. The client asks for the next."""
-_POLL_S, _ABANDONED_S = 0.005, 60.0
+
+class _Request(msgspec.Struct):
+    step: Literal["prepare", "cut", "hold", "mark", "release", "read", "renew", "discard"]
+    token: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    node: NodeId = b""
+    actor: ActorId = b""
+    actors: list[ActorId] = []
 
 
-class _Snapshot:
-    """The parts of one shard, in a file without a name."""
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self.file = tempfile.TemporaryFile(buffering=0, dir=os.path.dirname(path))  # noqa: SIM115
-        self.parts: list[tuple[JournalPart, int, int]] = []
-        """Each part so far without its data, and the offset and the size of that data."""
-        self.error: Exception | None = None
-        self.expires_at = 0.0
-
-    def write(self) -> None:
-        """Copy the journal and the database (any thread)."""
-        with closing(PageFile(self._path + DATABASE_SUFFIX)) as pages, pages.locked(fcntl.LOCK_EX):
-            end = 0
-            for part in CopyCursor(self._path, _PART_BYTES):
-                offset, end = end, write_at(self.file.fileno(), part.data, end)
-                self.parts.append((replace(part, data=b""), offset, len(part.data)))
-
-
-class ShardSnapshots:
-    """The snapshots that backups are reading from one node, by their random tokens."""
-
-    def __init__(self, loop: Loop, disk: DiskJobs) -> None:
-        self._loop, self._disk = loop, disk
-        self._snapshots: dict[bytes, _Snapshot] = {}
-
-    async def read(self, path: str, token: bytes, index: int) -> JournalPart:
-        """Return a part. The first one takes the snapshot, and the last one releases it."""
-        if index == 0 and token not in self._snapshots:
-            self._snapshots[token] = _Snapshot(path)
-            self._snapshots[token].expires_at = self._loop.now + _ABANDONED_S
-            self._loop.spawn(self._keep(token))
-        if (snapshot := self._snapshots.get(token)) is None:
-            raise errors.ClusterError("the snapshot of a shard has expired during the backup")
-        while index >= len(snapshot.parts):
-            if snapshot.error is not None or snapshot.file.closed:
-                snapshot.expires_at = 0.0
-                raise snapshot.error or errors.ClusterError("the snapshot has no such part")
-            await self._loop.sleep(_POLL_S)
-        part, offset, nbytes = snapshot.parts[index]
-        snapshot.expires_at = 0.0 if part.page else self._loop.now + _ABANDONED_S
-        return replace(part, data=os.pread(snapshot.file.fileno(), nbytes, offset))
-
-    async def _keep(self, token: bytes) -> None:
-        snapshot = self._snapshots[token]
-        try:
-            await self._disk.run(snapshot.write)
-        except (OSError, DamagedFileError) as error:
-            snapshot.error = error
-        while self._loop.now < snapshot.expires_at:
-            await self._loop.sleep(SWEEP_S)
-        self._snapshots.pop(token).file.close()
-
-    def close(self) -> None:
-        self._disk.close()
-
-
-def list_journals(node: Node) -> list[list[Any]]:
-    """Return [packed record, the reachable nodes of its in-sync set] for each durable actor."""
-    if node.cluster is not None and not node.revival.catalog.is_loaded:
-        raise errors.GcsUnavailableError("this node has not read the journal catalog yet")
-    present = node.revival.present()
-    return [
-        [record.pack(), [each for each, holder in present.items() if _holds(holder, record)]]
-        for record in node.revival.catalog.records.values()
-        if record.is_durable and record.holders
-    ]
-
-
-def _holds(holder: Holder, record: JournalRecord) -> bool:
-    return any(each.directory_id == holder.directory_id for each in record.holders)
-
-
-async def read_local_part(node: Node, arguments: dict[str, Any]) -> list[Any]:
-    """Return the fields of a JournalPart, if this node's copy is still in sync."""
-    store, record = node.revival.store, node.revival.catalog.records.get(arguments["key"])
-    is_current = record is not None and record.actor == arguments["actor"]
-    if store is None or record is None or not is_current or not _holds(store.holder, record):
-        raise errors.ClusterError("a journal has moved during the backup")
-    path = store.path(record.actor)
+def _parse(arguments: dict[str, Any]) -> _Request:
     try:
-        if not is_from_this_boot(path):
-            store.repair(record.actor, is_durable=True)
-        if has_database(path):
-            part = await node.shard_snapshots.read(path, arguments["token"], arguments["index"])
-        else:
-            part = read_part(path, arguments["file"], arguments["end"], _PART_BYTES)
+        return msgspec.convert(arguments, _Request)
+    except msgspec.ValidationError as error:
+        raise errors.RemoteProtocolError(f"a malformed step of a backup: {error}") from None
+
+
+# -- on the node of the backup command -------------------------------------------------------------
+
+
+async def coordinate(node: Node, arguments: dict[str, Any]) -> Any:
+    """Run one request of the backup command."""
+    request, cluster = _parse(arguments), node.cluster
+    if cluster is None:
+        raise errors.RemoteProtocolError(
+            "this node is alone, and in no cluster: `zray-node start --head` begins one"
+        )
+    if node.node_id not in cluster.membership.living:
+        raise errors.GcsUnavailableError("this node has not joined its cluster yet")
+    if request.step == "read":
+        return (await _ask(node, [request.node], arguments))[request.node]
+    nodes = [each for each, row in cluster.membership.living.items() if row.role is Role.NODE]
+    if request.step == "cut":
+        return await _cut(cluster, nodes, request.token)
+    await _ask(node, nodes, arguments)
+    return None
+
+
+async def _cut(cluster: Cluster, nodes: list[NodeId], token: bytes) -> list[Any]:
+    """Return the pause in seconds, and [packed record, source node] for each actor of the cut."""
+    node, began_at = cluster.node, time.monotonic()
+    try:
+        replies = await _ask(node, nodes, {"step": "hold", "token": token})
+        held = {each: HeldNode(reply[0], set(reply[1])) for each, reply in replies.items()}
+        records = await _read_range(cluster, "cluster", RECORD_PREFIX)
+        plan = CutPlan(map(JournalRecord.unpack, records), held)
+        actors = {each: {"actors": own} for each, own in plan.to_mark().items()}
+        marked = await _ask(node, nodes, {"step": "mark", "token": token}, actors)
+        await _ask(node, nodes, {"step": "release", "token": token})
+        paused_s = time.monotonic() - began_at
+        rows = map(NodeRecord.unpack, await _read_range(cluster, "nodes", b""))
+        living = [row.node_id for row in rows if row.state != "dead" and row.role == Role.NODE]
+        sources = plan.sources({each: set(own) for each, own in marked.items()}, living)
+    except errors.ClusterError:
+        await node.queries.query(nodes, "backup", {"step": "discard", "token": token})
+        raise
+    return [paused_s, [[record.pack(), source] for record, source in sources]]
+
+
+async def _ask(
+    node: Node,
+    nodes: list[NodeId],
+    arguments: dict[str, Any],
+    per_node: dict[NodeId, dict[str, Any]] | None = None,
+) -> dict[NodeId, Any]:
+    """Return the reply of each node, or raise ClusterError if any has failed."""
+    result = await node.queries.query(nodes, "backup", arguments, per_node=per_node)
+    for each in nodes:
+        if not result.rows.get(each):
+            reason = result.missing.get(each, "it sent an empty reply")
+            raise errors.ClusterError(f"node {each.hex()}: {reason}")
+    return {each: result.rows[each][0] for each in nodes}
+
+
+async def _read_range(cluster: Cluster, table: str, prefix: bytes) -> list[bytes]:
+    """Read values from the GCS, because this node's cache of them may lag."""
+    values: list[bytes] = []
+    after, has_more = b"", True
+    while has_more:
+        command = gcs_commands.Range(table, prefix, gcs_commands.PAGE_LEN_MAX, after)
+        _revision, rows, has_more = await cluster.gcs.session.call(command, timeout_s=QUERY_REPLY_S)
+        values += [row[1] for row in rows]
+        after = rows[-1][0] if rows else after
+    return values
+
+
+# -- on each node ----------------------------------------------------------------------------------
+
+
+async def run_local_step(node: Node, arguments: dict[str, Any]) -> list[Any]:
+    """Return one row, with the result of a step on this node."""
+    try:
+        return [await _run(node, _parse(arguments))]
     except (OSError, DamagedFileError) as error:
-        raise errors.ClusterError(f"the journal of {record.label} can't be read: {error}") from None
-    if not part.page:
-        knobs.reached("_PART_BYTES")
-    return [[*astuple(replace(part, change=int(part.change)))]]
+        raise errors.ClusterError(f"its journals can't be backed up: {error}") from None
+
+
+async def _run(node: Node, request: _Request) -> Any:
+    marks, token = node.backup_marks, request.token
+    match request.step:
+        case "prepare":
+            await marks.prepare()
+        case "hold":
+            return [*marks.hold(token)]
+        case "mark":
+            return await marks.mark(token, request.actors)
+        case "release":
+            marks.release(token)
+        case "read":
+            part = await marks.read(token, request.actor)
+            return None if part is None else [*astuple(replace(part, change=int(part.change)))]
+        case "renew":
+            marks.renew(token)
+        case "discard":
+            marks.discard(token)
+        case "cut":
+            raise errors.RemoteProtocolError("only the backup command may ask for a cut")
+    return None

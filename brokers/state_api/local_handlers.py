@@ -21,7 +21,7 @@ from ..scheduling.types import Range
 from . import demand, explain, lineage_rows, node_status, state_rows
 from .actor_activity import actor_activity
 from .filters import StateQuery, parse_query
-from .journal_backup import read_local_part
+from .journal_backup import run_local_step
 from .process_queries import States
 from .shard_rows import local_shards
 from .stalled_actors import stall_problems, stalled_actors
@@ -208,7 +208,7 @@ LOCAL_HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Awaitable[list[Any]]]
     "shards": local_shards,
     "find": _find,
     "log": _log,
-    "journal_part": read_local_part,
+    "backup": run_local_step,
     "ledgers": lineage_rows.list_logs,
     "ledger": lineage_rows.read_log,
     "runs": lineage_rows.runs,

@@ -25,7 +25,6 @@ from ..scheduling.types import Range
 from . import device_rows
 from .health import problems
 from .incremental import Steps, in_steps
-from .journal_backup import list_journals
 from .state_rows import amounts, object_row
 
 if TYPE_CHECKING:
@@ -460,7 +459,6 @@ _HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Any]] = {
     "actors": _actors,
     "missing_actor": _missing_actor,
     "sole_journals": _sole_journals,
-    "durable_journals": lambda node, _arguments: list_journals(node),
     "workers": _workers,
     "tasks": _tasks,
     "objects": _objects,

@@ -42,7 +42,7 @@ _BUFFERED_ROWS_MAX = knobs.raises(4 * QUERY_ROWS_MAX)
 """The rows of replies that a node keeps for other nodes to fetch. Beyond it, a query reports this
 node as missing."""
 
-_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "journal_part", "demand"))
+_NOT_FOR_GATEWAYS = frozenset(("log", "actor_activity", "find", "backup", "demand"))
 """The queries that a gateway may not make. Logs may contain anything, and a gateway is only meant
 to call actors."""
 GCS = b"gcs"

@@ -7,8 +7,51 @@ from tests.mutants.fault import Fault
 _JOURNAL = "tests/zray/journal/test_durable_journal.py::"
 _FILES = "tests/property/test_durable_files.py -k "
 _EXACT = "tests/cluster/test_recovery_exact.py::"
+_CUT = "tests/whitebox/multinode/test_backup_cut.py -k "
 
 DURABLE = (
+    Fault(
+        "backup: a worker ignores the hold",
+        "actors/recovery/output_commit.py",
+        "self.hold.wait()",
+        "pass",
+        _CUT + "abandoned_hold",
+    ),
+    Fault(
+        "backup: a node confirms a hold that has expired",
+        "brokers/journals/backup_cut.py",
+        "if now >= self._deadlines.get(token, now):",
+        "if False:",
+        "tests/brokers/journals/test_backup_marks.py -k not_released",
+    ),
+    Fault(
+        "backup: a journal is read beyond its mark",
+        "zray/journal/journal_files.py",
+        "page = page or read_first_page(descriptor)",
+        "page = read_first_page(descriptor)",
+        _CUT + "after_its_cut",
+    ),
+    Fault(
+        "backup: an actor from after the cut is awaited for ever",
+        "brokers/gcs/restore.py",
+        "if omitted is not None:",
+        "if False:",
+        "tests/brokers/gcs/test_restore.py -k format_4",
+    ),
+    Fault(
+        "backup: a shard drops the rows of a deferred commit",
+        "actors/keyed/database.py",
+        "return False",
+        "return True",
+        _CUT + "has_locked",
+    ),
+    Fault(
+        "backup: a restart overwrites the marked generation",
+        "zray/journal/lmdb_pages.py",
+        "with self.locked(), open(",
+        "with open(",
+        "tests/zray/journal/test_journal_mark.py -k restarts",
+    ),
     Fault(
         "durable: a stale journal resumes",
         "zray/journal/durable_files.py",
@@ -191,7 +234,7 @@ DURABLE = (
     Fault(
         "durable: a shard drops changed states without storing them",
         "actors/keyed/shard_store.py",
-        "self._database.commit(self._rows)",
+        "self._database.commit(self._rows, deferrable=self._row_bytes)",
         "self._database.commit({})",
         "tests/cluster/test_keyed_actors.py::"
         "test_instances_that_leave_memory_agree_with_a_dict_through_crashes",

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-from typing import Annotated
+import time
+from functools import partial
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -15,10 +18,13 @@ from zray.host.backup_file import BackupFile
 from zray.journal.journal_files import JournalPart
 from zray.launch.admin_client import AdminClient
 from zray.launch.discovery import NO_KEYS
-from zray.protocol.journal_records import BACKUP_PART, JournalRecord
+from zray.protocol.journal_records import BACKUP_PART, OMITTED_PART, JournalRecord
 from zray.protocol.packing import packb
 
-_ATTEMPTS = 3
+_ATTEMPTS = 5
+_NODES_WAIT_S, _POLL_S = 30.0, 0.5
+_RENEW_S = 10.0
+"""The nodes delete the marks of a backup that has been silent for a minute."""
 _CONNECT_TIMEOUT_S = 2.0
 
 
@@ -29,56 +35,114 @@ def backup(
     directory: Dir = None,
     as_json: Json = False,
 ) -> None:
-    """Write a consistent backup of the GCS tables and of durable actors, while the cluster runs."""
+    """Back up the GCS tables and a consistent cut of the durable actors, which pause briefly."""
     try:
         with AdminClient(nodes.running_directory(directory)) as client:
-            parts, nbytes, omitted = _write_backup(client, file)
+            written = _write_backup(client, file)
     except OSError as error:
         raise errors.GcsUnavailableError(f"{file} can't be written: {error.strerror}") from error
-    for label in omitted:
+    for label in written.omitted:
         typer.echo(f"zray-node: the backup lacks {label}: no node with its journal runs", err=True)
     if as_json:
-        typer.echo(json.dumps({"file": file, "parts": parts, "bytes": nbytes, "omitted": omitted}))
+        typer.echo(json.dumps({"file": file, **written._asdict()}))
     else:
-        typer.echo(f"wrote a backup of the cluster's tables to {file}, {nbytes / 1e6:.1f} MB")
+        typer.echo(
+            f"wrote a backup of the cluster's tables to {file}, {written.bytes / 1e6:.1f} MB"
+        )
 
 
-def _write_backup(client: AdminClient, file: str) -> tuple[int, int, list[str]]:
+class _Written(NamedTuple):
+    parts: int
+    bytes: int
+    omitted: list[str]
+    paused_s: float
+
+
+def _write_backup(client: AdminClient, file: str) -> _Written:
     for tries_left in reversed(range(_ATTEMPTS)):
         with BackupFile(file) as backup_file:
+            _await_nodes(client)
             try:
-                # The list precedes the tables, so that they have the code of all its actors.
-                journals = client.query("durable_journals")
-                parts, cursor = 0, b""
-                while cursor or not parts:
-                    cursor, part = client.backup(cursor)
-                    backup_file.add(part)
-                    parts += 1
-                for packed, holders in journals:
-                    parts += _add_journal(client, backup_file, packed, holders[0]) if holders else 0
-            except errors.ClusterError:
-                # The snapshot has outlived the GCS's change history, the leader has changed, or a
-                # journal has moved.
+                with contextlib.closing(_Attempt(client, backup_file)) as attempt:
+                    return attempt.write()
+            except errors.NodeDiedError:
+                raise
+            except errors.ClusterError as error:
+                # The cut was not held, a node has left, or the snapshot of the tables has outlived
+                # the GCS's change history.
                 if not tries_left:
-                    raise
-            else:
-                omitted = [JournalRecord.unpack(each).label for each, at in journals if not at]
-                return parts, backup_file.finish(), omitted
+                    raise errors.ClusterError(f"no backup was written: {error}") from None
     raise AssertionError("the last try returns or raises")
 
 
-def _add_journal(client: AdminClient, backup_file: BackupFile, packed: bytes, node: bytes) -> int:
-    """Copy a journal from a node as replication does, and return the number of parts."""
-    record = JournalRecord.unpack(packed)
-    parts = file = end = 0
-    source = {"node": node, "key": record.key, "actor": record.actor, "token": os.urandom(16)}
+def _await_nodes(client: AdminClient) -> None:
+    """Wait until each node answers or is declared dead, so that a silent one prolongs no pause."""
+    deadline = time.monotonic() + _NODES_WAIT_S
     while True:
-        fields = client.query("journal_part", **source, index=parts, file=file, end=end)
-        backup_file.add(packb((BACKUP_PART, [packed, *fields])))
-        part = JournalPart(*fields)
-        parts, file, end = parts + 1, part.file, part.end
-        if part.page:
-            return parts
+        try:
+            client.query("backup", step="prepare")
+        except errors.NodeDiedError:
+            raise
+        except errors.ClusterError as error:
+            if time.monotonic() > deadline:
+                raise errors.ClusterError(f"no backup was written: {error}") from None
+            time.sleep(_POLL_S)
+        else:
+            return
+
+
+class _Attempt:
+    """Takes one cut (brokers/journals/backup_cut.py), and writes it with the GCS tables."""
+
+    def __init__(self, client: AdminClient, backup_file: BackupFile) -> None:
+        self._client, self._file = client, backup_file
+        self._ask = partial(client.query, "backup", token=os.urandom(16))
+        self._parts = 0
+        self._renewed_at = time.monotonic()
+
+    def write(self) -> _Written:
+        # The cut precedes the tables, so that they have the code of all its actors.
+        paused_s, sources = self._ask(step="cut")
+        cursor = b""
+        while cursor or not self._parts:
+            cursor, part = self._client.backup(cursor)
+            self._add(part)
+        omitted = []
+        for packed, node in sources:
+            if node:
+                self._add_journal(packed, node)
+            else:
+                omitted.append(JournalRecord.unpack(packed))
+        self._add(packb((OMITTED_PART, [each.key for each in omitted])))
+        labels = [each.label for each in omitted]
+        return _Written(self._parts, self._file.finish(), labels, round(paused_s, 4))
+
+    def _add_journal(self, packed: bytes, node: bytes) -> None:
+        actor = JournalRecord.unpack(packed).actor
+        while True:
+            fields = self._ask(step="read", node=node, actor=actor)
+            if fields is None:  # The node is still copying its shards.
+                self._renew_if_due()
+                continue
+            self._add(packb((BACKUP_PART, [packed, *fields])))
+            if JournalPart(*fields).page:
+                return
+
+    def _add(self, part: bytes) -> None:
+        self._file.add(part)
+        self._parts += 1
+        self._renew_if_due()
+
+    def _renew_if_due(self) -> None:
+        if time.monotonic() > self._renewed_at + _RENEW_S:
+            # If the backup still needs a node that has failed, the next read from it says so.
+            with contextlib.suppress(errors.ClusterError):
+                self._ask(step="renew")
+            self._renewed_at = time.monotonic()
+
+    def close(self) -> None:
+        with contextlib.suppress(errors.ZrayError):  # The marks expire by themselves.
+            self._ask(step="discard")
 
 
 def recover(

@@ -12,8 +12,9 @@ from typing import Self
 from zray.errors import GcsError
 from zray.host.fsync import sync_directory
 
-VERSION = 3
-"""Format 2 adds the journals of durable actors, and format 3 the key databases of shards."""
+VERSION = 4
+"""Format 2 adds the journals of durable actors, format 3 the key databases of shards, and format 4
+the list of omitted actors."""
 _HEADER = struct.Struct("<10sH")
 _MAGIC = b"zraybackup"
 _LENGTH = struct.Struct("<Q")

@@ -227,6 +227,7 @@ def stale_files(directory: str) -> list[str]:
         for entry in os.scandir(directory)
         if entry.name == "node.json"
         or entry.name.endswith((".journal.new", ".journal.copy", ".journal.failed", ".keys.new"))
+        or entry.name.endswith((".journal.mark", ".journal.mark.keys", "backup.hold"))
         or _is_unretained(entry.path)
         or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode)
     ]

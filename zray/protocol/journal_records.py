@@ -19,6 +19,8 @@ CATALOG_ID_KEY = CATALOG_PREFIX + b"-catalog"
 
 BACKUP_PART = "journal"
 """The kind of a backup's part that has [packed record, *the fields of a JournalPart]."""
+OMITTED_PART = "omitted"
+"""The kind of a backup's part that has the catalog keys of the durable actors on absent nodes."""
 
 LIVE, LOST, ENDED = "live", "lost", "ended"
 """The states of a record: its actor was last known to be alive, was lost with a node and awaits

@@ -123,7 +123,7 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     [
         (lambda data: data[:-30], "damaged"),
         (lambda data: data[:100] + b"?" + data[101:], "damaged"),
-        (lambda data: data[:10] + b"\4" + data[11:], "format 4"),
+        (lambda data: data[:10] + b"\5" + data[11:], "format 5"),
         (lambda data: b"something else", "not a backup"),
         (lambda data: b"", "not a backup"),
     ],
@@ -254,3 +254,14 @@ def test_a_backup_of_format_2_restores_a_journal_into_the_directory_of_the_head(
     assert (record.state, record.holders) == (LOST, (store.holder,))
     store.repair(record.actor, is_durable=True)
     assert list(read_journal(store.path(record.actor))) == [(2, b"call" * 100)]
+
+
+def test_a_backup_of_format_4_awaits_an_omitted_actor_but_none_from_after_its_cut(tmp_path):
+    restore.restore(tmp_path / "tables", str(Path(__file__).with_name("format_4.backup")))
+    tables = restore.open_wal_store(tmp_path / "tables")
+    try:
+        names = ("visits", "absent", "late")
+        kept_names = [name for name in names if tables.get("cluster", record_key("shop", name))]
+    finally:
+        tables.close()
+    assert kept_names == ["visits", "absent"]

@@ -13,7 +13,6 @@ from zray.brokers.state_api import (
     cluster_queries,
     gcs_rows,
     health,
-    journal_backup,
     lineage_rows,
     local_handlers,
     pending_reasons,
@@ -26,9 +25,6 @@ from zray.brokers.state_api.stalled_actors import QueueWait, stall_problems
 from zray.brokers.storage.lineage_log import LineageLog
 from zray.brokers.telemetry.events import EventRing
 from zray.errors import RemoteProtocolError, UserError
-from zray.journal.journal import Journal
-from zray.journal.journal_files import JournalPart
-from zray.journal.journal_reader import CALLS
 from zray.protocol.events import EVENT_FIELDS
 from zray.protocol.ids import object_id
 from zray.protocol.specs import ActorSpec
@@ -229,20 +225,3 @@ def test_status_counts_the_waiting_actors_that_a_worker_has_not_listed():
 @pytest.mark.reaches("brokers.state_api.health._KINDS_SHOWN", 2)
 def test_a_problem_counts_the_kinds_that_it_leaves_out():
     assert health._counted(Counter("abbccc")) == "3 × c, 2 × b and 1 more"
-
-
-@pytest.mark.reaches("brokers.state_api.journal_backup._PART_BYTES", 4096)
-def test_a_backup_reads_a_long_journal_in_parts(node, tmp_path, monkeypatch):
-    path, record = str(tmp_path / "actor.journal"), bytes(range(256)) * 40
-    with closing(Journal(path, create=True)) as journal:
-        journal.append(CALLS, record)
-    node.revival.store.path.return_value = path
-    node.revival.catalog.records = {b"key": Mock(actor=b"actor")}
-    monkeypatch.setattr(journal_backup, "_holds", lambda _holder, _record: True)
-    arguments, parts = {"key": b"key", "actor": b"actor", "file": 0, "end": 0}, []
-    while not (parts and parts[-1].page):
-        ((fields,),) = outcome(journal_backup.read_local_part(node, arguments))
-        parts.append(part := JournalPart(*fields))
-        arguments |= {"file": part.file, "end": part.end}
-    assert len(parts) == 3
-    assert record in b"".join(part.data for part in parts)
