@@ -60,6 +60,7 @@ class Durability:
         self._gate = hooks.before_send = gate if isinstance(gate, SyncGate) else SyncGate()
         if not spec.directory:
             self._gate.hold = OutputHold(self._directory)
+            hooks.before_rpcs = self._gate.hold.wait
         self.activate()
         if variables.get("PYTHONHASHSEED") == spec.hash_seed:
             del variables["PYTHONHASHSEED"]  # The actor's tasks need no workers of their own.

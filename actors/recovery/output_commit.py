@@ -8,7 +8,8 @@
   flight at a time, and its acknowledgement covers all calls that had finished by then. The node
   chooses the replica (brokers/journals/journal_replication.py).
 
-A backup also holds all output at the SyncGate for a moment (brokers/journals/backup_cut.py).
+A backup also holds all messages at the SyncGate for a moment, and all RPCs at Hooks.before_rpcs
+(brokers/journals/backup_cut.py).
 
 Without either option, an output leaves with the worker's next flush.
 """

@@ -265,6 +265,8 @@ class Hooks(Struct):
     """Returns a test for the tasks and calls that outlast an inherited deadline for now."""
     before_send: Callable[[], None] | None = None
     """Syncs the journals of durable actors before any message leaves."""
+    before_rpcs: Callable[[], None] | None = None
+    """Waits for a backup's cut before RPCs leave, because they may publish a large result."""
     before_wait: Callable[[], None] | None = None
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""

@@ -263,6 +263,8 @@ class Sender:
 
     def _send_calls(self, calls: int, connections: int) -> None:
         outbox, connection = self._session.outbox, self._connection
+        if self._hooks.before_rpcs is not None:
+            self._hooks.before_rpcs()
         for _ in range(connections):
             peer, endpoint = outbox.connections[0]
             if endpoint is None:

@@ -29,8 +29,8 @@ KINDS: list[dict[str, Any]] = [
     {"recovery": "state", "resources": {"one": 0.1}},
     {"recovery": "replay", "resources": {"two": 0.1}},
     {"recovery": "state", "resources": {"two": 0.1}, "survives": "node"},
-    {"recovery": "replay", "resources": {"one": 0.1}, "isolation": "shared"},
-    {"recovery": "state", "resources": {"one": 0.1}, "isolation": "shared"},
+    {"recovery": "replay", "isolation": "shared"},
+    {"recovery": "state", "isolation": "shared"},
 ]
 KEYS = 6
 ONE, TWO, BOTH = (
@@ -154,18 +154,23 @@ def test_an_abandoned_hold_delays_replies_and_calls_until_its_lease_ends(place: 
         def receive(self, _amount: int) -> None:
             self.arrived_at = time.monotonic()
 
+        def fetch(self, refs: list[Any]) -> None:
+            self.receive(zray.get(refs[0]))
+
         def read(self) -> float:
             return self.arrived_at
 
     with connected(head), AdminClient(head["directory"]) as client:
         payers = [single("a", **KINDS[0]), single("b", **KINDS[3]), keys()[0]]
-        clocks = [Clock.remote() for _ in payers]  # type: ignore[attr-defined]
-        reader = single("c", **KINDS[0])
-        balances([*payers, *clocks, reader])
+        clocks = [Clock.remote() for _ in range(4)]  # type: ignore[attr-defined]
+        reader, source = single("c", **KINDS[0]), single("d", **KINDS[0])
+        balances([*payers, *clocks, reader, source])
         client.query("backup", step="hold", token=b"t")
         deadline = min(float(os.readlink(f"{n['directory']}/backup.hold")) for n in (head, one))
-        for payer, clock in zip(payers, clocks, strict=True):
+        for payer, clock in zip(payers, clocks, strict=False):
             payer.pay.remote(clock, 1)
+        # A large result reaches a third actor through the node, and not with the reply.
+        clocks[-1].fetch.remote([source.__ray_call__.remote(lambda _self: bytes(5 << 20))])
         balances([reader])
         assert time.monotonic() >= deadline
         wait_until(lambda: all(balances(clocks)))
