@@ -13,6 +13,7 @@ from tests.zray.journal.test_journal_copy import Shard
 from tests.zray.journal.test_journal_mark import durable
 from zray.brokers.journals import backup_marks
 from zray.errors import ClusterError
+from zray.journal import durable_journal
 from zray.journal.journal_reader import CALLS
 from zray.journal.journal_store import JournalStore
 from zray.journal.lmdb_pages import PageFile
@@ -37,6 +38,7 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(backup_marks, "time", SimpleNamespace(monotonic=lambda: made.loop.now))
     with closing(durable(store.path(SINGLE))) as journal:
         journal.append(CALLS, RECORD)
+        journal.sync()
     with closing(Shard(tmp_path, durable)) as made.shard:
         made.shard.checkpoint()
         files = sorted(os.listdir(tmp_path))
@@ -96,3 +98,13 @@ def test_a_failed_copy_unlocks_the_shards_and_fails_the_backup(node, monkeypatch
     node.loop.advance(0.1)
     assert node.shard.database.commit({b"k": b"v"}, deferrable=1)
     assert "can't copy its shards" in str(*outcome(node.marks.read(TOKEN, SHARD)))
+
+
+def test_a_journal_of_an_earlier_boot_is_marked_only_after_it_is_verified(node, monkeypatch):
+    monkeypatch.setattr(durable_journal, "boot_id", lambda: b"the next boot id")
+    assert "since the last boot" in str(*outcome(node.marks.mark(TOKEN, [SINGLE])))
+    revival = node.revival
+    revival.claims.repairs = InlineDisk(node.loop)
+    revival.catalog.records = {b"key": MagicMock(actor=SINGLE, holders=[revival.store.holder])}
+    assert outcome(node.marks.prepare()) == [None]
+    assert outcome(node.marks.mark(TOKEN, [SINGLE])) == [[SINGLE]]
