@@ -261,6 +261,7 @@ class ActorExecutor:
         if early is None:
             instance.end()
             self._close_journal(instance)
+            self._free_if_unneeded(instance)
             return
         if is_crash and instance.crashes and raised is not None and instance.error:
             label = f"{instance.class_name}.__init__"
@@ -509,7 +510,15 @@ class ActorExecutor:
 
     def release(self, actor: bytes) -> None:
         """Handle RELEASE_ACTOR: no recovery needs the objects of its killed incarnations."""
-        self._retained.pop(actor, None)
+        for instance in self._retained.pop(actor, ()):
+            self.context.call_soon(partial(self._free_if_unneeded, instance))
+
+    def _free_if_unneeded(self, instance: Instance) -> None:
+        """Free the object of an ended actor, unless a call or the next incarnation needs it."""
+        with instance.lock:
+            is_needed = instance.busy or instance in self._retained.get(instance.actor, ())
+        if self.context.shared and not is_needed:
+            _take_value(instance)
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""
@@ -520,6 +529,7 @@ class ActorExecutor:
         if instance.recovery is not None and not instance.busy:
             self._close_journal(instance)
             self._confirm_killed((instance.actor, instance.incarnation))
+            self._free_if_unneeded(instance)
 
     def on_loop_exit(self, error: BaseException) -> None:
         """Handle an exit exception from a user's asyncio task, whose actor is unknown."""
@@ -618,9 +628,7 @@ class ActorExecutor:
             with self._switched_to(instance):
                 instance.recovery.before_exit()
         running = Execution(b"", 0, f"{instance.class_name}.__ray_shutdown__", instance.info)
-        value, instance.value = instance.value, None
-        instance.construction = None
-        instance.methods.clear()  # They refer to the instance.
+        value = _take_value(instance)
         hook: Any = getattr(value, "__ray_shutdown__", None)
 
         def stop_executor() -> None:
@@ -681,6 +689,14 @@ class ActorExecutor:
                         instance.actor, self.incarnations.cause(instance.actor), EXITED
                     )
                 )
+
+
+def _take_value(instance: Instance) -> Any:
+    """Detach the user's object from an Instance, which is in a reference cycle with its journal."""
+    value, instance.value = instance.value, None
+    instance.construction = None
+    instance.methods.clear()  # They refer to the object.
+    return value
 
 
 def _recovery_of(instance: Instance) -> Recovery:

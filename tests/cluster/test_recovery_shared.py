@@ -3,9 +3,11 @@
 test_recovery.py covers single actors, and tests/chaos/callers.py --shared covers random kills.
 """
 
+import gc
 import os
 import random
 import signal
+import socket
 import time
 from pathlib import Path
 
@@ -128,3 +130,36 @@ def test_actors_not_yet_constructed_when_their_worker_died_are_created_by_the_ne
 def test_options_incompatible_with_a_shared_worker_are_rejected():
     with pytest.raises(OptionError, match="max_concurrency"):
         Log.options(max_concurrency=2)
+
+
+@zray.remote(isolation="shared")
+class Server:
+    def __zray_start__(self):
+        self.socket = socket.create_server(("127.0.0.1", 0))
+
+    def port(self):
+        return self.socket.getsockname()[1]
+
+    def wait_for(self, began, goes_on):
+        Path(began).touch()
+        wait_until(lambda: os.path.exists(goes_on))
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+@pytest.mark.parametrize("recovery", ["replay", "state"])
+def test_a_killed_actor_is_freed_without_the_garbage_collector(node, tmp_path, recovery, is_busy):
+    server, neighbor = (Server.options(recovery=recovery).remote() for _ in range(2))
+    port = zray.get(server.port.remote())
+    zray.get(neighbor.__ray_call__.remote(lambda _self: gc.disable()))
+    if is_busy:
+        server.wait_for.remote(tmp_path / "began", tmp_path / "goes on")
+        wait_until((tmp_path / "began").exists)
+    zray.kill(server)
+    (tmp_path / "goes on").touch()
+    wait_until(lambda: not is_listening(port))
+    zray.get(neighbor.__ray_call__.remote(lambda _self: gc.enable()))
