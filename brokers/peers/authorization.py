@@ -27,6 +27,7 @@ from zray.protocol.method_names import (
     IF_EXISTS,
     PINNED,
     STAMP,
+    SUBSCRIPTION,
     parse_untrusted,
 )
 from zray.protocol.relay import check_envelope
@@ -38,7 +39,9 @@ from .validation import RoleError
 _SAFE_METHODS = ("__call__", "__ray_ready__", DISCONNECT_HOOK)
 """The dunder methods that a gateway may call. The others give access to the instance's internals.
 """
-_SAFE_OPTIONS = frozenset(("name", "backlog", "retries", "key", IF_EXISTS, CLIENT, PINNED, STAMP))
+_SAFE_OPTIONS = frozenset(
+    ("name", "backlog", "retries", "key", IF_EXISTS, CLIENT, PINNED, STAMP, SUBSCRIPTION)
+)
 """The call options that a gateway may set. retry_exceptions would contain pickled classes."""
 _RETURNS_MAX = knobs.raises(1 << 16)
 """The return values of one call through a gateway. A node disconnects a gateway that asks for

@@ -29,6 +29,9 @@ IF_EXISTS = "if exists"
 """The option of a call that must not create its key, unless that key has subscribed to a topic."""
 AWAITED = "awaited"
 """The option of a call to a key that another key may wait for (actors/keyed/interleaving.py)."""
+SUBSCRIPTION = "subscription"
+"""The option [topic, prefix] of a topic's message to a key, beside IF_EXISTS. The shard delivers
+the message only if the key still has that subscription."""
 CLIENT = "client"
 """The option with which a gateway names the client of a call, as [key name, connection id]."""
 DISCONNECT_HOOK = "__zray_disconnect__"
@@ -71,7 +74,7 @@ class CallTarget(Struct, frozen=True, gc=False):
     name: str
     group: str
     options: Mapping[str, Any]
-    """The options of the call, except its key, AWAITED and its gateway's client."""
+    """The options of the call, except its key, AWAITED, SUBSCRIPTION and CLIENT."""
     key: bytes | None
     """The packed key, in a call to KeyedActors."""
     method: MethodField
@@ -104,6 +107,7 @@ def target_of(field: MethodField) -> CallTarget:
 def _decode(field: MethodField) -> CallTarget:
     name, group, options = _parts(field)
     key, is_awaited = options.pop("key", None), options.pop(AWAITED, False)
+    options.pop(SUBSCRIPTION, None)  # The messages of all subscriptions can share a batch.
     is_shared = options.pop(CLIENT, None) is None and key is None
     method = field if is_shared else method_field(name, group, options)
     return CallTarget(name, group, options, key, method, field, None, is_awaited)
