@@ -14,6 +14,7 @@ Files (P = pure state machine, S = does I/O):
     activations.py     S  loads, saves and evicts the instances of keys
     open_calls.py      S  the rows of unfinished calls
     timers.py          S  the rows of timers
+    subscriptions.py   S  the rows of subscriptions to topics, and their index in the GCS
     stored_refs.py     S  keeps alive the objects that rows refer to
     wait_graph.py      P  finds cycles of keys that wait for each other
     fibers.py          S  suspends a turn that waits

@@ -17,7 +17,9 @@ In format 2, the first byte of a row's key gives its kind:
     q  a caller and the number of an unfinished call follow (open_calls.py)
     o  a call id follows; the value is a call that must finish
     a  a call id and an index follow; the value is an AttemptRecord
-    s  the key of a state's row follows; the value lists that key's subscriptions to topics
+    p  the key of a state's row and two digests follow; the value is a SubscriptionRow
+       (subscriptions.py), which has a format number of its own
+    s  the key of a state's row follows; the value lists digests of subscriptions (release 0.3)
     #  nothing follows; the value is the format number
 
 Each value starts with a CRC-32 of the row, and the generation that wrote it. Format 1 has neither.
@@ -49,7 +51,7 @@ from zray.protocol.packing import packb, unpackb
 STATE, LONG_STATE, CODE, FORMAT_KEY = b"k", b"h", b"c", b"#"
 TIMER, DUE, REFERENCES, RESULT = b"u", b"t", b"r", b"v"
 HOLE, OPEN_CALL, ATTEMPT = b"q", b"o", b"a"
-SUBSCRIPTIONS = b"s"
+SUBSCRIPTIONS, SUBSCRIPTION_DIGESTS = b"p", b"s"
 _FORMAT = b"2"
 _CHECKSUM_BYTES, ROW_HEADER_BYTES = 4, 10
 _KEY_BYTES_MAX = knobs.tunes(400)

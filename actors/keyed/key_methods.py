@@ -22,13 +22,16 @@ from zray.protocol.method_names import (
     DELETE_KEY,
     IF_EXISTS,
     KILL_KEY,
+    SUBSCRIPTION,
     CallTarget,
+    options_of,
 )
 from zray.protocol.rows import ActorStart
 
 from ..actor_call import ActorCall
+from ..methods.batches import BATCHED, members_of, split_results
 from ..methods.instance import TERMINATE, Instance, Method
-from .database import SUBSCRIPTIONS
+from ..recovery.attempts import call_id_of
 from .timers import END, FIRE
 from .turn import RESTARTS, Turn
 
@@ -36,6 +39,7 @@ if TYPE_CHECKING:
     from .shard_executor import ShardExecutor
 
 UNLOAD = "__zray_unload__"
+_DECISIONS = "wanted messages"
 
 
 class KeyMethods(Instance):
@@ -76,16 +80,58 @@ class KeyMethods(Instance):
 
     def _resolve(self, target: CallTarget) -> Method:
         method = super()._resolve(target)
-        if target.options.get(IF_EXISTS) and not method.batch_size:
-            function = method.function
-            method.function = lambda *args, **kwargs: (
-                function(*args, **kwargs) if self._is_known() else None
-            )
+        if target.options.get(IF_EXISTS):
+            method.function = self._guarded(method)
         return method
 
-    def _is_known(self) -> bool:
-        executor, key = self._executor, self._turn.key
-        return bool(executor.activations.exists(key) or executor.store.subscriptions_of(key.packed))
+    def _guarded(self, method: Method) -> Callable[..., Any]:
+        """Return a function that leaves out the unwanted calls, even within a batch."""
+        function, label = method.function, method.label
+
+        @calls_user_code
+        def guarded(*args: Any, **kwargs: Any) -> Any:
+            call = self._turn.call
+            members = members_of(call)
+            wanted = [index for index, is_wanted in enumerate(self._decide(members)) if is_wanted]
+            if len(wanted) == len(members):
+                return function(*args, **kwargs)
+            results = [(None,) * each.returns if each.returns > 1 else None for each in members]
+            if wanted:
+                value = function(
+                    *([column[index] for index in wanted] for column in args),
+                    **{name: [each[index] for index in wanted] for name, each in kwargs.items()},
+                )
+                for index, part in zip(
+                    wanted, split_results(value, len(wanted), label), strict=True
+                ):
+                    results[index] = part
+            return results if call.returns == BATCHED else results[0]
+
+        if method.batch_size:
+            vars(guarded)["__signature__"] = inspect.signature(function)
+        return guarded
+
+    def _decide(self, calls: list[ActorCall]) -> list[bool]:
+        """Return whether each message still has its subscription, or each other call its key."""
+        executor, turn = self._executor, self._turn
+        key, subscriptions = turn.key, executor.store.subscriptions
+        sources = [options_of(each.method).get(SUBSCRIPTION) for each in calls]
+        decisions = [
+            executor.activations.exists(key) or subscriptions.has_any(key.packed)
+            if source is None
+            else subscriptions.covers(key.packed, turn.target.name, *source)
+            for source in sources
+        ]
+        if not any(sources):
+            return decisions
+        # A method that has begun must finish, even if it has unsubscribed its key meanwhile.
+        attempts, ids = executor.hooks.running_attempts(turn), [*map(call_id_of, calls)]
+        first = attempts.first_of(_DECISIONS)
+        if first is None:
+            attempts.read(_DECISIONS, lambda: [*zip(ids, decisions, strict=True)])
+        elif turn.is_open or executor.activations.exists(key):  # An open turn precedes a delete.
+            return [*map(dict(first).get, ids, decisions)]
+        return decisions
 
     def _function(self, name: str) -> Callable[..., Any]:
         timers = self._executor.timers
@@ -151,11 +197,6 @@ class KeyMethods(Instance):
 
     def _delete(self, *_key: bytes) -> bool:
         executor, key = self._executor, self._turn.key
-        if stems := executor.store.subscriptions_of(key.packed):
-            from zray.topics.subscriptions import delete_rows  # Few programs need it.
-
-            delete_rows(executor.context.runtime, stems)
-            executor.store.put(SUBSCRIPTIONS + key.slot, None)
         with executor.store.refs.loading(key.slot) as refs:
             executor.parts.timers.end_for_key(key.packed, {ref.key for ref in refs.values()})
         self._turn.deletes, self._turn.end = True, (KILLED, "it was deleted")

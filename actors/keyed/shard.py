@@ -5,11 +5,9 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from zray.protocol.method_names import SHARD_SUFFIX
-from zray.protocol.packing import packb
 from zray.serialization.module_sources import SCRIPT, imported
 
 from ..recovery.state_store import HasStore
-from .database import SUBSCRIPTIONS, slot_of
 from .shard_store import ShardStore
 
 
@@ -56,9 +54,16 @@ class Shard(HasStore):
         sources = {**imported.known, SCRIPT: version.script if version else None}
         return {name: each.fingerprint for name, each in sources.items() if each is not None}
 
-    def add_subscription(self, key: bytes, stem: bytes) -> None:
-        if stem not in (stems := self.store.subscriptions_of(key)):
-            self.store.put(SUBSCRIPTIONS + slot_of(key), packb([*stems, stem]))
+    def __zray_subscribe__(self, name: str, namespace: str, fields: list[Any]) -> None:
+        self.store.subscriptions.subscribe(name, namespace, fields)
+
+    def __zray_unsubscribe__(
+        self, name: str, namespace: str, key: bytes, method: str, prefix: bytes | None
+    ) -> bool:
+        return self.store.subscriptions.unsubscribe(name, namespace, key, method, prefix)
+
+    def add_subscription(self, _key: bytes, _stem: bytes) -> None:
+        """Ignore a stored call of release 0.3. Its caller runs again, and subscribes then."""
 
     def shard_count(self) -> int:
         count: int = self._count

@@ -20,13 +20,14 @@ from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 
 from ..recovery.state_store import StateStore
-from .database import CODE, LONG_STATE, OPEN_CALL, STATE, SUBSCRIPTIONS, StateDatabase, slot_of
+from .database import CODE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
     from ..methods.actor_executor import ActorExecutor
     from ..methods.instance import Instance
     from .shard_executor import ShardExecutor
+    from .subscriptions import KeySubscriptions
 
 _PAGE_BYTES = 4096
 _FLUSH_BYTES_MIN = knobs.tunes(256 << 10, tiny=1)
@@ -46,6 +47,9 @@ class ShardStore(StateStore):
         live: the references in the rows (stored_refs.py). Both tables change in place.
         must_exist: as in StateDatabase.
     """
+
+    subscriptions: KeySubscriptions
+    """Set by start()."""
 
     def __init__(
         self,
@@ -128,8 +132,11 @@ class ShardStore(StateStore):
 
     def start(self, actors: ActorExecutor, instance: Instance, /) -> ShardExecutor:
         from .shard_executor import ShardExecutor  # A driver imports this module too.
+        from .subscriptions import KeySubscriptions
 
         self.executor = ShardExecutor(actors, instance, self)
+        self.subscriptions = KeySubscriptions(self.executor)
+        self.subscriptions.start()
         return self.executor
 
     # -- Rows ------------------------------------------------------------------------------------
@@ -169,7 +176,3 @@ class ShardStore(StateStore):
             yield unpackb(value)[0]
         for key, _value in self.scan(STATE):
             yield key
-
-    def subscriptions_of(self, key: bytes) -> list[bytes]:
-        """Return the prefixes of a key's rows in the table of topics."""
-        return [*unpackb(data)] if (data := self.read(SUBSCRIPTIONS + slot_of(key))) else []

@@ -9,8 +9,9 @@ subscribe() and unsubscribe() wait until those nodes have it, and then for one l
 message is therefore published with the new rows.
 
 Files:
-    topic.py          topic() and Topic: the public API
-    subscriptions.py  the rows in the GCS, and a process's cache of them
-    conflation.py     the newest value of each key, for a slow subscriber
-    publisher.py      sends a process's messages, bounds the backlogs and counts drops
+    topic.py              topic() and Topic: the public API
+    subscriptions.py      the rows in the GCS, and a process's cache of them
+    key_subscriptions.py  passes the subscriptions of keys on to their shards, which store them
+    conflation.py         the newest value of each key, for a slow subscriber
+    publisher.py          sends a process's messages, bounds the backlogs and counts drops
 """

@@ -2,7 +2,8 @@
 
 A row's key consists of digests of the topic, the method, the prefix and the row's value. A cached
 row therefore never changes, and renewing a lease only lists the keys. The first process that sees
-that a subscriber has ended deletes its rows.
+that a subscriber has ended deletes its rows. The rows for the keys of KeyedActors are written by
+their shards (key_subscriptions.py).
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zray.actor.handle import ActorMethod, _restore_weak_method, wait_for_shard
+from zray.actor.handle import ActorMethod, _restore_weak_method
 from zray.groups.fan_out import Table
 from zray.protocol import messages
 from zray.protocol.end_reasons import NODE_LOST
-from zray.protocol.method_names import IF_EXISTS, PINNED, STAMP, with_options
+from zray.protocol.method_names import PINNED, STAMP, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.specs import BRIDGES_NAMESPACE
 from zray.refs import ObjectRef
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 _TABLE = messages.TOPICS_NAMESPACE
 _DIGEST_BYTES = 12
+METHOD_STEM_BYTES = 2 * _DIGEST_BYTES
+"""The start of a row's key that names its topic and its method."""
 _LEASE_S, _CLUSTER_LEASE_S = 0.005, 0.02
 """A longer lease means fewer requests to the node, and a longer wait in subscribe()."""
 _CLOCK_DRIFT = 1.05
@@ -98,16 +101,28 @@ class Subscription:
 
     def stamped_name(self, message: Held) -> bytes:
         """Return the method field of a conflated message, by which the subscriber orders it."""
-        digest = _digest(self.key[: 2 * _DIGEST_BYTES], message.key)
-        return with_options(self.method._call_name, {STAMP: (digest, message.published_at)})
+        stamp = digest(self.key[:METHOD_STEM_BYTES], message.key), message.published_at
+        return with_options(self.method._call_name, {STAMP: stamp})
 
     def __str__(self) -> str:
         key = "" if self.method._key is None else f"key {unpack_key(self.method._key)!r} of "
         return f"{self.method._name} of {key}actor {self.route.actor.hex()}"
 
 
-def _digest(*fields: Any) -> bytes:
+def digest(*fields: Any) -> bytes:
     return hashlib.blake2b(packb(fields), digest_size=_DIGEST_BYTES).digest()
+
+
+def stem_of(topic: bytes, subscriber: bytes, method: str, prefix: bytes | None) -> bytes:
+    """Return the start of the keys of a method's rows, for one prefix or for all."""
+    stem = topic + digest(subscriber, method)
+    return stem if prefix is None else stem + digest(prefix)
+
+
+def await_leases(runtime: CoreWorker) -> None:
+    """Wait until every later message is published with the rows that the GCS has now."""
+    runtime.rpc.request(messages.AwaitTopicReplicas())
+    time.sleep(_lease_s(runtime) * _CLOCK_DRIFT)
 
 
 def _lease_s(runtime: CoreWorker) -> float:
@@ -127,15 +142,18 @@ class Subscriptions:
         self._by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
         """The subscriptions by the length of their prefix, and by that prefix."""
         self._runtime, self._table = runtime, Table(runtime, _TABLE)
-        self._topic = _digest(namespace, name)
+        self._topic = digest(namespace, name)
 
     def matching(self, key: bytes) -> list[Subscription]:
-        """Return the subscriptions for a message's key: one for each method, as in ZeroMQ."""
+        """Return the subscriptions for a message's key: one for each method, as in ZeroMQ.
+
+        A method's longest matching prefix wins, which the shard of a key relies on.
+        """
         matches: dict[bytes, Subscription] = {}
         for length, by_prefix in self._by_prefix.items():
             for each in by_prefix.get(key[:length], ()):
                 if not each.has_ended:
-                    matches[each.key[: 2 * _DIGEST_BYTES]] = each
+                    matches[each.key[:METHOD_STEM_BYTES]] = each
         return [*matches.values()]
 
     def renew(self) -> None:
@@ -150,7 +168,7 @@ class Subscriptions:
             if not _delete_if_ended(self._runtime, subscription):
                 current[key] = subscription
         by_prefix: dict[int, dict[bytes, list[Subscription]]] = {}
-        for each in current.values():
+        for each in sorted(current.values(), key=lambda each: len(each.row.prefix)):
             prefix = each.row.prefix
             by_prefix.setdefault(len(prefix), {}).setdefault(prefix, []).append(each)
         valid_until = started_at + _lease_s(self._runtime)
@@ -172,38 +190,22 @@ class Subscriptions:
     def add(self, method: ActorMethod, row: Row) -> None:
         """Store a row, in place of any other for its method and prefix."""
         value, stem = packb(row), self._stem(method, row.prefix)
-        key = stem + _digest(value)
+        key = stem + digest(value)
         earlier = self._table.keys(stem)  # Listed first, or two writers could delete each other.
         self._table.put(key, value)
         for other in earlier:
             if other != key:
                 self._table.delete(other)
-        self._await_leases()
+        await_leases(self._runtime)
 
     def remove(self, method: ActorMethod, prefix: bytes | None) -> bool:
         """Delete a method's row for one prefix or for all. Return whether there was any."""
         deleted = [self._table.delete(key) for key in self._table.keys(self._stem(method, prefix))]
-        self._await_leases()
+        await_leases(self._runtime)
         return any(deleted)
 
-    def register_key(self, method: ActorMethod) -> ActorMethod:
-        """Have a key's shard note a subscription, which it removes when it deletes the key.
-
-        Returns the method for the row. Its calls in flight do not create a deleted key again.
-        """
-        add = ActorMethod(method._runtime, method._ref, method._route, "add_subscription", 1, 0, "")
-        wait_for_shard(add.remote(method._key, self._stem(method, None)))
-        guarded = method._weak()
-        guarded._call_name = with_options(method._call_name, {IF_EXISTS: True})
-        return guarded
-
     def _stem(self, method: ActorMethod, prefix: bytes | None) -> bytes:
-        stem = self._topic + _digest(method._route.identity + (method._key or b""), method._name)
-        return stem if prefix is None else stem + _digest(prefix)
-
-    def _await_leases(self) -> None:
-        self._runtime.rpc.request(messages.AwaitTopicReplicas())
-        time.sleep(_lease_s(self._runtime) * _CLOCK_DRIFT)
+        return stem_of(self._topic, method._route.identity, method._name, prefix)
 
 
 class Sweeper:
@@ -231,13 +233,6 @@ class Sweeper:
 
     def sweep(self) -> None:
         self._sample = [each for each in self._sample if not _delete_if_ended(self._runtime, each)]
-
-
-def delete_rows(runtime: CoreWorker, stems: list[bytes]) -> None:
-    table = Table(runtime, _TABLE)
-    for key in [key for stem in stems for key in table.keys(stem)]:
-        table.delete(key)
-    runtime.rpc.request(messages.AwaitTopicReplicas())
 
 
 def _load(table: Table, key: bytes) -> Subscription | None:

@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from zray import errors
 from zray.actor import ActorHandle, ActorMethod
@@ -19,9 +19,11 @@ from zray.protocol.sizes import check_option_size
 from zray.protocol.specs import is_anonymous
 from zray.serialization import earlier_run
 
+from .key_subscriptions import subscribe_key, unsubscribe_key
 from .publisher import Publisher, dropped, encoded_key
-from .subscriptions import Row
+from .subscriptions import Row, digest
 
+T = TypeVar("T")
 _log = logging.getLogger("zray")
 _RETRY_S = 1.0
 
@@ -68,7 +70,7 @@ class Topic:
 
         The subscription survives restarts of the actor, ends with it, and does not keep it alive.
         Subscribing again changes only the options. A method gets a message once, even if several
-        of its prefixes match.
+        of its prefixes match. A key of KeyedActors keeps its subscriptions until it is deleted.
 
         Args:
             method: a method of an actor handle, such as ``risk.on_tick``.
@@ -104,17 +106,19 @@ class Topic:
         )
         encoded, runtime = _checked_key("prefix", prefix), global_state.runtime()
         publisher = Publisher.of(runtime)
-        if method._key is not None:
-            method = publisher.subscriptions((self.name, self.namespace)).register_key(method)
         row = Row(encoded, backlog, method._weak()._reduce()[1], is_journaled, conflate)
 
         def add() -> None:
             publisher.sweeper.sample()
-            publisher.subscriptions((self.name, self.namespace)).add(method, row)
+            if method._key is None:
+                publisher.subscriptions((self.name, self.namespace)).add(method, row)
+            else:
+                subscribe_key(self.name, self.namespace, method, row)
             publisher.poller.poll()
             publisher.sweeper.sweep()
 
-        observe(runtime, "subscribe", add)  # In a replay, add() could undo a later unsubscribe().
+        # In a replay, add() could undo a later unsubscribe().
+        self._observe_change("subscribe", method, encoded, add)
         renewals = _renewals_of(method)
         renewals[self, method._name, row.prefix] = partial(self._renew, method._name, row)
 
@@ -135,7 +139,7 @@ class Topic:
     def unsubscribe(self, method: Any, prefix: str | bytes | None = None) -> bool:
         """End a method's subscription to one prefix, or to all. Return whether there was any.
 
-        Messages that were published earlier may still arrive.
+        Messages that were published earlier may still arrive, except at a key of KeyedActors.
         """
         method = _checked_method(method)
         encoded = None if prefix is None else _checked_key("prefix", prefix)
@@ -145,7 +149,25 @@ class Topic:
         for each_topic, name, each_prefix in [*renewals]:
             if (each_topic, name) == (self, method._name) and encoded in (None, each_prefix):
                 del renewals[self, name, each_prefix]
-        return observe(runtime, "unsubscribe", lambda: subscriptions.remove(method, encoded))
+        remove = subscriptions.remove
+        if method._key is not None:
+            remove = partial(unsubscribe_key, self.name, self.namespace)
+        return self._observe_change("unsubscribe", method, encoded, lambda: remove(method, encoded))
+
+    def _observe_change(
+        self, label: str, method: ActorMethod, prefix: bytes | None, change: Callable[[], T]
+    ) -> T:
+        """Return change(), which a replay or a retry of the caller does not call again."""
+        runtime = global_state.runtime()
+        recorder = runtime.hooks.recorder
+        if method._key is None or recorder is None or runtime.hooks.turns is None:
+            return observe(runtime, label, change)
+        # The asyncio tasks of a key wait for shards concurrently, so their records have no order.
+        namespace = "" if is_anonymous(self.namespace) else self.namespace
+        subscription = self.name, namespace, method._route.identity, method._key, method._name
+        result = observe(runtime, f"{label} {digest(subscription, prefix).hex()}", change)
+        recorder.before_output()  # The turn's records must commit together with the changed row.
+        return result
 
     def publish(self, key: str | bytes, value: Any) -> None:
         """Send a message to the matching subscribers, without waiting for them.
