@@ -169,6 +169,7 @@ class Activations:
         key.state = state
 
     def delete(self, key: ActiveKey) -> None:
+        self._store.subscriptions.delete_all(key.packed)
         if self.exists(key):
             self._store.anchor.key_count = (self._store.anchor.key_count or 0) - 1
             self._store.put(key.slot, None)
