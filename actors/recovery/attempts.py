@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from zray.compat.legacy_calls import RETIRED_CALL
 from zray.journal.checkpoints import AttemptRecord
 from zray.protocol import knobs
 from zray.protocol.method_names import idempotency_bytes_of
@@ -278,6 +279,8 @@ class Attempts:
     def add_record(self, record: AttemptRecord) -> None:
         self.written_at, self.crashes, self.failures = record.time, record.crashes, record.failures
         for name, entry in record.entries:
+            if type(name) is bytes and name != _ITEMS and entry[0] == RETIRED_CALL:
+                continue
             self._sequences.setdefault(name, []).append(entry)
 
     def take_record(self, now: float) -> AttemptRecord:

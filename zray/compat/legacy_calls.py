@@ -22,6 +22,8 @@ from zray.protocol.method_names import (
 
 CALL_BY_NAME = "__zray_call__"
 """The system method of a key that calls the method which its second argument names."""
+RETIRED_CALL = "add_subscription"
+"""The call to a shard that subscribe() made in release 0.3. A repeated attempt leaves it out."""
 _NAMES = {"call": CALL_BY_NAME, "delete": DELETE_KEY}
 
 
