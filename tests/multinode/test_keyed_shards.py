@@ -106,3 +106,42 @@ def test_the_shards_of_a_standalone_node_come_back_after_a_kill(place):
         with zray.init(node["directory"]):
             add_to_all(open_accounts(durable=True), total)
         kill(place, node)
+
+
+def open_listeners():
+    class Listener:
+        def __init__(self, _key):
+            self.heard = []
+
+        def hear(self, _key, value):
+            self.heard.append(value)
+
+        def read(self):
+            return self.heard
+
+    return zray.KeyedActors(Listener, name="listeners", shards=2, **REPLICATED)
+
+
+def test_subscriptions_survive_a_full_stop_and_a_restore(place):
+    def publish(value):
+        listeners, news = open_listeners(), zray.topic("news")
+        news.publish("", value)
+        assert news.flush(60)
+        assert news.subscriber_count() == 5
+        return zray.get([listeners[key].read.remote() for key in range(6)], timeout=60)
+
+    nodes, backup = [head := start(place, "head", "--head")], str(place.folder / "backup")
+    nodes.append(join(place, "one", head))
+    with zray.init(head["directory"], namespace="stored"):
+        listeners = open_listeners()
+        for key in range(6):
+            zray.topic("news").subscribe(listeners[key].hear)
+        zray.topic("news").unsubscribe(listeners[5].hear)
+        assert place.run("gcs", "backup", backup, "--dir", head["directory"]).returncode == 0
+    for name, options in (("", ()), ("new", ("--restore", backup))):
+        for node in nodes:
+            kill(place, node)
+        nodes = [head := start(place, name + "head", "--head", *options)]
+        nodes.append(join(place, name + "one", head))
+        with zray.init(head["directory"], namespace="stored"):
+            assert publish(1) == [[1]] * 5 + [[]]

@@ -19,6 +19,12 @@ pytestmark = pytest.mark.skipif(
 
 PROGRAM = (HERE / "release_0_3_program.py").read_text()
 HEARD = [["kept", 1], ["kept", 2]]
+UNSUBSCRIBE = """
+import zray
+zray.init(namespace="stored")
+news, method = zray.topic("news"), zray.get_actor("replicated")[0].hear
+print(news.subscriber_count(), news.unsubscribe(method, "kept"), news.subscriber_count())
+"""
 
 
 def stored_keys_and_timers(place, directory):
@@ -57,6 +63,7 @@ def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place,
         "keys": [[key, "HIGH", [] if key else HEARD, str(key)] for key in range(KEYS)],
         "kept": [0, "HIGH", HEARD, "None"],
     }
+    assert place.drive(UNSUBSCRIBE).split() == ["2", "True", "1"]
     job, node = (place.folder / "job").read_text(), ("--dir", str(place.node))
     code, attempts = (1, 1) if source == "backup" else (0, 2)  # A restore ends all jobs.
     assert place.run("wait", job, *node).returncode == code
@@ -69,3 +76,16 @@ def test_an_exported_journal_of_format_2_replays(place):
     assert done.returncode == 0, done.stdout + done.stderr
     calls = [line.split(None, 1)[1] for line in done.stdout.splitlines() if "add(" in line]
     assert calls == ["add(3) -> 3", "add(4) -> 7"]
+
+
+def test_the_digests_of_subscriptions_are_reported_until_their_keys_subscribe_again(place):
+    extract(place, "killed", "durable", release="0_3", subject="subscriptions")
+    program = (HERE / "subscriptions_0_3_program.py").read_text()
+    out, err = place.launch(program, "read", embedded=True).communicate(timeout=60)
+    assert json.loads(out) == [[1], [1], [2]], err
+    assert "cannot restore the subscriptions of 3 keys" in err
+    assert "Listener('outside')" in err
+    assert "has failed" not in err
+    out, err = place.launch(program, "read", embedded=True).communicate(timeout=60)
+    assert json.loads(out) == [[1, 2], [1, 2], [2, 2]], err
+    assert "cannot restore" not in err
