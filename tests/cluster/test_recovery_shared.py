@@ -145,9 +145,12 @@ class Server:
         wait_until(lambda: os.path.exists(goes_on))
 
 
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+def is_free(port):
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
@@ -161,5 +164,5 @@ def test_a_killed_actor_is_freed_without_the_garbage_collector(node, tmp_path, r
         wait_until((tmp_path / "began").exists)
     zray.kill(server)
     (tmp_path / "goes on").touch()
-    wait_until(lambda: not is_listening(port))
+    wait_until(lambda: is_free(port))
     zray.get(neighbor.__ray_call__.remote(lambda _self: gc.enable()))
