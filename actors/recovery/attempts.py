@@ -279,8 +279,8 @@ class Attempts:
     def add_record(self, record: AttemptRecord) -> None:
         self.written_at, self.crashes, self.failures = record.time, record.crashes, record.failures
         for name, entry in record.entries:
-            if type(name) is bytes and name != _ITEMS and entry[0] == RETIRED_CALL:
-                continue
+            if type(name) is bytes and name != _ITEMS and [*entry[::2]] == [RETIRED_CALL]:
+                continue  # Only the entries of release 0.3 have no position.
             self._sequences.setdefault(name, []).append(entry)
 
     def take_record(self, now: float) -> AttemptRecord:

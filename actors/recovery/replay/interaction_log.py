@@ -26,6 +26,7 @@ import contextlib
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from typing import Any
 from zlib import crc32
 
@@ -204,7 +205,7 @@ class InteractionLog:
         if earlier_id is None:
             number = self._inside(submit)
         elif route.is_journaled and earlier_id not in self.answered:
-            number = self._inside(lambda: self._outgoing.resubmit(earlier_id, submit))
+            number = self._inside(partial(self._outgoing.resubmit, earlier_id, submit))
         else:
             if route.is_journaled:
                 self._outgoing.skip(submit)
