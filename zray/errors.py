@@ -343,10 +343,10 @@ class LoopWaitError(UserError):
 
 
 class DeadlockError(UserError):
-    """An actor waits for a call to itself, which cannot finish during that wait.
+    """An actor waits for a call to itself, or actors wait for each other in a cycle.
 
     Who acts: the program's author. What to do: call the method on `self`, return the ObjectRef
-    without waiting, or await it in an async actor.
+    without waiting, or await it in an async actor. Let the waits between actors go one way.
     """
 
 
@@ -466,7 +466,7 @@ class ReplayError(ActorDiedError):
 
 
 class CallRecoveryError(ReplayError):
-    """A call keeps killing its worker, or has sent something else when it ran again.
+    """A call keeps killing its worker, or can't get or send the same when it runs again.
 
     Only this call has failed: unlike after any other ReplayError, the journaled actor goes on.
 

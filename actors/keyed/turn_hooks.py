@@ -40,6 +40,11 @@ if TYPE_CHECKING:
 _HELD_WARNING_S = 10.0
 
 
+def not_sent(reason: str) -> bytes:
+    error = errors.TaskCancelledError(f"this call was not sent, because {reason}")
+    return outcome.error(encode_exception(error, where="a key"))
+
+
 class TurnAttempts(AttemptLog):
     """The attempts of one turn. They are rows, because checkpoints are written while it runs."""
 
@@ -306,8 +311,7 @@ class TurnHooks:
                 return
 
     def cancel_held(self, effects: Effects, numbers: Collection[int], reason: str) -> None:
-        error = errors.TaskCancelledError(f"this call was not sent, because {reason}")
-        result, session = outcome.error(encode_exception(error, where="a key")), self._session
+        result, session = not_sent(reason), self._session
         with self._runtime.lock:
             for number in [each for each in numbers if each in effects.held]:
                 del effects.held[number]

@@ -21,6 +21,7 @@ from zray.session.reference_counter import RefKey
 from .interleaving import HELD_UP_S_MAX, Interleaving, Mode
 from .timers import KeyTimer
 from .turn import Turn
+from .turn_hooks import not_sent
 from .wait_graph import Wait, deadlocked_keys
 
 if TYPE_CHECKING:
@@ -226,7 +227,10 @@ class TurnWaits:
         effects.waits[fiber] = Wait(
             {n: k for n, k in calls.items() if n not in effects.repeats}, spare
         )
-        if not (cycle := deadlocked_keys(turn.key.packed, self._waits_of)):
+        cycle = deadlocked_keys(turn.key.packed, self._waits_of)
+        closing = [number for number, key in calls.items() if key in cycle]
+        # A call that has started will take effect, so a probe fails another one of the cycle.
+        if not cycle or any(self._executor.turn_of((self._session.process, n)) for n in closing):
             return {n: key for n, key in calls.items() if n not in self._executor.runner.answered}
         labels = " waits for ".join(map(self._executor.activations.label, (*cycle, cycle[0])))
         text = (
@@ -236,13 +240,26 @@ class TurnWaits:
         if timeout_s is not None and len(cycle) == 1:
             del effects.waits[fiber]
             raise errors.GetTimeoutError(text, timeout_s=timeout_s)
-        self._give_up(turn, [number for number, key in calls.items() if key in cycle])
+        self._give_up(turn, closing)
         raise errors.DeadlockError(text)
 
     def _give_up(self, turn: Turn, numbers: Collection[int]) -> None:
-        effects = turn.own_effects()
+        """Make sure that the turn's own calls among these never run."""
+        effects, session = turn.own_effects(), self._session
         del effects.waits[self._fibers.running]
+        own = [number for _target, number in effects.numbers if number in numbers]
         self._executor.hooks.cancel_held(effects, numbers, "of a deadlock")
+        error = not_sent("of a deadlock")
+        for number in own:  # An earlier wait may have released them.
+            with self._runtime.lock:
+                if (route := session.actors.by_number.get(number)) is None:
+                    continue
+                session.references.unhandled_errors.passed_on(number)
+                if session.cancel_unsent(number, error):
+                    continue
+                session.actors.fail(route, number, error)
+                session.after_arrival()
+            self._executor.dispatcher.cancel(session.process, number, False)
 
     def _calls_to_keys(
         self, turn: Turn, ref_keys: Collection[RefKey]

@@ -80,6 +80,10 @@ class Deadlocks:
             arrived, self._arrived = self._arrived, []
         queued = {(each.client, each.number): each for each in self._dispatcher.waiting_calls()}
         running = {(c.client, c.number): h for h in self._running() for c in members_of(h.call)}
+        for holder in [*running.values()]:
+            if holder.instance.recovery is not None and holder.instance.shard is None:
+                withheld = holder.instance.recovery.commits.withheld  # They wait for its end.
+                running |= {(client, number): holder for client, number, *_rest in [*withheld]}
         passed = list[tuple[Holder, Sequence[Waiter]]]()
         for sender, (number, path) in arrived:
             call, own = queued.get((sender, number)), running.get((sender, number))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from math import inf
 from sys import modules
 from typing import TYPE_CHECKING
 
@@ -170,11 +171,15 @@ class JournaledExecutor:
         commits.finish(replies, digest, is_replayable)
         replies.clear()
         if commits.is_dirty and not (is_replayable and self._shares_checkpoint(call)):
+            if self._has_submitted():  # It may wait for a call that needs a withheld reply.
+                commits.record_run(call.target.method, inf)
             self._checkpointer.commit()
 
     def _may_run_again(self, items: StreamItems) -> bool:
-        has_submitted = self._attempts.tasks.next_number != self._attempts.first_number
-        return not has_submitted and items.may_run_again(self._encode_state)
+        return not self._has_submitted() and items.may_run_again(self._encode_state)
+
+    def _has_submitted(self) -> bool:
+        return self._attempts.tasks.next_number != self._attempts.first_number
 
     def _journal_effects(self) -> None:
         """Journal what a replay of the running call will need, before the call commits."""

@@ -152,7 +152,7 @@ def test_a_restarted_actor_does_not_repeat_its_calls(node, tmp_path):
     assert zray.get(log.all.remote(), timeout=20) == ROWS
 
 
-def test_a_generator_method_is_not_deduplicated(node, tmp_path):
+def test_a_generator_method_is_deduplicated(node, tmp_path):
     @zray.remote
     def follow(log, path):
         found = [zray.get(each) for each in log.add_each.remote(["a", "b"])]
@@ -160,8 +160,8 @@ def test_a_generator_method_is_not_deduplicated(node, tmp_path):
         return found
 
     log = Log.remote()
-    assert zray.get(follow.remote(log, str(tmp_path / "died")), timeout=30) == [2, 3]
-    assert zray.get(log.all.remote(), timeout=20) == ["a", "b", "a", "b"]
+    assert zray.get(follow.remote(log, str(tmp_path / "died")), timeout=30) == [0, 1]
+    assert zray.get(log.all.remote(), timeout=20) == ["a", "b"]
 
 
 @zray.remote

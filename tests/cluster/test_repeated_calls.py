@@ -174,7 +174,7 @@ def test_a_second_attempt_that_sends_something_else_is_an_error(recovery, tmp_pa
         get(order.book.remote(other.add, datetime.datetime.now, tmp_path / "a"))
     with pytest.raises(CallRecoveryError, match="left out a call of add"):
         get(order.book_once.remote(other, tmp_path / "b"))
-    assert (len(get(order.read.remote())), len(get(other.read.remote()))) == (1, 2)
+    assert (len(get(order.read.remote())), len(get(other.read.remote()))) == (0, 2)
 
 
 @MODES

@@ -1,6 +1,7 @@
 """Tests that a cycle of waits through several shards or actors raises DeadlockError."""
 
 import asyncio
+import contextlib
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -179,3 +180,47 @@ def test_a_long_chain_of_waits_is_no_cycle(make, tmp_path):
     slow = second.pay.remote(lambda _other: time.sleep(4), None, tmp_path, 2)
     calls = [slow, first.pay.remote(by_get, second, tmp_path, 2), first.add.remote()]
     assert zray.get(calls, timeout=60) == [None, 1, 1]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_call_that_has_left_before_its_wait_fails_only_if_it_never_runs(
+    make, has_started, tmp_path
+):
+    make("key", Async)
+    keys = zray.get_actor("k0")
+
+    async def call_back(_other):
+        with contextlib.suppress(errors.DeadlockError):
+            await keys["a"].add.remote()
+        return await keys["c"].add.remote()
+
+    async def wait_later(other):
+        ref = other.pay.remote(call_back, None, tmp_path, 0) if has_started else other.add.remote()
+        await asyncio.sleep(0.3)
+        return await ref
+
+    call = keys["a"].pay.remote(wait_later, keys["b" if has_started else "a"], tmp_path, 0)
+    assert isinstance(
+        call.future().exception(60), type(None) if has_started else errors.DeadlockError
+    )
+    assert zray.get(keys["a"].add.remote()) == 1
+
+
+def test_a_reply_does_not_wait_for_a_later_call_that_may_need_it(make, tmp_path):
+    class Sometimes(Plain):
+        def call(self, other):
+            return other and zray.get(other.add.remote())
+
+    first, second = make("state", Sometimes), make("state", Plain)
+    zray.get([first.call.remote(second), *(first.call.remote(None) for _ in range(500))])
+
+    def both(other):
+        refs = [
+            other.call.remote(None),
+            other.call.remote(zray.get_runtime_context().current_actor),
+        ]
+        return zray.get(refs[0])
+
+    for _ in range(20):
+        zray.get(second.pay.remote(both, first, tmp_path, 0), timeout=60)
+    assert zray.get(first.call.remote(second)) == 22
