@@ -55,7 +55,6 @@ class TurnRunner:
         self._values, self._session = executor.context.values, executor.context.runtime.session
         self._commits = executor.commits
         self._deduplicator = executor.parts.deduplicator
-        self.make_error = self._values.make_error
         self._calls = CallExecutor(executor.context, self._on_exit, values=self, reply=self._reply)
         self._calls.filter_items = self._checked_items
         self._turn: Turn
@@ -154,6 +153,11 @@ class TurnRunner:
             return self._deduplicator.make_outcome(value, client, number, method)
         finally:
             turn.may_park = True
+
+    def make_error(self, error: BaseException, where: str) -> bytes:
+        if self._turn.attempts is not None:
+            self._turn.attempts.check_error(error)
+        return self._values.make_error(error, where)
 
     @calls_user_code
     def _checked_items(self, generator: Any) -> Generator[Any]:

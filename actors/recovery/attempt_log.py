@@ -26,6 +26,7 @@ from .call_log import CallLog
 from .checksums import checksum_of_output
 from .idempotency_keys import STREAM, is_of_stream
 from .output_commit import OutputCommit
+from .attempts import LOST_RESULT
 
 NewCall = tuple[bytes, SentCall]
 
@@ -162,6 +163,14 @@ class AttemptLog:
         """Raise CallRecoveryError if a repeated call has returned with other outputs."""
         if self.is_repeat:
             self._refuse(self.running.refusal or self.running.difference())
+
+    def check_error(self, error: BaseException) -> None:
+        """Refuse a repeated call that has failed because one of its first replies is gone."""
+        if isinstance(error, BaseExceptionGroup):
+            for each in error.exceptions:
+                self.check_error(each)
+        elif self.is_repeat and getattr(error, "reason", None) == LOST_RESULT:
+            self._note_refusal(f"repeated a call, but {LOST_RESULT}")
 
     def _refuse(self, difference: str) -> None:
         if difference:

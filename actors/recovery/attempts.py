@@ -39,6 +39,8 @@ _VALUES_MAX = knobs.raises(100_000)
 may run again. If the call reads more, sends something and runs again, it ends with
 CallRecoveryError."""
 _ID_MODULUS = 0x9E3779B97F4A7C15
+LOST_RESULT = "the actor no longer has its result"
+"""The reason of the CallRecoveryError for a repeat that its receiver cannot answer."""
 _ITEMS = b""
 _REFUSAL, _EPOCH = "the refusal", "the epoch of the monotonic clock"
 _DRIFT_S = 1.0

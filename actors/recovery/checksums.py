@@ -78,6 +78,8 @@ class ChecksummedValues:
         return self._encode(value, client, number, method)
 
     def make_error(self, error: BaseException, where: str) -> bytes:
+        if self._attempts is not None:
+            self._attempts.check_error(error)
         # A result that could not be stored counts as that result, because a replay stores none.
         self.digest = self.digest or checksum_of_error(error)
         if isinstance(error, ClusterError):

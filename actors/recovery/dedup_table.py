@@ -170,6 +170,7 @@ class DedupTable:
     def add_lost(self, idempotency_key: IdempotencyKey, *, call: int) -> None:
         """Do as add() does for a call whose outcomes are too large to keep."""
         parent, position = idempotency_key.parent, idempotency_key.position
+        knobs.reached("BYTES_MAX")
         self._last_added = call
         self._remove_and_write([[parent, position, position + 1, _LOST]])
 

@@ -35,6 +35,7 @@ from .call_log import CallLog
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
 from .idempotency_keys import parent_id_of
 from .stream_items import StreamItems
+from .attempts import LOST_RESULT
 
 _REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
 """Answers a call that only reports finished parents, with None."""
@@ -141,7 +142,7 @@ class Deduplicator:
     def _refuse_lost(self, call: ActorCall) -> list[Reply]:
         error = self._error(
             call,
-            "the actor no longer has its result",
+            LOST_RESULT,
             "An actor keeps only a limited size of results for a caller that may be retried:"
             " split the caller's work into smaller tasks or calls",
         )

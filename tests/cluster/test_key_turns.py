@@ -115,8 +115,9 @@ def crash():
     zray.kill(zray.get_actor("k/0"), no_restart=False)
 
 
-def test_waiting_keys_block_no_others_and_keep_their_own_order_through_a_crash(keys):
-    gate = Gate.remote()
+@pytest.mark.parametrize("cls", [Account, AsyncAccount])
+def test_waiting_keys_block_no_others_and_keep_their_own_order_through_a_crash(make, cls):
+    keys, gate = make(cls, interleave=True), Gate.remote()
     blocked = [keys[each].ask.remote(gate.wait) for each in range(30)]
     blocked.append(keys[30].run.remote(lambda self: zray.get(gate.wait.remote())))
     later = [keys[each].add.remote(step) for step in range(3) for each in range(31)]

@@ -223,4 +223,5 @@ def test_a_reply_does_not_wait_for_a_later_call_that_may_need_it(make, tmp_path)
 
     for _ in range(20):
         zray.get(second.pay.remote(both, first, tmp_path, 0), timeout=60)
+        zray.get(first.call.remote(None))
     assert zray.get(first.call.remote(second)) == 22
