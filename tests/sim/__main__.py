@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from tests.sim.bank import simulate_bank
+from tests.sim.bank import INGREDIENTS, simulate_bank
 from tests.sim.crash_points import NODE_POINTS, SHARD_POINTS, WORKER_POINTS
 from tests.sim.nodes_simulation import simulate_nodes
 from tests.sim.one_crash import simulate_crash_point
@@ -59,7 +59,8 @@ def _sweep_of(arguments: argparse.Namespace) -> Callable[[int], Any]:
     if arguments.revival is not None:
         return partial(simulate_nodes, nodes=arguments.revival, kind=RevivalSimulation)
     if arguments.shards:
-        return partial(simulate_bank, point=arguments.point)
+        ingredients = [each for each in arguments.only if each not in arguments.without]
+        return partial(simulate_bank, point=arguments.point, ingredients=ingredients)
     if arguments.point:
         return partial(simulate_crash_point, point=arguments.point)
     if arguments.traffic:
@@ -104,6 +105,13 @@ def main() -> int:
         metavar="NAME",
         help="crash journaled actors, or with --shards the shards, only at this point",
     )
+    for option, default, text in (
+        ("--only", INGREDIENTS, f"the ingredients of --shards, among {', '.join(INGREDIENTS)}"),
+        ("--without", (), "the ingredients that --shards leaves out"),
+    ):
+        parser.add_argument(
+            option, nargs="+", choices=INGREDIENTS, default=default, metavar="NAME", help=text
+        )
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count(), help="the number of parallel processes"
     )

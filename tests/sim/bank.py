@@ -1,142 +1,89 @@
-"""The sweep of shards: a bank of keyed actors whose money must add up through any crash.
+"""The sweep of shards: a bank of keys and single actors whose money must add up through any fault.
 
-Each account lists its entries. Every operation has a unique id, and its reply is the entry that it
-has made. The oracle uses only the replies and the final statements: each operation must be on both
-of its accounts exactly once, where its reply says, in the order in which its teller has sent it.
+Each account lists its entries (bank_accounts.py). Every order has a unique name, and its reply is
+the entries that it has made. The oracle (bank_oracle.py) uses only the orders, their outcomes and
+the final statements. A run draws its orders, steps and faults from the selected INGREDIENTS.
 
 The program uses only zray's public API, so it does not depend on how shards are built.
 """
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
+import os
 import random
-from collections import Counter
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
 
 import zray
+from tests.knobs import shrunk
 from tests.sim import programs
+from tests.sim.bank_accounts import (
+    HOLD_S,
+    Account,
+    AsyncAccount,
+    Ledger,
+    RefusedError,
+    prefix_of,
+    topic,
+    with_fee,
+)
+from tests.sim.bank_oracle import AWAITING, Oracle, Order, Outcome
 from tests.sim.crash_points import SHARD_POINTS
+from tests.sim.gcs import SimGcs
 from tests.sim.member import NodesWorld
 from tests.sim.real_process import RealWorker
 from tests.sim.scenario import Cluster, simulate_script
 from zray import errors
 
-VAULT = "vault"
+_METHODS = {
+    "one_way": ("book_together", "send", "send", "send_and_wait"),
+    "awaited": ("pay", "pay", "gamble", "charge"),
+    "timers": ("schedule", "reconsider"),
+    "retries": ("hesitate", "charge_twice"),
+    "tasks": ("send_in_task",),
+    "topics": ("publish",),
+    "streams": ("withdraw",),
+    "drains": ("drain", "drain_twice"),
+    "changed_repeats": ("waver",),
+    "reordered_repeats": ("split",),
+    "held_references": ("overlap",),
+}
+"""The ingredients that are orders of a teller, with the methods that those call."""
+_STEPS = (
+    *("deletes", "deleted_subscribers", "deleted_tasks", "references", "queued_interruptions"),
+    *("plain_waits", "cycles"),
+)
+"""The ingredients that are methods of BankRun. One of them runs in each round."""
+INGREDIENTS = (
+    *_METHODS,
+    *_STEPS,
+    *("cancel", "deadline", "kill", "killed_tasks"),
+    *("crashes", "power_cuts", "resumes", "edits", "upgrades"),
+    *("interleave_option", "tiny_limits", "full_dedup_table"),
+)
+"""After a power cut the cluster revives the accounts. After a resume, a new cluster finds them in a
+directory. "edits" needs "resumes", and "killed_tasks" needs "tasks" and "kill"."""
+
+VAULTS = {"state vault": "state", "replay vault": "replay"}
+"""The single actors, with their recovery modes."""
+DOOMED = "doomed"
+"""The key that tellers kill. It receives no credits, because a kill would fail those too."""
+_OF_KEYS = ("book_together", "hesitate", "charge_twice", "drain_twice", "waver", "split")
+_WITH_DELAY = ("send", "send_and_wait", "send_in_task", "charge", "charge_twice", "schedule")
+_CANCELLABLE = ("book", "send", "send_and_wait", "charge", "schedule", "publish")
 _DELAYS_S = (0.001, 0.02, 0.2)
 _CRASHES_MAX = 2
 """The crashes in one round. A third could fail a call that has been running in all of them."""
-
-
-class Entry(NamedTuple):
-    """One line of a statement."""
-
-    operation: str
-    amount: int
-    balance: int
-
-
-class RefusedError(Exception):
-    """Undoes a call, because the restart policy lists it."""
-
-
-class Account:
-    """A key with plain methods. A journaled actor of the same class is the vault."""
-
-    def __init__(self, key: Any) -> None:
-        self.key = key
-        self.entries: list[Entry] = []
-        self.papers: dict[str, Any] = {}
-        self.timers: dict[str, Any] = {}
-
-    def book(self, operation: str, amount: int) -> tuple[int, Entry]:
-        """Append an entry, and return it with its position."""
-        balance = self.entries[-1].balance if self.entries else 0
-        self.entries.append(Entry(operation, amount, balance + amount))
-        return len(self.entries) - 1, self.entries[-1]
-
-    @zray.method(batch_size=3, batch_wait=0.005)
-    def book_together(self, operations: list[str], amounts: list[int]) -> list[Any]:
-        return list(map(self.book, operations, amounts))
-
-    def send(self, operation: str, amount: int, other: Any, seconds: float = 0.0) -> Any:
-        """Transfer with a one-way call."""
-        other.book.remote(operation, amount)
-        if seconds:
-            programs.sleep(seconds)
-        return self.book(operation, -amount)
-
-    def pay(self, operation: str, amount: int, other: Any) -> Any:
-        """Transfer with an awaited call. The turn waits between its two changes."""
-        booked = self.book(operation, -amount)
-        _position, entry = zray.get(other.book.remote(operation, amount))
-        assert entry[:2] == (operation, amount), f"{operation} got the reply {entry}"
-        return booked
-
-    def gamble(self, operation: str, _amount: int, other: Any) -> Any:
-        """Pay an amount that depends on the clock and on the global generator."""
-        amount = programs.generator().randrange(1000) + int(programs.now() * 1000)
-        return Account.pay(self, operation, amount, other)
-
-    def schedule(self, operation: str, amount: int, other: Any, seconds: float) -> Any:
-        """Transfer with a timer."""
-        self.timers[operation] = other.book.options(after=seconds).remote(operation, amount)
-        return self.book(operation, -amount)
-
-    def reconsider(self, operation: str, amount: int, other: Any) -> Any:
-        """Set a timer and cancel it, and transfer at once."""
-        zray.cancel(other.book.options(after=0.01).remote(operation, amount))
-        return Account.send(self, operation, amount, other)
-
-    def hesitate(self, operation: str, amount: int, other: Any) -> Any:
-        """Transfer, but have the first attempt undone after it has made its calls."""
-        booked = Account.schedule(self, operation, amount, other, 0.001)
-        if programs.note_once(f"hesitated in {operation}"):
-            other.book.remote(operation, amount)
-            raise RefusedError
-        return booked
-
-    def file(self, name: str, papers: list[Any]) -> None:
-        """Store a reference, and some bulk that makes the shard write its database."""
-        self.papers[name] = papers[0], bytes(20_000)
-
-    def read(self, name: str) -> Any:
-        return zray.get(self.papers.pop(name)[0])
-
-    def statement(self) -> list[Entry]:
-        return self.entries
-
-    def lines(self, count: int) -> Iterator[Entry]:
-        yield from self.entries[:count]
-
-
-class AsyncAccount(Account):
-    """A key with async methods, whose shard therefore runs an event loop."""
-
-    async def __zray_start__(self) -> None:
-        await asyncio.sleep(0)
-
-    async def __ray_shutdown__(self) -> None:
-        await asyncio.sleep(0)
-
-    async def send(self, operation: str, amount: int, other: Any, seconds: float = 0.0) -> Any:
-        other.book.remote(operation, amount)
-        await asyncio.sleep(seconds)
-        return self.book(operation, -amount)
-
-    async def pay(self, operation: str, amount: int, other: Any) -> Any:
-        async def credit() -> Any:
-            return await other.book.remote(operation, amount)
-
-        booked = self.book(operation, -amount)
-        (_position, entry), _none = await asyncio.gather(credit(), asyncio.sleep(0.001))
-        assert entry[:2] == (operation, amount), f"{operation} got the reply {entry}"
-        return booked
-
-    async def lines(self, count: int) -> Any:
-        for entry in self.entries[:count]:
-            yield entry
+_HANG_S = 30.0
+"""The time after which a call counts as hung."""
+_STORAGES: tuple[dict[str, Any], ...] = (
+    {},
+    {"durable": True},
+    {"survives": "node"},
+    {"durable": True, "survives": "node"},
+    {"durable": "data"},
+)
 
 
 def open_bank(cls: type = Account, shards: int = 2, **options: Any) -> zray.KeyedActors:
@@ -146,121 +93,204 @@ def open_bank(cls: type = Account, shards: int = 2, **options: Any) -> zray.Keye
     return zray.KeyedActors(cls, name="bank", shards=shards, **options)
 
 
-class Operation(NamedTuple):
-    """What a teller has asked for, and the reply that it has received."""
-
-    name: str
-    source: Any
-    target: Any
-    """None for a deposit."""
-    position: int
-    entry: Entry
-
-
-def audit(operations: list[Operation], statements: dict[Any, list[Entry]]) -> list[str]:
-    """Assert that the statements agree with the replies. Return the credits that are missing."""
-    expected = {key: Counter[tuple[str, int]]() for key in statements}
-    last_positions: dict[tuple[str, Any], int] = {}
-    for name, source, target, position, entry in operations:
-        found = statements[source][position : position + 1]
-        assert found == [entry], f"{source!r} has replied {entry} at {position}, but has {found}"
-        assert entry.operation == name, f"{name} got the reply of {entry.operation}"
-        teller = name.partition(".")[0], source
-        assert position > last_positions.get(teller, -1), f"{name} has overtaken an earlier call"
-        last_positions[teller] = position
-        expected[source][name, entry.amount] += 1
-        if target is not None:
-            expected[target][name, -entry.amount] += 1
-    missing = []
-    for key, entries in statements.items():
-        booked = Counter(entry[:2] for entry in entries)
-        assert not booked - expected[key], f"{key!r} has the extra entries {booked - expected[key]}"
-        missing += [f"{each} on {key!r}" for each in expected[key] - booked]
-    return missing
+def _get(refs: Any, what: object) -> Any:
+    try:
+        return zray.get(refs, timeout=_HANG_S)
+    except errors.GetTimeoutError:
+        raise AssertionError(f"a call hangs: {what}") from None
 
 
 class Teller:
-    """Sends random operations without waiting for them, and collects their replies."""
+    """Sends orders without waiting for them, interrupts some, and collects their outcomes."""
 
-    def __init__(self, name: str, seed: float, bank: Any, vault: Any, keys: list[Any]) -> None:
-        self.name = name
-        self.rng = random.Random(seed)
-        self.bank = bank
-        self.vault = vault
-        self.keys = keys
+    def __init__(self, accounts: dict[Any, Any], orders: list[Order], seed: float) -> None:
+        self.accounts = accounts
+        self.orders = orders
+        self._rng = random.Random(seed)
+        self._sent: list[tuple[Order, Any]] = []
 
-    def work(self, count: int) -> list[Operation]:
-        sent = []
-        for number in range(count):
-            sent.append(self._send(f"{self.name}.{number}"))
-            if self.rng.random() < 0.3:
-                programs.sleep(self.rng.choice(_DELAYS_S[:2]))
-        return [Operation(*head, *zray.get(ref)) for *head, ref in sent]
+    def work(self) -> dict[str, Outcome]:
+        self.send()
+        return self.collect()
 
-    def _send(self, name: str) -> tuple[str, Any, Any, Any]:
-        rng, amount = self.rng, self.rng.randint(1, 99)
-        source = rng.choice(self.keys)
-        kind = rng.choice(_KINDS)
-        method = getattr(self.bank[source], kind)
-        if kind.startswith("book"):
-            return name, source, None, method.remote(name, amount)
-        # Waits go in one direction, because a cycle through two shards is not detected.
-        first = self.keys.index(source) + 1 if kind in ("pay", "gamble") else 0
-        target = rng.choice([*self.keys[first:], VAULT])
-        other = self.vault if target == VAULT else self.bank[target]
-        delay = [rng.choice(_DELAYS_S)] if kind in ("send", "schedule") else []
-        if kind == "send" and rng.random() < 0.7:
-            delay = []
-        return name, source, target, method.remote(name, amount, other, *delay)
+    def send(self) -> None:
+        for order in self.orders:
+            ref = self._call(order)
+            self._sent.append((order, ref))
+            if order.interruption == "cancel":
+                programs.sleep(order.interrupt_after_s)
+                zray.cancel(ref)
+            elif order.interruption == "kill" and order.interrupt_after_s:
+                programs.sleep(order.interrupt_after_s)
+                zray.kill(self.accounts[order.source])
+            elif self._rng.random() < 0.3:
+                programs.sleep(self._rng.choice(_DELAYS_S[:2]))
 
+    def _call(self, order: Order) -> Any:
+        method = getattr(self.accounts[order.source], order.method)
+        if order.interruption == "deadline":
+            method = method.options(timeout=order.interrupt_after_s)
+        target = order.target if order.method == "publish" else self.accounts.get(order.target)
+        rest = [each for each in (target, order.seconds) if each is not None]
+        return method.remote(order.name, order.amount, *rest)
 
-_KINDS = (
-    *("book", "book_together", "send", "send", "pay", "pay", "gamble"),
-    *("schedule", "reconsider", "hesitate"),
-)
+    def collect(self) -> dict[str, Outcome]:
+        return {order.name: self._outcome(order, ref) for order, ref in self._sent}
+
+    def collect_finished(self) -> dict[str, Outcome]:
+        return {
+            order.name: self._outcome(order, ref)
+            for order, ref in self._sent
+            if order.method != "withdraw" and zray.wait([ref], timeout=0)[0]
+        }
+
+    def _outcome(self, order: Order, ref: Any) -> Outcome:
+        try:
+            reply = _get(list(ref) if order.method == "withdraw" else ref, order)
+        except errors.ZrayError as error:
+            return error.with_traceback(None)
+        return reply if isinstance(reply, list) else [reply]
 
 
 class BankRun:
-    """One seed: a cluster, a bank, and rounds of operations with crashes."""
+    """One seed: a cluster, a bank, and rounds of orders with faults."""
 
-    def __init__(self, cluster: Cluster, point: str | None = None) -> None:
+    def __init__(self, cluster: Cluster, ingredients: Collection[str], point: str | None) -> None:
         """With a `point`, each round has a crash there, and no other."""
         self.cluster = cluster
+        self.ingredients = ingredients
         self.point = point
         self.rng = rng = random.Random(f"bank {cluster.world.seed}")
-        self.options: dict[str, Any] = rng.choice(({}, {"durable": True}, {"survives": "node"}))
+        self.storage = {**rng.choice(_STORAGES)}
         if point is not None and point.startswith("sync"):
-            self.options = {"durable": True}
+            self.storage = {"durable": True}
+        self.has_directory = isinstance(self.storage.get("durable"), str)
+        if self.has_directory:
+            self.storage["durable"] = os.path.join(cluster.world.directory, "data")
+        self.cls = rng.choice((Account, AsyncAccount))
+        self.shards = rng.choice((1, 2, 3))
         self.keys = [*range(rng.choice((2, 6))), "x" * 500]
-        self.operations: list[Operation] = []
+        interleave = rng.choice((None, None, True, False))
+        self.interleave = interleave if "interleave_option" in ingredients else None
+        self.fee = 0
+        self.oracle = Oracle(may_forget=_has_full_dedup_table(cluster.world.seed, ingredients))
+        self.deleted: list[str] = []
+        self._session = contextlib.ExitStack()
+
+    def _draws(self, ingredient: str, probability: float) -> bool:
+        is_drawn = self.rng.random() < probability and ingredient in self.ingredients
+        self.cluster.world.coverage[f"bank: {ingredient}"] += is_drawn
+        return is_drawn
 
     def run(self) -> None:
         cluster, rng = self.cluster, self.rng
-        is_replicated = "survives" in self.options
-        nodes = [cluster.start(0 if is_replicated else 2)]
-        nodes += [cluster.start(2) for _ in range(2 if is_replicated else rng.randrange(2))]
-        with cluster.driver(nodes[0]):
-            cls = rng.choice((Account, AsyncAccount))
-            self.bank = open_bank(cls, rng.choice((1, 2, 3)), **self.options)
-            recovery = rng.choice(("replay", "state"))
-            options = {"survives": self.options.get("survives"), "recovery": recovery}
-            self.vault = zray.remote(num_cpus=0, **options)(_Vault).remote(VAULT)
+        is_replicated = "survives" in self.storage
+        cluster.start(0 if is_replicated else 2)
+        for _ in range(2 if is_replicated else 0 if self.has_directory else rng.randrange(2)):
+            cluster.start(2)
+        with self._session:
+            self._open()
+            if "topics" in self.ingredients:
+                _get([self.bank[key].listen.remote() for key in self.keys], "subscribing")
             for number in range(rng.choice((2, 3))):
                 self._round(number)
             self._audit()
-            self.bank.close(delete_state="durable" in self.options)
+            self.bank.close(delete_state="durable" in self.storage)
+            for name in VAULTS:
+                zray.kill(self.accounts[name], delete_state="durable" in self.storage)
+
+    def _open(self) -> None:
+        """Start a program, which creates the accounts or opens them."""
+        self._session.enter_context(self.cluster.driver(self.cluster.nodes[0]))
+        lifetime = "detached" if self.storage.get("durable") is True else None
+        options = {"lifetime": lifetime, "num_cpus": 0, "get_if_exists": True, **self.storage}
+        self.accounts = {
+            name: zray.remote(self._edited(Ledger))
+            .options(name=name, recovery=recovery, **options)
+            .remote(name)
+            for name, recovery in VAULTS.items()
+        }
+        if "topics" in self.ingredients:  # A single actor loses its subscriptions with the GCS.
+            for name, vault in self.accounts.items():
+                topic().subscribe(vault.on_credit, prefix=prefix_of(name))
+        interleave = {} if self.interleave is None else {"interleave": self.interleave}
+        self.bank = open_bank(self._edited(self.cls), self.shards, **self.storage, **interleave)
+        self.accounts |= {key: self.bank[key] for key in (*self.keys, DOOMED)}
+
+    def _edited(self, cls: type) -> type:
+        return with_fee(cls, self.fee) if self.fee else cls
+
+    # -- orders ----------------------------------------------------------------------------------
+
+    def _teller(self, name: str, count: int, *, interrupts: bool) -> Teller:
+        orders = [self._order(f"{name}.{each}", interrupts) for each in range(count)]
+        self.oracle.add_orders(orders)
+        return Teller(self.accounts, orders, self.rng.random())
+
+    def _order(self, name: str, may_interrupt: bool) -> Order:
+        rng = self.rng
+        methods = ["book", *(m for each in self._selected(_METHODS) for m in _METHODS[each])]
+        method = rng.choice(methods)
+        # Waits go from earlier accounts to later ones, so that they form no cycle.
+        ranked = [DOOMED, *self.keys, *VAULTS]
+        sources = (
+            self.keys if method in _OF_KEYS else ranked[1 : -1 if method in AWAITING else None]
+        )
+        source = rng.choice(sources)
+        interruption = self._interruption(method) if may_interrupt else ""
+        after_s = rng.choice((0.0005, 0.005, 0.01, 0.05))
+        if interruption == "kill":
+            source, after_s = DOOMED, rng.choice((0.0, after_s, after_s))
+        first = ranked.index(source) + 1 if method in AWAITING else 1
+        if method in AWAITING and self.interleave is False:
+            first = max(first, len(ranked) - len(VAULTS))  # A wait for a key could deadlock.
+        target = None if method.startswith(("book", "withdraw")) else rng.choice(ranked[first:])
+        seconds = rng.choice(_DELAYS_S) if method in _WITH_DELAY else None
+        if method == "send" and not interruption and rng.random() < 0.7:
+            seconds = None
+        amount = rng.randint(1, 99)
+        return Order(name, method, source, target, amount, seconds, interruption, after_s)
+
+    def _selected(self, ingredients: Iterable[str]) -> list[str]:
+        return [each for each in ingredients if each in self.ingredients]
+
+    def _interruption(self, method: str) -> str:
+        killable = [*_CANCELLABLE, "pay", *["send_in_task"] * ("killed_tasks" in self.ingredients)]
+        for name, methods in (
+            ("kill", killable),
+            ("cancel", _CANCELLABLE),
+            ("deadline", _CANCELLABLE),
+        ):
+            if method in methods and self._draws(name, 0.2):
+                return name
+        return ""
+
+    # -- rounds and faults -----------------------------------------------------------------------
 
     def _round(self, number: int) -> None:
         cluster, rng = self.cluster, self.rng
-        for _ in range(1 if self.point else rng.randint(0, _CRASHES_MAX)):
+        outage = "resumes" if self.has_directory else "power_cuts"
+        has_power_cut = "durable" in self.storage and self._draws(outage, 0.4)
+        crashes = rng.randint(0, _CRASHES_MAX - has_power_cut) * ("crashes" in self.ingredients)
+        for _ in range(1 if self.point else crashes):
             self._plan_crash()
-        shared = self.bank, self.vault, self.keys
-        remote = programs.call.options(max_retries=-1).remote(
-            Teller(f"task{number}", rng.random(), *shared).work, rng.choice((0, 8))
-        )
-        self.operations += Teller(f"driver{number}", rng.random(), *shared).work(15)
-        rng.choice((self._delete_a_key, self._store_a_reference, self._interrupt_calls))(number)
-        self.operations += zray.get(remote)
+        # A task that runs again could not repeat the timing of its interruptions.
+        in_task = self._teller(f"task{number}", rng.choice((0, 8)), interrupts=False)
+        task = programs.call.options(max_retries=-1).remote(in_task.work)
+        teller = self._teller(f"driver{number}", 15, interrupts=True)
+        teller.send()
+        if has_power_cut:
+            cluster.sleep(rng.choice(_DELAYS_S))
+            self.oracle.add_outcomes(teller.collect_finished())
+            self._cut_power()
+        else:
+            if self._draws("upgrades", 0.25):
+                self._upgrade()
+            if steps := self._selected(_STEPS):
+                cluster.world.coverage[f"bank: {(step := rng.choice(steps))}"] += 1
+                getattr(self, f"_{step}")(f"{step} {number}")
+            self.oracle.add_outcomes(teller.collect())
+            self.oracle.add_outcomes(zray.get(task))
         cluster.world.crash_points.clear()
 
     def _plan_crash(self) -> None:
@@ -270,9 +300,9 @@ class BankRun:
             is_rare = point.startswith(("database", "cut"))
             cluster.crash_at(point, 0 if is_rare else rng.choice((0, 1, 2, 4, 8)))
         else:
-            cluster.world.after(rng.uniform(0.0, 0.05), "fault", self._kill)
+            cluster.world.after(rng.uniform(0.0, 0.05), "fault", self._crash)
 
-    def _kill(self) -> None:
+    def _crash(self) -> None:
         cluster = self.cluster
         workers = [
             each
@@ -281,72 +311,176 @@ class BankRun:
         ]
         if workers:
             victim = self.rng.choice(workers)
-            kills_node = "survives" in self.options and len(cluster.nodes) > 2
+            kills_node = "survives" in self.storage and len(cluster.nodes) > 2
             (victim.node if kills_node and victim.node is not cluster.nodes[0] else victim).crash(
                 "FAULT"
             )
 
-    def _delete_a_key(self, number: int) -> None:
-        """A deleted key loses its state and its timers, whose entry the audit would find."""
-        guest = self.bank["guest"]
-        guest.book.remote("before", 1)
-        guest.schedule.remote(f"deleted.{number}", 1, self.vault, 20.0)
-        assert self.bank.delete("guest")
-        assert "guest" not in set(self.bank.keys())
-        assert zray.get(guest.statement.remote()) == []
+    def _cut_power(self) -> None:
+        """Kill all nodes, and open the accounts in a new program, which may have another fee."""
+        cluster = self.cluster
+        cluster.kill(*cluster.nodes)
+        self._session.close()
+        if self.has_directory:  # As with zray.init("local"), only the directory remains.
+            cluster.world.gcs = SimGcs(cluster.world)
+            if self._draws("edits", 0.7):
+                self._raise_fee()
+        for node in cluster.latest_nodes:
+            cluster.restart(node)
+        restarted_at = cluster.now
+        self._open()
+        self._check_fees()
+        assert cluster.now < restarted_at + _HANG_S, "the accounts have opened too slowly"
 
-    def _store_a_reference(self, number: int) -> None:
+    def _raise_fee(self) -> None:
+        self.fee += 1000
+        self.oracle.fees.add(self.fee)
+
+    def _upgrade(self) -> None:
+        """Raise the fee while calls run. Some of them outlast a short drain_timeout."""
+        self._raise_fee()
+        upgrades = [(self.bank, self.cls), *((self.accounts[name], Ledger) for name in VAULTS)]
+        for actor, cls in upgrades:
+            try:
+                zray.upgrade(actor, self._edited(cls), drain_timeout=self.rng.choice(_DELAYS_S))
+            except errors.UpgradeError:
+                zray.upgrade(actor, self._edited(cls), drain_timeout=_HANG_S)
+        self._check_fees()
+
+    def _check_fees(self) -> None:
+        fees = _get([each.fee.remote() for each in self.accounts.values()], "reading the fees")
+        assert set(fees) == {self.fee}, f"the fees are {fees} instead of {self.fee}"
+
+    # -- steps, each with keys of its own --------------------------------------------------------
+
+    def _delete(self, key: str) -> None:
+        assert self.bank.delete(key)
+        programs.note(f"deleted {key}")
+        self.deleted.append(key)
+        assert key not in set(self.bank.keys()), f"the deleted key {key!r} is back"
+
+    def _deletes(self, name: str) -> None:
+        """A deleted key loses its state and its timers, whose entry the audit would find."""
+        guest = self.bank[name]
+        guest.book.remote("before", 1)
+        guest.schedule.remote(name, 1, self.accounts["state vault"], 20.0)
+        assert self.bank.delete(name)
+        assert _get(guest.statement.remote(), name) == []
+        self._delete(name)
+
+    def _deleted_subscribers(self, name: str) -> None:
+        """The messages that are in flight to a deleted key do not create it again."""
+
+        def publish() -> None:
+            for _ in range(20):
+                topic().publish(prefix_of(name), ("chatter", 1))
+                programs.note_once(f"chatter to {name}")
+                programs.sleep(0.002)
+            topic().flush()
+
+        _get(self.bank[name].listen.remote(self.rng.choice(("on_credit", "on_credits"))), name)
+        publisher = programs.call.options(max_retries=-1).remote(publish)
+        self.cluster.run_until(lambda: programs.is_noted(f"chatter to {name}"))
+        self._delete(name)
+        _get(publisher, name)
+
+    def _deleted_tasks(self, name: str) -> None:
+        """The asyncio tasks of a key end with it."""
+        if self.cls is AsyncAccount:
+            _get(self.bank[name].haunt.remote(), name)
+            self._delete(name)
+
+    def _references(self, name: str) -> None:
         accounts = [self.bank[key] for key in self.keys[:2]]
-        names = [f"paper {number} {each}" for each in range(4)]
-        for name in names:
-            zray.get([each.file.remote(name, [zray.put(name)]) for each in accounts])
+        names = [f"{name} {each}" for each in range(4)]
+        for paper in names:
+            _get([each.file.remote(paper, [zray.put(paper)]) for each in accounts], name)
         for each in accounts:
             zray.kill(each, no_restart=False)  # The next call loads the state again.
-            assert zray.get([each.read.remote(name) for name in names]) == names
+            assert _get([each.read.remote(paper) for paper in names], name) == names
 
-    def _interrupt_calls(self, number: int) -> None:
-        """A cancelled or expired call that has not started leaves no entry."""
-        account = self.bank[f"impatient {number}"]
+    def _queued_interruptions(self, name: str) -> None:
+        """A call that is cancelled or expires in a mailbox fails, or has its entry."""
+        account = self.bank[name]
         watch = zray.watch(account)
         slow = account.send.remote("slow", 0, account, 0.1)
         late = account.book.options(timeout=0.01).remote("late", 1)
         zray.cancel(cancelled := account.book.remote("cancelled", 1))
-        zray.get(slow)
-        for ref, name in ((late, "late"), (cancelled, "cancelled")):
+        _get(slow, name)
+        for ref, operation in ((late, "late"), (cancelled, "cancelled")):
             try:
-                zray.get(ref)
-            except (errors.TaskCancelledError, TimeoutError):
+                _get(ref, name)
+            except (errors.TaskCancelledError, errors.DeadlineExceededError):
                 continue
-            assert name in [each.operation for each in zray.get(account.statement.remote())]
+            assert operation in [each.operation for each in zray.get(account.statement.remote())]
         entries = zray.get(account.statement.remote())
         assert zray.get(list(account.lines.remote(len(entries)))) == entries
         zray.cancel(watch)
 
+    def _plain_waits(self, name: str) -> None:
+        """Other keys run during the wait of a plain method only with interleave=True."""
+        holder = self.bank[name]
+        neighbour = self._key_where(name, lambda each: each._actor_id == holder._actor_id)
+        held = holder.hold.remote(name, _HANG_S if self.interleave else HOLD_S)
+        notes = self.cluster.notes
+        self.cluster.run_until(lambda: any(each[:2] == (name, "begins") for each in notes))
+        _get([neighbour.glance.remote(name), held], name)
+        assert self.interleave or (name, "interleaved") not in notes, (
+            "another key has run while a plain method waited for a task"
+        )
+
+    def _key_where(self, name: str, condition: Callable[[Any], bool]) -> Any:
+        return next(filter(condition, (self.bank[name, each] for each in range(1000))))
+
+    def _cycles(self, name: str) -> None:
+        """A cycle of waits through other shards or a single actor raises DeadlockError."""
+        first = self.bank[name]
+        cycle = [
+            self._key_where(
+                name, lambda each: each._actor_id != first._actor_id or self.shards == 1
+            )
+        ]
+        if self.rng.random() < 0.5:
+            options = {"recovery": "state", "survives": self.storage.get("survives")}
+            cycle.append(zray.remote(num_cpus=0, **options)(Ledger).remote(name))
+        with contextlib.suppress(errors.DeadlockError):
+            _get(first.relay.remote([*cycle, first]), name)
+            raise AssertionError("a cycle of waits has ended without a DeadlockError")
+
     def _audit(self) -> None:
         """Wait for the one-way calls and timers, and then for any that must not exist."""
-        accounts = {VAULT: self.vault, **{key: self.bank[key] for key in self.keys}}
 
         def missing() -> list[str]:
-            statements = zray.get([each.statement.remote() for each in accounts.values()])
-            return audit(self.operations, dict(zip(accounts, statements, strict=True)))
+            refs = [each.statement.remote() for each in self.accounts.values()]
+            statements = _get(refs, "reading the statements")
+            return self.oracle.audit(dict(zip(self.accounts, statements, strict=True)))
 
         deadline = self.cluster.now + 20.0
-        while (left := missing()) and self.cluster.now < deadline:
-            self.cluster.sleep(0.25)
-        assert not left, f"money is missing: {left}"
+        pause_s = 0.125
+        while missing() and self.cluster.now < deadline:
+            self.cluster.sleep(pause_s := 2 * pause_s)
         self.cluster.sleep(0.25)
-        missing()
+        assert not (left := missing()), f"only one half is booked: {left}"
+        back = set(self.deleted) & set(self.bank.keys())
+        assert not back, f"deleted keys are back: {sorted(back)}"
 
 
-class _Vault:
-    """A single journaled actor. It cannot inherit the batched method of a key."""
-
-    __init__ = Account.__init__
-    book = Account.book
-    statement = Account.statement
+def _has_full_dedup_table(seed: int, ingredients: Collection[str]) -> bool:
+    return "full_dedup_table" in ingredients and seed % 5 == 4
 
 
-def simulate_bank(seed: int, point: str | None = None) -> NodesWorld:
+def simulate_bank(
+    seed: int, point: str | None = None, ingredients: Collection[str] = INGREDIENTS
+) -> NodesWorld:
     """Run one seed. Raises AssertionError with the trace if the bank or zray is wrong."""
     command = f"scripts/sim --shards --seeds {seed}" + (f" --point '{point}'" if point else "")
-    return simulate_script(lambda cluster: BankRun(cluster, point).run(), seed, command)
+    if left_out := [each for each in INGREDIENTS if each not in ingredients]:
+        command += f" --without {' '.join(left_out)}"
+    is_full = _has_full_dedup_table(seed, ingredients)
+    with shrunk({"actors.recovery.dedup_table.PARENTS_MAX": 2} if is_full else {}):
+        return simulate_script(
+            lambda cluster: BankRun(cluster, ingredients, point).run(),
+            seed,
+            command,
+            tiny="tiny_limits" in ingredients,
+        )

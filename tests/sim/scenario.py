@@ -83,6 +83,11 @@ class Cluster:
         return self.world.members
 
     @property
+    def latest_nodes(self) -> list[RealNode]:
+        """The latest node at each address, live or dead, with the head first."""
+        return [*{each.address: each for each in self._started}.values()]
+
+    @property
     def now(self) -> float:
         return self.world.now
 

@@ -73,6 +73,7 @@ _MODULES = (
     "state",
     "supervision",
     "keyed_actors",
+    "topics.topic",
     "launch.admin_client",
     "util.placement_group",
     "util.state",
