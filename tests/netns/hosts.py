@@ -211,6 +211,11 @@ class Host(Machine):
         """Run a command as spawn() does, and return its output."""
         return self.spawn(*command).wait(timeout_s, check=check)
 
+    def daemons(self) -> list[psutil.Process]:
+        """Return the processes that have outlived their commands, such as those of a node."""
+        adopted = psutil.Process(self._init_pid).children(recursive=True)
+        return [each for each in adopted if not _is_power_switch(each)]
+
     def python(self, source: str, *arguments: str) -> Program:
         """Write a script into the project folder, and start it."""
         name = f"program{len(self._programs)}.py"
@@ -265,6 +270,13 @@ class Host(Machine):
     def node_log(self) -> str:
         log = self.path(f"{NODE_DIRECTORY}/node.log")
         return log.read_text(errors="replace") if log.exists() else ""
+
+
+def _is_power_switch(process: psutil.Process) -> bool:
+    """Return whether this is the child for which a namespace's init process waits."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.name() == "head"
+    return False
 
 
 def _is_private(path: Path) -> bool:

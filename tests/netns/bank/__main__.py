@@ -1,4 +1,4 @@
-"""Moves money between durable actors during random faults, and checks that none is lost."""
+"""Moves money between actors and keys during random faults, and checks that none is lost."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import closing, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.netns.bank.checker import FAULTS, Checker
+from tests.netns.bank.checker import FAULTS, INGREDIENTS, Checker
 from tests.netns.bank.cluster import Cluster
 from tests.netns.failed_runs import keeping_logs
 from tests.netns.network import reason_for_none
@@ -25,13 +25,23 @@ def main() -> None:
     parser.add_argument("--bound", type=float, default=60.0, help="seconds allowed for a recovery")
     parser.add_argument("--sole-voter", action="store_true", help="make the head the only voter")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, help="repeat a round of these")
+    for option, default, text in (
+        ("--only", INGREDIENTS, f"the ingredients, among {', '.join(INGREDIENTS)}"),
+        ("--without", (), "the ingredients to leave out"),
+    ):
+        parser.add_argument(
+            option, nargs="+", choices=INGREDIENTS, default=default, metavar="NAME", help=text
+        )
     parser.add_argument("--folder", help="an empty directory for all files (default: temporary)")
     given = parser.parse_args()
     if reason := reason_for_none():
         sys.exit(reason)
     with nullcontext(given.folder) if given.folder else TemporaryDirectory(prefix="zrb") as name:
         cluster = Cluster(Path(name), grace_s=given.grace, has_voters=not given.sole_voter)
-        checker = Checker(cluster, given.seed, rate=given.rate, bound_s=given.bound)
+        ingredients = [each for each in given.only if each not in given.without]
+        checker = Checker(
+            cluster, given.seed, rate=given.rate, bound_s=given.bound, ingredients=ingredients
+        )
         with keeping_logs(Path(name), f"bank-seed{given.seed}"), closing(checker):
             checker.open()
             started_at = time.monotonic()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from tests.netns.bank.accounts import ACCOUNTS, OPENING_BALANCE, Entry, Statement
+from tests.netns.bank.accounts import ACCOUNTS, DOOMED, OPENING_BALANCE, WAITING, Entry, Statement
 from tests.netns.bank.teller import Order
 
 
@@ -16,7 +16,12 @@ class Oracle:
         self.ledgers: dict[str, list[Entry]] = {name: [] for name in ACCOUNTS}
         self.versions = {name: {0} for name in ACCOUNTS}
         """The versions of the class that each account may have now."""
+        self.fee_max = 0
+        self.deleted: set[str] = set()
         self.counts = Counter[str]()
+        self._undone: set[str] = set()
+        self._alone: dict[str, int] = {}
+        """The amounts of the credits whose payers were killed after they had waited for them."""
         self._orders: dict[str, Order] = {}
         self._booked: dict[str, dict[tuple[int, bool], Entry]] = {}
         """The entries of each transfer, by hop and by whether they are credits."""
@@ -38,6 +43,12 @@ class Oracle:
             self.counts["acknowledged"] += 1
         elif kind == "unknown":
             self.counts[fields[1]] += 1
+        elif kind in ("undone", "deleted"):
+            (self._undone if kind == "undone" else self.deleted).add(fields[0])
+            self.counts[kind] += 1
+
+    def check_keys(self, keys: set[str]) -> None:
+        assert not keys & self.deleted, f"deleted keys are back: {sorted(keys & self.deleted)}"
 
     def add_statement(self, name: str, statement: Statement) -> None:
         """Extend a ledger, and check that the statement contradicts no earlier one."""
@@ -67,12 +78,19 @@ class Oracle:
         found = self.ledgers[entry.account][entry.number - 1 : entry.number]
         assert found == [entry], f"rolled back: {entry} was reported, and so was {found or 'none'}"
 
-    def incomplete(self) -> list[list[Entry]]:
-        """Return the entries of each transfer that is booked only in part."""
+    def _stands_alone(self, transfer: str) -> bool:
+        """Return whether a kill may have undone the first debit, but not its awaited credit."""
+        order = self._orders[transfer]
+        is_awaited = order.hops[0][1] in WAITING
+        return order.payer in DOOMED and is_awaited and (0, False) not in self._booked[transfer]
+
+    def incomplete(self) -> list[tuple[Order, list[Entry]]]:
+        """Return each transfer that is booked only in part, with its entries."""
         return [
-            [*self._booked[transfer].values()]
-            for transfer in sorted(self._unchecked)
-            if len(self._booked[transfer]) != 2 * len(self._orders[transfer].hops)
+            (self._orders[each], [*self._booked[each].values()])
+            for each in sorted(self._unchecked)
+            if len(self._booked[each]) + self._stands_alone(each)
+            != 2 * len(self._orders[each].hops)
         ]
 
     def audit(self) -> None:
@@ -80,24 +98,33 @@ class Oracle:
         assert not self.incomplete(), f"booked only in part: {self.incomplete()[:3]}"
         for entry in self._acknowledged:
             self._check_kept(entry)
-        for transfer in self._unchecked:
+        for transfer in self._undone:
+            debit = self._booked.get(transfer, {}).get((0, False))
+            assert debit is None, f"a killed call has kept its state: {debit}"
+        for transfer in sorted(self._unchecked):
             self._check_transfer(self._orders[transfer], self._booked[transfer])
-        total = sum(map(_balance, self.ledgers.values()))
+        total = sum(map(_balance, self.ledgers.values())) - sum(self._alone.values())
         assert total == OPENING_BALANCE * len(ACCOUNTS), f"the total is {total}"
         self.counts["booked"] = len(self._booked)
         self._acknowledged.clear()
         self._unchecked.clear()
 
     def _check_transfer(self, order: Order, booked: dict[tuple[int, bool], Entry]) -> None:
-        payer = order.payer
-        assert order.amount in (0, -booked[0, False].amount), f"wrong amount: {order}, {booked}"
-        for hop, (payee, _is_awaited) in enumerate(order.hops):
+        payer, first = order.payer, booked[0, True]
+        self._alone.pop(order.transfer, None)
+        if self._stands_alone(order.transfer):
+            self._alone[order.transfer] = first.amount
+            debit = first._replace(account=payer, other=first.account, amount=-first.amount)
+            booked = {**booked, (0, False): debit}
+        for hop, (payee, _how) in enumerate(order.hops):
             debit, credit = booked[hop, False], booked[hop, True]
             found = [(each.account, each.other, each.checksum) for each in (debit, credit)]
             expected = [(payer, payee, order.checksum), (payee, payer, order.checksum)]
             assert found == expected, f"{order} is booked as {debit} and {credit}"
-            assert debit.amount == -credit.amount, f"the amounts differ: {debit} and {credit}"
+            assert debit.amount == -credit.amount, f"the amounts differ: {order}, {debit}, {credit}"
             payer = payee
+        fee = first.amount - order.amount
+        assert not order.amount or 0 <= fee <= self.fee_max, f"wrong amount: {order}, {first}"
 
 
 def _balance(ledger: list[Entry]) -> int:

@@ -1,12 +1,14 @@
 """A driver that orders random transfers through one node, and reconnects when it loses the node.
 
-``python -m tests.netns.bank.teller DIRECTORY NAME RATE`` reads the commands "run", "rush" and
-"pause" from stdin, and exits when stdin closes. Each line of its output is a JSON list:
+``python -m tests.netns.bank.teller LOG NAME RATE INGREDIENT...`` reads the commands "run", "rush"
+and "pause" from stdin, and exits when stdin closes. Each line of its log is a JSON list:
 
     ["order", Order]            written before the call is sent
     ["ack", transfer, Entry]    the payer's reply
     ["unknown", transfer, why]  an error after which the call may or may not have run
+    ["undone", transfer]        zray.kill() has ended the call
     ["error", transfer, why]    any other error
+    ["deleted", key]            a key that must never exist again
     ["paused"]                  no call is pending any more
 """
 
@@ -27,7 +29,18 @@ from itertools import count, pairwise
 from typing import Any, NamedTuple
 
 import zray
-from tests.netns.bank.accounts import ACCOUNTS, NAMESPACE, Hop
+from tests.netns.bank.accounts import (
+    ACCOUNTS,
+    DOOMED,
+    GHOST_S,
+    GROUPS,
+    NAMESPACE,
+    PAYEES,
+    WAITING,
+    Directory,
+    Hop,
+)
+from tests.netns.hosts import NODE_DIRECTORY
 from zray import errors
 from zray.util import state
 
@@ -40,6 +53,14 @@ STUCK_S = 20.0
 """A teller that cannot pause for this long explains its oldest call on stderr."""
 ACTOR_ERRORS = (errors.ActorDiedError, errors.ActorUnavailableError)
 NODE_ERRORS = (errors.NodeDiedError, errors.NodeStartError)
+AWAY_ERRORS = (errors.ActorNotFoundError, errors.GcsError, *ACTOR_ERRORS, *NODE_ERRORS)
+CREDITS = {"one_way": 3, "awaited": 6, "timers": 1, "topics": 1, "drains": 1, "tasks": 1}
+"""The ingredients by which a credit travels, and their weights."""
+INTERRUPTIONS = ("cancel", "deadline", "kill")
+DELETIONS = ("deletes", "deleted_subscribers", "deleted_tasks")
+_PAUSE_S = 0.03
+"""How long some payers go on after their transfer, so that an interruption or a fault hits them."""
+_ERRORS = {"cancel": errors.TaskCancelledError, "deadline": errors.DeadlineExceededError}
 
 
 class Order(NamedTuple):
@@ -50,22 +71,24 @@ class Order(NamedTuple):
     hops: list[Hop]
     amount: int
     checksum: int
-
-
-def log(*row: Any) -> None:
-    print(json.dumps(row), flush=True)
+    interruption: str
 
 
 class Teller:
     """Orders `rate` transfers a second on average."""
 
-    def __init__(self, directory: str, name: str, rate: float) -> None:
-        self._directory, self._name, self._rate = directory, name, rate
+    def __init__(self, path: str, name: str, rate: float, ingredients: list[str]) -> None:
+        self._path, self._name, self._rate = path, name, rate
+        self._ingredients = ingredients
         self._rng, self._numbers = random.Random(name), count()
-        self._pending: dict[Any, str] = {}
-        self._handles: dict[str, Any] = {}
+        self._pending: dict[Any, Order] = {}
+        self._directory = Directory()
         self._commands: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._is_running, self._rush_until = False, 0.0
+
+    def _log(self, *row: Any) -> None:
+        with open(self._path, "a") as file:
+            file.write(f"{json.dumps(row)}\n")
 
     def read_commands(self) -> None:
         for line in sys.stdin:
@@ -75,7 +98,7 @@ class Teller:
     def run(self) -> None:
         while True:
             try:
-                with zray.init(self._directory, namespace=NAMESPACE, log_to_driver=False):
+                with zray.init(NODE_DIRECTORY, namespace=NAMESPACE, log_to_driver=False):
                     while True:
                         self._step()
             except NODE_ERRORS as error:
@@ -83,10 +106,10 @@ class Teller:
             self._obey(RETRY_S)
 
     def _abandon(self, error: Exception) -> None:
-        for transfer in self._pending.values():
-            log("unknown", transfer, type(error).__name__)
+        for order in self._pending.values():
+            self._log("unknown", order.transfer, type(error).__name__)
         self._pending.clear()
-        self._handles.clear()
+        self._directory.actors.clear()
 
     def _obey(self, timeout_s: float) -> None:
         """Wait for a command, and carry it out."""
@@ -105,7 +128,7 @@ class Teller:
                         print(state.why(reply), file=sys.stderr, flush=True)
                 self._collect(len(self._pending), timeout_s=None)
             finally:
-                log("paused")
+                self._log("paused")
 
     def _step(self) -> None:
         is_rushing = time.monotonic() < self._rush_until
@@ -113,45 +136,96 @@ class Teller:
         self._collect(1, timeout_s=0.01 if len(self._pending) == PENDING_MAX else 0)
         self._collect(len(self._pending), timeout_s=0)
         if self._is_running and len(self._pending) < PENDING_MAX:
-            self._order()
+            with contextlib.suppress(errors.ActorNotFoundError, errors.GcsError, *ACTOR_ERRORS):
+                if deletion := self._draw(DELETIONS, 0.02):
+                    self._delete_a_guest(deletion)
+                else:
+                    self._order()
+
+    def _draw(self, ingredients: tuple[str, ...], probability: float) -> str:
+        """Return one of the ingredients, each with this probability if it is selected, or ""."""
+        drawn = self._rng.choice(ingredients)
+        is_drawn = self._rng.random() < probability * len(ingredients)
+        return drawn if is_drawn and drawn in self._ingredients else ""
+
+    def _hops(self, route: list[str], interruption: str) -> list[Hop]:
+        hops: list[Hop] = []
+        for payer, payee in pairwise(route):
+            ways = {each for each in CREDITS if each in self._ingredients}
+            if ACCOUNTS.index(payer) > ACCOUNTS.index(payee):
+                ways -= {*WAITING}
+            if not payer.startswith("async"):
+                ways -= {"tasks"}
+            if interruption and not hops:  # These await between the two halves of a transfer.
+                kills_tasks = interruption == "kill" and "killed_tasks" in self._ingredients
+                ways -= {"drains"} if kills_tasks else {"drains", "tasks"}
+            choices = sorted(ways) or ["one_way"]
+            hops.append((payee, *self._rng.choices(choices, [CREDITS[each] for each in choices])))
+            if hops[-1][1] == "drains":
+                break
+        return hops
 
     def _order(self) -> None:
         rng = self._rng
-        route = rng.sample(sorted(ACCOUNTS), rng.choice((2, 2, 3)))
-        payer = route[0]
-        if payer not in self._handles:
-            try:
-                self._handles[payer] = zray.get_actor(payer)
-            except (errors.ActorNotFoundError, errors.GcsError, *ACTOR_ERRORS):
-                return
-        hops = [(to, by < to and rng.random() < 0.6) for by, to in pairwise(route)]
+        interruption = self._draw(INTERRUPTIONS, 0.04)
+        route = rng.sample(PAYEES, rng.choice((2, 2, 3)))
+        if interruption == "kill":
+            route[0] = rng.choice(DOOMED)
+        payer, hops = self._directory[route[0]], self._hops(route, interruption)
         attachment = rng.randbytes(LARGE_BYTES if rng.random() < 0.01 else 8)
         transfer, amount = (
             f"{self._name}.{next(self._numbers)}",
             rng.choice((0, rng.randint(1, 999))),
         )
-        log("order", Order(transfer, payer, hops, amount, zlib.crc32(attachment)))
-        reply = self._handles[payer].pay.remote(transfer, hops, amount, attachment)
-        self._pending[reply] = transfer
+        order = Order(transfer, route[0], hops, amount, zlib.crc32(attachment), interruption)
+        self._log("order", order)
+        pause_s = _PAUSE_S if interruption or rng.random() < 0.2 else 0.0
+        after_s = rng.uniform(0.001, _PAUSE_S)
+        pay = payer.pay.options(timeout=after_s) if interruption == "deadline" else payer.pay
+        reply = pay.remote(transfer, hops, amount, attachment, pause_s)
+        self._pending[reply] = order
+        if interruption == "cancel":
+            zray.wait([reply], timeout=after_s)
+            zray.cancel(reply)
+        elif interruption == "kill":
+            zray.wait([reply], timeout=after_s)
+            zray.kill(payer)
+
+    def _delete_a_guest(self, ingredient: str) -> None:
+        """Create a key, and delete it while another account publishes a message for it."""
+        group = GROUPS[0] if ingredient == "deleted_tasks" else self._rng.choice(GROUPS)
+        key, began = f"{group}.{ingredient}.{self._name}.{next(self._numbers)}", time.monotonic()
+        zray.get(self._directory[key].move_in.remote(ingredient))
+        self._directory[self._rng.choice(PAYEES)].announce.remote(key)
+        self._directory.actor(group).delete(key)
+        if time.monotonic() < began + GHOST_S:  # A later call of its own may be in flight.
+            self._log("deleted", key)
 
     def _collect(self, number: int, timeout_s: float | None) -> None:
         if not self._pending:
             return
         ready, _ = zray.wait([*self._pending], num_returns=number, timeout=timeout_s)
         for reply in ready:
-            transfer = self._pending.pop(reply)
+            order = self._pending.pop(reply)
             try:
-                log("ack", transfer, zray.get(reply))
+                self._log("ack", order.transfer, zray.get(reply))
             except errors.ZrayError as error:
-                is_expected = isinstance(error, ACTOR_ERRORS + NODE_ERRORS)
-                if is_expected and not isinstance(error, errors.TaskError | errors.ReplayError):
-                    log("unknown", transfer, type(error).__name__)
-                else:
-                    log("error", transfer, f"{type(error).__name__}: {error}")
+                self._log_failure(order, error)
+
+    def _log_failure(self, order: Order, error: Exception) -> None:
+        is_outage = isinstance(error, ACTOR_ERRORS + NODE_ERRORS) and not isinstance(
+            error, errors.TaskError | errors.ReplayError
+        )
+        if is_outage and order.payer in DOOMED and "zray.kill()" in str(error):
+            self._log("undone", order.transfer)
+        elif is_outage or isinstance(error, _ERRORS.get(order.interruption, ())):
+            self._log("unknown", order.transfer, type(error).__name__)
+        else:
+            self._log("error", order, f"{type(error).__name__}: {error}")
 
 
 if __name__ == "__main__":
     faulthandler.register(signal.SIGUSR1)
-    teller = Teller(sys.argv[1], sys.argv[2], float(sys.argv[3]))
+    teller = Teller(sys.argv[1], sys.argv[2], float(sys.argv[3]), sys.argv[4:])
     threading.Thread(target=teller.read_commands, daemon=True).start()
     teller.run()
