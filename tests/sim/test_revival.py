@@ -61,6 +61,7 @@ def test_a_sweep_enters_the_real_modules(run, functions):
 
 REPLICATED = {"durable": True, "survives": "node", **ON_SLOT}
 ONE_COPY = {"durable": True, **ON_SLOT}
+LONG_JOURNAL_BYTES = 16 << 20
 
 
 def create(cluster, node, **options):
@@ -128,6 +129,19 @@ def test_a_stale_copy_never_revives_an_actor(cluster):
     with pytest.raises(errors.ActorUnavailableError, match="waits for the node"):
         create(cluster, one, **REPLICATED, get_if_exists=True)
     assert add(cluster, cluster.restart(two)) == 2
+
+
+@scenario
+def test_a_journal_is_replicated_during_its_replay(cluster):
+    nodes = [cluster.start(1, SLOT), cluster.start(), cluster.start()]
+    with cluster.driver(nodes[0]):
+        options = {"name": "log", "lifetime": "detached", "recovery": "replay", **REPLICATED}
+        log = Log.options(**options).remote()
+        # The copy of this journal takes so many messages that the replay begins before its end.
+        zray.get([log.add.remote("slow", 0.1), log.add.remote(bytes(LONG_JOURNAL_BYTES))])
+    cluster.kill(*nodes)
+    head, *_others = map(cluster.restart, nodes)
+    assert add(cluster, head) == 2
 
 
 @pytest.mark.parametrize("removal", ["kill", "stop"])

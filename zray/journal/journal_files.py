@@ -19,7 +19,7 @@ from enum import IntEnum
 from msgspec import Struct
 
 from . import lmdb_pages
-from .cells import END, FILE_ID, RUNNING, START
+from .cells import END, FILE_ID, REPLAYING, RUNNING, START
 from .journal import (
     DATABASE_SUFFIX,
     DURABLE_MAGICS,
@@ -117,7 +117,8 @@ def read_open_part(
         raise DamagedJournalError(f"a journal is shortened: it ends before byte {journal_end}")
     page = page if is_complete else b""
     started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
-    return JournalPart(file_id, is_first, begin, data, page, done, started)
+    # The flag exceeds the range of a message's counts, and the receiver would ban this node.
+    return JournalPart(file_id, is_first, begin, data, page, done, started & ~REPLAYING)
 
 
 def read_progress(path: str) -> tuple[int, int]:
