@@ -334,7 +334,8 @@ class _Output(io.TextIOBase):
 
     def write(self, text: str) -> int:
         for line in filter(None, text.splitlines()):
-            self._world.log(f"    prints: {line}")
+            # The directory has a random name, and a seed must reproduce its trace.
+            self._world.log(f"    prints: {line.replace(self._world.directory, '')}")
             self._world.printed.append(line)
         return len(text)
 
