@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import zray
+from zray.protocol import knobs
 
 NAMESPACE = "bank"
 OPENING_BALANCE = 1_000_000
@@ -32,7 +33,9 @@ DOOMED = tuple(f"{group}.doomed" for group in GROUPS)
 PAYEES = (*(f"{group}.{number}" for number in range(4) for group in GROUPS), *SINGLES)
 ACCOUNTS = (*DOOMED, *PAYEES)
 """All accounts. An account waits only for later ones, which prevents deadlocks."""
-BALLAST_BYTES = {"d": 3 << 20}
+LARGE_BYTES = 1 << 14 if os.environ.get(knobs.VALUES_VARIABLE) else 1 << 20
+"""The size of some attachments. With tiny limits, a megabyte takes hundreds of round trips."""
+BALLAST_BYTES = {"d": 3 * LARGE_BYTES}
 """Extra state, so that a journal takes several messages to copy."""
 TARIFF = "bank_tariff"
 """The module whose FEE the checker edits."""

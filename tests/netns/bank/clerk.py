@@ -20,11 +20,12 @@ from typing import Any, NamedTuple
 import zray
 from tests.netns.bank import accounts
 from tests.netns.bank.accounts import ACCOUNTS, GROUPS, NAMESPACE, Directory, Statement
-from tests.netns.bank.teller import AWAY_ERRORS
+from tests.netns.bank.teller import AWAY_ERRORS, STUCK_S
 from tests.netns.hosts import NODE_DIRECTORY
 from tests.waiting import wait_until
 from zray import errors
 from zray.state import ask
+from zray.util import state
 
 _STACKS_S = 30.0
 """A call that takes this long prints its stacks, which the checker shows if the call fails."""
@@ -56,10 +57,20 @@ def _connected(function: Callable[..., Any]) -> Callable[..., Any]:
             return function(*arguments)
         except (*AWAY_ERRORS, errors.GetTimeoutError) as error:
             disconnect()
-            print(time.strftime("%X"), problem := f"{type(error).__name__}: {error}")
+            problem = f"{type(error).__name__}: {error}"
+            if not isinstance(error, errors.NodeStartError):
+                print(time.strftime("%X"), problem)
             return Away(problem)
 
     return call
+
+
+def _get(refs: list[Any], timeout_s: float | None) -> list[Any]:
+    """Return the results of calls, and explain those that are slow."""
+    for ref in zray.wait(refs, num_returns=len(refs), timeout=STUCK_S)[1][:3]:
+        with contextlib.suppress(errors.ZrayError):
+            print(time.strftime("%X"), state.why(ref))
+    return zray.get(refs, timeout=timeout_s)
 
 
 def disconnect() -> None:
@@ -96,7 +107,7 @@ def time_opening(groups: dict[str, tuple[int, dict[str, Any]]]) -> Opening:
         for name, (version, options) in groups.items():
             group = accounts.open_group(name, version, options)
             keys = [each for each in ACCOUNTS if accounts.actor_of(each) == name]
-            zray.get([group[each].statement.remote() for each in keys])
+            _get([group[each].statement.remote() for each in keys], None)
 
     def is_open() -> bool:
         if away := attempt():
@@ -112,7 +123,7 @@ def time_opening(groups: dict[str, tuple[int, dict[str, Any]]]) -> Opening:
 @_connected
 def read_statements(timeout_s: float) -> dict[str, Statement]:
     refs = [_directory[name].statement.remote() for name in ACCOUNTS]
-    return dict(zip(ACCOUNTS, zray.get(refs, timeout=timeout_s), strict=True))
+    return dict(zip(ACCOUNTS, _get(refs, timeout_s), strict=True))
 
 
 @_connected

@@ -34,6 +34,7 @@ from tests.netns.bank.accounts import (
     DOOMED,
     GHOST_S,
     GROUPS,
+    LARGE_BYTES,
     NAMESPACE,
     PAYEES,
     WAITING,
@@ -47,7 +48,6 @@ from zray.util import state
 PENDING_MAX = 24
 RUSH_S = 0.3
 """How long a teller orders transfers as fast as it can, so that a fault hits calls in flight."""
-LARGE_BYTES = 1 << 20
 RETRY_S = 0.3
 STUCK_S = 20.0
 """A teller that cannot pause for this long explains its oldest call on stderr."""
