@@ -19,13 +19,13 @@ from tests.netns.failed_runs import keeping_logs
 def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))
     cluster = Cluster(folder, grace_s=4.0, has_voters=True)
-    checker = Checker(cluster, seed=1, rate=30.0, bound_s=60.0)
+    checker = Checker(cluster, seed=2, rate=30.0, bound_s=60.0)
     with keeping_logs(folder, "bank"), closing(checker):
         checker.open()
-        checker.round("kill_workers", "upgrade")
-        checker.round("kill_node")
+        checker.round("edit", "upgrade")
+        checker.round("kill_node", "cycle")
         checker.round("grace_partition")
-        checker.round("kill_all", idle_s=1.0)
-        checker.round("full_stop")
+        checker.round("power_cut")
+        checker.round("full_stop", idle_s=1.0)
         assert checker.oracle.counts["booked"] > 100
     shutil.rmtree(folder)

@@ -474,8 +474,8 @@ def simulate_bank(
 ) -> NodesWorld:
     """Run one seed. Raises AssertionError with the trace if the bank or zray is wrong."""
     command = f"scripts/sim --shards --seeds {seed}" + (f" --point '{point}'" if point else "")
-    if left_out := [each for each in INGREDIENTS if each not in ingredients]:
-        command += f" --without {' '.join(left_out)}"
+    if set(ingredients) != set(INGREDIENTS):
+        command += f" --only {' '.join(ingredients)}"
     is_full = _has_full_dedup_table(seed, ingredients)
     with shrunk({"actors.recovery.dedup_table.PARENTS_MAX": 2} if is_full else {}):
         return simulate_script(

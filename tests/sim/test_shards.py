@@ -11,7 +11,7 @@ import pytest
 
 import zray
 from tests.sim import programs
-from tests.sim.bank import Account, AsyncAccount, open_bank, simulate_bank
+from tests.sim.bank import INGREDIENTS, Account, AsyncAccount, open_bank, simulate_bank
 from tests.sim.crash_points import SHARD_POINTS
 from tests.sim.scenario import scenario
 from tests.tiers import sweep
@@ -23,6 +23,28 @@ pytestmark = pytest.mark.sim
 SEEDS = 200
 ENTERED_SHARE_MIN = 0.8
 CLASSES = pytest.mark.parametrize("cls", [Account, AsyncAccount])
+MIXES = {
+    "drains": 0,
+    "changed_repeats": 0,
+    "reordered_repeats": 0,
+    "held_references": 0,
+    "deleted_subscribers": 0,
+    "deleted_tasks": 0,
+    "plain_waits": 0,
+    "cycles": 0,
+    "awaited plain_waits interleave_option": 0,
+    "streams crashes": 11,
+    "one_way cancel": 2,
+    "awaited cancel": 4,
+    "one_way awaited deadline": 0,
+    "one_way awaited kill": 0,
+    "tasks kill killed_tasks": 1,
+    "topics resumes": 2,
+    "awaited resumes edits": 4,
+    "awaited upgrades": 0,
+    "awaited retries full_dedup_table": 9,
+}
+"""Ingredients that meet only now and then in the whole sweep, each with a seed in which they do."""
 
 
 def balances(bank, keys):
@@ -37,6 +59,13 @@ def balances(bank, keys):
 @pytest.mark.parametrize("number", range(SEEDS))
 def test_the_money_of_a_bank_of_keys_adds_up(number):
     simulate_bank(number)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mix", MIXES)
+def test_the_money_adds_up_with_a_few_ingredients(mix):
+    assert set(mix.split()) <= set(INGREDIENTS)
+    simulate_bank(MIXES[mix], ingredients=mix.split())
 
 
 @pytest.mark.slow
