@@ -80,10 +80,12 @@ class RestartPins:
             self._dead_workers.setdefault(actor, []).append(process)
         for object_id, entry in list(objects.entries.items()):
             entry.pinned.discard(process)
-            entry.waiters.pop(process, None)
+            has_waited = entry.waiters.pop(process, None) is not None
             is_owned = owner_of(object_id) == process and not objects.is_foreign(object_id)
             if is_owned and entry.outcome is None:
                 objects.share(process, object_id, objects.owner_died_outcome, [], first=False)
+            if has_waited:
+                objects._drop_if_unreferenced(object_id, entry)
 
     def pin_journal_objects(self, actor: ActorId, objects: list[ObjectId]) -> None:
         """Reference the objects in the journal of an actor whose executing node was lost."""

@@ -50,6 +50,20 @@ def test_unclaimed_references_are_released_when_the_actor_has_restarted(
     assert not objects.entries
 
 
+def test_an_object_is_dropped_if_the_dead_worker_only_waited_for_it(
+    objects: ObjectDirectory,
+) -> None:
+    pending = object_id(OTHER, 2)
+    objects.share(OTHER, pending, None, [], first=True)
+    objects.add_refs(LIFE, [pending])
+    objects.locate(LIFE, [pending])
+    for process in (LIFE, OTHER):
+        objects.release(process, [(pending, 1)], [])
+    RestartPins(objects).worker_died(LIFE, [ACTOR])
+    objects.check()
+    assert not objects.entries
+
+
 def test_references_are_released_if_the_actor_has_no_owner_node(
     objects: ObjectDirectory,
 ) -> None:
