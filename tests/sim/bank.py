@@ -242,8 +242,9 @@ class BankRun:
         if interruption == "kill":
             source, after_s = DOOMED, rng.choice((0.0, after_s, after_s))
         first = ranked.index(source) + 1 if method in AWAITING else 1
-        if method in AWAITING and self.interleave is False:
-            first = max(first, len(ranked) - len(VAULTS))  # A wait for a key could deadlock.
+        if method == "overlap" or (method in AWAITING and self.interleave is False):
+            # These waits hold up a shard, so they could deadlock with a key as their target.
+            first = max(first, len(ranked) - len(VAULTS))
         target = None if method.startswith(("book", "withdraw")) else rng.choice(ranked[first:])
         seconds = rng.choice(_DELAYS_S) if method in _WITH_DELAY else None
         if method == "send" and not interruption and rng.random() < 0.7:
@@ -348,8 +349,13 @@ class BankRun:
         self._check_fees()
 
     def _check_fees(self) -> None:
-        fees = _get([each.fee.remote() for each in self.accounts.values()], "reading the fees")
-        assert set(fees) == {self.fee}, f"the fees are {fees} instead of {self.fee}"
+        """Wait for the new code, which may follow the calls that the old code has begun."""
+
+        def is_current() -> bool:
+            fees = _get([each.fee.remote() for each in self.accounts.values()], "reading the fees")
+            return set(fees) == {self.fee}
+
+        self.cluster.run_until(is_current, _HANG_S, what="an account keeps its old fee")
 
     # -- steps, each with keys of its own --------------------------------------------------------
 
@@ -477,7 +483,7 @@ def simulate_bank(
     if set(ingredients) != set(INGREDIENTS):
         command += f" --only {' '.join(ingredients)}"
     is_full = _has_full_dedup_table(seed, ingredients)
-    with shrunk({"actors.recovery.dedup_table.PARENTS_MAX": 2} if is_full else {}):
+    with shrunk({"actors.recovery.dedup_table.BYTES_MAX": 500} if is_full else {}):
         return simulate_script(
             lambda cluster: BankRun(cluster, ingredients, point).run(),
             seed,

@@ -70,7 +70,9 @@ class Oracle:
             order = self._orders[name]
             if isinstance(outcome, Exception):
                 assert self._may_fail(order, outcome), f"{order} has failed with {outcome!r}"
-            self._outcomes[name] = outcome
+            # A task that runs again may get this error for a call that has taken effect.
+            is_forgotten = self._may_forget and isinstance(outcome, errors.CallRecoveryError)
+            self._outcomes[name] = None if is_forgotten and name.startswith("task") else outcome
 
     def _may_fail(self, order: Order, error: Exception) -> bool:
         if isinstance(error, errors.CallRecoveryError):
