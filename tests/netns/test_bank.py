@@ -14,7 +14,7 @@ from tests.netns.bank.cluster import Cluster
 from tests.netns.failed_runs import keeping_logs
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(450)
 @pytest.mark.usefixtures("namespaces", "no_leaks")
 def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))

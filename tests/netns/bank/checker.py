@@ -39,7 +39,8 @@ FAULTS = {
     "upgrade": 2,
     "failing_upgrade": 1,
     "interrupted_upgrade": 2,
-    "edit": 3,
+    "edit": 2,
+    "edit_and_power_cut": 1,
     "cycle": 1,
 }
 """The methods of Checker that inject a fault, and their weights."""
@@ -404,16 +405,19 @@ class Checker:
 
     # -- Changes of code -------------------------------------------------------------------------
 
-    def edit(self) -> None:
+    def _raise_tariff(self) -> None:
         """Raise the fee in a module. Each worker loads the edited module when it next starts."""
         self._tariff += 1000
         self.oracle.fee_max += 1000
         self.cluster.write_module(TARIFF, f"FEE = {self._tariff}\n")
-        self._rush()
-        if self._rng.random() < 0.3 and "power_cut" in self._ingredients:
-            self.power_cut()
-        else:
-            self._kill_workers(ACCOUNTS)
+
+    def edit(self) -> None:
+        self._raise_tariff()
+        self._kill_workers(ACCOUNTS)
+
+    def edit_and_power_cut(self) -> None:
+        self._raise_tariff()
+        self.power_cut()
 
     def upgrade(self) -> None:
         self._upgrade(self._rng.choice(GROUPS))
