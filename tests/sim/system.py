@@ -257,6 +257,13 @@ class _EventLoop(asyncio.SelectorEventLoop):
     def _write_to_self(self) -> None:
         self._selector.is_woken = True
 
+    def run_until_complete(self, future: Any) -> Any:
+        """Refuse a coroutine while the kernel unwinds a worker. It would warn in a later test."""
+        if kernel.running.is_closed and asyncio.iscoroutine(future):
+            future.close()
+            raise greenlet.GreenletExit
+        return super().run_until_complete(future)
+
     def _abandon(self) -> None:
         self.set_exception_handler(_nothing)  # Its unfinished tasks end with the process.
 
@@ -390,7 +397,8 @@ def _places_by_value(_module_count: int) -> tuple[dict[int, list[Place]], list[t
 
 def _clear_caches(modules: list[ModuleType]) -> None:
     """Empty the workers' lru_caches, whose keys would keep a whole run and its files alive."""
-    for module in (each for each in modules if each.__name__.startswith("zray.actors.")):
+    names = ("zray.actors.", "zray.serialization.closure_tasks")  # A cached closure saves a fetch.
+    for module in (each for each in modules if each.__name__.startswith(names)):
         for value in vars(module).values():
             if type(value) is _LRU_CACHE and value.cache_parameters()["maxsize"] is not None:
                 value.cache_clear()
