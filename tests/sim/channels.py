@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from greenlet import GreenletExit
+
 from tests.sim import kernel
 from zray.protocol import messages
 from zray.protocol.buffers import BufferChain
@@ -222,6 +224,8 @@ class Transport:
 
     def poll(self, blocking: bool = False) -> bool:
         inbox: deque[Envelope] = self.process.inbox
+        if kernel.running.is_closed:  # A worker may have caught the end of its thread in a task.
+            raise GreenletExit
         if blocking and not self.arrived:
             kernel.wait_for(lambda: inbox, None if self.timeout_s < 0 else self.timeout_s)
         while inbox:

@@ -35,7 +35,7 @@ MIXES = {
     "awaited plain_waits interleave_option": 0,
     "streams crashes": 11,
     "one_way cancel": 2,
-    "awaited cancel": 4,
+    "awaited cancel": 5,
     "one_way awaited deadline": 0,
     "one_way awaited kill": 0,
     "tasks kill killed_tasks": 1,
