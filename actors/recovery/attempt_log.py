@@ -21,12 +21,19 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..generators import iterator_of
 from ..methods.instance import Instance
-from .attempts import POISON_CRASHES, REFUSED, Attempts, AttemptTable, SentCall, call_id_of
+from .attempts import (
+    LOST_RESULT,
+    POISON_CRASHES,
+    REFUSED,
+    Attempts,
+    AttemptTable,
+    SentCall,
+    call_id_of,
+)
 from .call_log import CallLog
 from .checksums import checksum_of_output
 from .idempotency_keys import STREAM, is_of_stream
 from .output_commit import OutputCommit
-from .attempts import LOST_RESULT
 
 NewCall = tuple[bytes, SentCall]
 

@@ -31,11 +31,11 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.batches import BATCHED, members_of
 from ..methods.instance import Instance
+from .attempts import LOST_RESULT
 from .call_log import CallLog
 from .dedup_table import IN_MEMORY, DedupTable, FinishedCall
 from .idempotency_keys import parent_id_of
 from .stream_items import StreamItems
-from .attempts import LOST_RESULT
 
 _REPORT = FinishedCall(b"", 0, "", b"", 0, [b"\x80\x05N."])
 """Answers a call that only reports finished parents, with None."""

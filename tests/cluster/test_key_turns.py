@@ -205,7 +205,7 @@ def test_state_timers_and_unawaited_calls_commit_together_or_not_at_all(keys, tm
 
 @pytest.mark.parametrize("resumes", [False, True])
 def test_an_interrupted_call_finishes_with_the_values_that_it_has_sent(make, resumes, tmp_path):
-    keys, path = make(), tmp_path / "gate"
+    keys, path = make(interleave=True), tmp_path / "gate"
 
     def book(self, keys, array, nested):
         row = (uuid.uuid4(), time.time(), random.random(), array.sum() + zray.get(nested[0]))
@@ -220,7 +220,7 @@ def test_an_interrupted_call_finishes_with_the_values_that_it_has_sent(make, res
     if resumes:
         keys.close()
         del refs
-        keys = make()
+        keys = make(interleave=True)
     else:
         crash()
     path.touch()
@@ -269,7 +269,9 @@ def test_timers_outlive_eviction_and_resume_and_end_with_their_key(make):
             get(keys[key].run.remote(lambda self: zray.get(self.timer)))
 
 
-def test_batches_cancellation_deadlines_and_exit_apply_to_one_key(keys):
+@pytest.mark.parametrize("cls", [Account, AsyncAccount])
+def test_batches_cancellation_deadlines_and_exit_apply_to_one_key(make, cls):
+    keys = make(cls, interleave=True)
     batches = [keys[each % 2].together.remote(each) for each in range(8)]
     assert get(batches) == [(0, [0, 2, 4, 6]), (1, [1, 3, 5, 7])] * 4
     gate, key = Gate.remote(), keys[uuid.UUID(int=7), 1]

@@ -160,7 +160,7 @@ def opened(path):
 @pytest.mark.reaches("actors.keyed.timers._WINDOW", 2)
 @pytest.mark.reaches("actors.keyed.timers._FIRED_PER_RUN", 1)
 def test_a_shard_with_tiny_tables_runs_each_call_and_timer_once(tmp_path):
-    counters = zray.KeyedActors(AsyncCounter, name="counters", shards=1)
+    counters = zray.KeyedActors(AsyncCounter, name="counters", shards=1, interleave=True)
     keys, gate = [counters[key] for key in range(12)], tmp_path / "gate"
     assert [zray.get(key.add.remote(bytes(6000))) for key in keys] == [1] * 12
     assert zray.get([key.add_soon.remote() for key in keys]) == [2] * 12
