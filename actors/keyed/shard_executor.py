@@ -23,6 +23,7 @@ from collections.abc import Collection, Container, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from zray.actor import ActorExit, ClassInfo
@@ -32,7 +33,7 @@ from zray.compat.legacy_calls import current_target, is_old_form
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
 from zray.protocol.limits import UPGRADE_DRAIN_S
-from zray.protocol.method_names import KILL_KEY, UPGRADE, WATCH_KEY, CallTarget
+from zray.protocol.method_names import IF_EXISTS, KILL_KEY, UPGRADE, WATCH_KEY, CallTarget
 from zray.session.reference_counter import RefKey
 from zray.supervision import ActorEnd
 
@@ -158,11 +159,15 @@ class ShardExecutor:
                     self.activations.shut_down(key, wait)
 
     def busy_keys(self) -> list[bytes]:
-        return [
-            key.packed
-            for key in self.activations.keys.values()
-            if key.is_busy and not (key.turn and key.turn.end)
-        ]
+        """Return the keys with an unfinished call that creates their instance."""
+
+        def creates(key: ActiveKey) -> bool:
+            running = () if key.turn is None else (key.turn.call,)
+            calls = chain(running, (each.call for each in key.local), key.mailbox.inbox)
+            return any(IF_EXISTS not in each.target.options for each in calls)
+
+        keys = self.activations.keys.values()
+        return [key.packed for key in keys if creates(key) and not (key.turn and key.turn.end)]
 
     def mailbox_of(self, client: bytes, number: int) -> Mailbox:
         """Return the mailbox in which a call is cancelled (I/O thread)."""

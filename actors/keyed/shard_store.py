@@ -107,7 +107,7 @@ class ShardStore(StateStore):
             return
         sync()
         self._add_code()
-        if not self._database.commit(self._rows, deferrable=self._row_bytes):
+        if not self._database.commit(self._rows, self._row_bytes):
             return
         self._rows.clear()
         self._new.clear()
