@@ -254,7 +254,7 @@ class ShardExecutor:
 
     def _next_key(self) -> ActiveKey | None:
         """Remove and return a key that may be able to start or resume a turn."""
-        if self.waits.interleaving.is_exclusive:
+        if (interleaving := self.waits.interleaving).waits and interleaving.is_exclusive:
             while self._urgent:
                 key, _none = self._urgent.popitem()
                 if self.may_run(key, key.turn):
@@ -347,7 +347,8 @@ class ShardExecutor:
             instance.mailbox.inbox.popleft()
             is_new = self.open_calls.admit(call, key)
             # A repeat must not wait for its key, which may now be waiting for the caller.
-            has_run = bool(is_new and key and key.is_busy and self.parts.deduplicator.has_run(call))
+            may_repeat = is_new and target.idempotency_key and key and key.is_busy
+            has_run = may_repeat and self.parts.deduplicator.has_run(call)
             if is_new and key is not None and not has_run:
                 if name == KILL_KEY:
                     self._kill(key, call)
@@ -439,7 +440,8 @@ class ShardExecutor:
         if key.local or key.mailbox.inbox:
             self._make_ready(key)
             return
-        self._urgent.pop(key, None)
+        if self._urgent:
+            self._urgent.pop(key, None)
         if key.transient is None:
             del self.activations.keys[key.packed]
 

@@ -20,7 +20,7 @@ from zray.serialization import bindings, stored_code
 from zray.serialization.instance_state import StateCodec
 
 from ..recovery.state_store import StateStore
-from .database import CODE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
+from .database import CODE, HOLE, LONG_STATE, OPEN_CALL, STATE, StateDatabase
 from .stored_refs import StoredRefs
 
 if TYPE_CHECKING:
@@ -34,6 +34,8 @@ _FLUSH_BYTES_MIN = knobs.tunes(256 << 10, tiny=1)
 """The database writes about a page for each row, and each checkpoint writes all changed rows.
 They move once the checkpoints have written more than the move will (the ski-rental rule)."""
 _ENTRY_BYTES = 24
+_HOLES_PER_PAGE = 32
+"""The rows of one caller's unfinished calls are neighbours, unlike those of keys."""
 _CHECKED_MAX = knobs.raises(1000)
 """The number of keys of a shard whose states an upgrade tries to load before it commits. If the new
 code cannot load the state of another key, the calls to that key raise the error."""
@@ -102,8 +104,13 @@ class ShardStore(StateStore):
     def after_checkpoint(self, sync: Callable[[], None], /) -> None:
         """Move the changed rows to the database if that is cheaper than checkpointing them."""
         self._checkpointed_bytes += self._row_bytes + _ENTRY_BYTES * len(self._rows)
-        flush_bytes = self._row_bytes + _PAGE_BYTES * len(self._rows)
-        if self._checkpointed_bytes < max(_FLUSH_BYTES_MIN, flush_bytes):
+        if self._checkpointed_bytes < _FLUSH_BYTES_MIN:
+            return
+        pages = len(self._rows)
+        if self.executor and len(self.executor.open_calls.unfinished) > _HOLES_PER_PAGE**2:
+            holes = sum(row.startswith(HOLE) for row in self._rows)
+            pages -= holes - holes // _HOLES_PER_PAGE
+        if self._checkpointed_bytes < self._row_bytes + _PAGE_BYTES * pages:
             return
         sync()
         self._add_code()

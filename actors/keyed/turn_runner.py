@@ -108,7 +108,10 @@ class TurnRunner:
             executor.hooks.release(turn)
             executor.hooks.on_suspended(turn.effects)
         current_task.main = None
-        self.blame(None)
+        if executor.turns or self.in_thread:
+            self.blame(None)
+        else:  # Inlines blame().
+            self._commits.blame(None)
         del self._turn
         if not executor.is_running:
             executor.run_soon()

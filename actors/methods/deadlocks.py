@@ -27,7 +27,8 @@ from .instance import Instance
 if TYPE_CHECKING:
     from .dispatcher import Dispatcher
 
-_TICK_S = 1.0
+_TICK_S, _TICK_S_PER_CALL = 1.0, 0.001
+"""The interval of the search, which visits every running call."""
 _JOURNALED_AFTER_S, _PLAIN_AFTER_S = 1.0, 10.0
 """The age at which a call sends probes. Until then, `zray-node why` shows a plain actor's cycle."""
 
@@ -51,12 +52,12 @@ class Deadlocks:
         self._passed: set[tuple[bytes, bytes]] = set()
         """The origin and the holder of each probe since the last tick. Paths may join again."""
 
-    def watch(self) -> None:
+    def watch(self, delay_s: float = _TICK_S) -> None:
         """Look for long waits from now on, as long as any call runs (any thread)."""
         if not self._is_watching:
             self._is_watching = True
             with self._runtime.lock:
-                self._runtime.timers.set_alarm(self._tick, time.monotonic() + _TICK_S)
+                self._runtime.timers.set_alarm(self._tick, time.monotonic() + delay_s)
 
     def on_probes(self, sender: ProcessId, message: messages.WaitProbes) -> None:
         with self._runtime.lock:
@@ -68,7 +69,7 @@ class Deadlocks:
         self._passed.clear()
         if not (holders := [*self._running()]):
             return
-        self.watch()
+        self.watch(_TICK_S + _TICK_S_PER_CALL * len(holders))
         old = {each.running for each in holders if _is_old(each, now)}
         if old:
             queued = (each for each in self._dispatcher.waiting_calls() if self._may_fail(each))

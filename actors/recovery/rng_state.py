@@ -122,7 +122,9 @@ class RngWatch:
         self._seen = self._read()
 
     def has_changed(self) -> bool:
-        return self._read() != self._seen
+        if NUMPY_RNG_MODULE in modules or TORCH_RNG_MODULE in modules:
+            return self._read() != self._seen
+        return self._python.tobytes() != self._seen
 
 
 def _view(address: int, nbytes: int) -> memoryview:
