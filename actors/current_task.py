@@ -26,6 +26,8 @@ class Scope:
     """The asyncio tasks that one call or hook of a journaled actor has created."""
 
     has_ended = False
+    is_undone = False
+    """Whether the call will never commit, so that its tasks must send nothing more."""
 
 
 scope: ContextVar[Scope | None] = ContextVar("zray_scope", default=None)

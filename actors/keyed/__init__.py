@@ -8,6 +8,7 @@ Files (P = pure state machine, S = does I/O):
     turn_waits.py      S  blocks or suspends a turn that waits
     interleaving.py    P  decides which keys may run meanwhile
     key_random.py      S  gives each key its own global random generators
+    pauses.py          S  holds back calls for the next two
     drain.py           P  decides when the shard may change its code
     suspects.py        P  finds a waiting call that keeps killing the shard
     key_methods.py     S  resolves the methods of the user's class

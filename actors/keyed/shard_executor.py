@@ -16,10 +16,8 @@ A call without a key is one of zray's own, and runs as in any journaled actor.
 from __future__ import annotations
 
 import pickle
-import sys
-import time
 from collections import OrderedDict
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
@@ -32,9 +30,7 @@ from zray.client.task_context import Execution
 from zray.compat.legacy_calls import current_target, is_old_form
 from zray.protocol import knobs
 from zray.protocol.end_reasons import KILLED
-from zray.protocol.limits import UPGRADE_DRAIN_S
 from zray.protocol.method_names import IF_EXISTS, KILL_KEY, UPGRADE, WATCH_KEY, CallTarget
-from zray.session.reference_counter import RefKey
 from zray.supervision import ActorEnd
 
 from ..actor_call import ActorCall
@@ -46,13 +42,12 @@ from ..recovery.attempts import call_id_of
 from ..recovery.components import Components
 from ..recovery.recorded_clocks import monotonic as _now
 from .activations import Activations
-from .drain import Drain, Step
 from .fibers import Fibers
 from .hub import Hub
 from .key_methods import UNLOAD, KeyMethods
 from .key_random import KeyRandom
 from .open_calls import OpenCalls, open_row
-from .suspects import Suspects
+from .pauses import Pauses
 from .timers import KeyTimers
 from .turn import Activation, ActiveKey, LocalCall, Turn
 from .turn_hooks import TurnHooks
@@ -96,21 +91,12 @@ class ShardExecutor:
         self.random = KeyRandom(self.hooks.running_attempts)
         self.turns: dict[Turn, None] = {}
         self.is_running = False
-        self._ready: OrderedDict[ActiveKey, None] = OrderedDict()
+        self.ready: OrderedDict[ActiveKey, None] = OrderedDict()
         """The keys that may be able to start a turn."""
         self._urgent: dict[ActiveKey, None] = {}
         """The keys that another key may wait for, which go on during an exclusive wait."""
-        self._paused: dict[ActiveKey, None] = {}
-        """The keys whose next calls are left to the new code, or held as suspects."""
         self._watches: dict[bytes, list[ActorCall]] = {}
-        self._upgrades: list[ActorCall] = []
-        self._drain: Drain | None = None
-        """Set while the code is to change, for an upgrade or after an edit."""
-        self._begin_drain()
-        self.suspects = Suspects(self.parts.attempts.earlier, self.open_calls.expected, time.time())
-        if self.suspects.is_watching:
-            self.open_calls.on_finished = self._on_suspect_finished
-            self.hub.at(_now() + self.suspects.release_at - time.time(), self._release_suspects)
+        self.pauses = Pauses(self)
         if loop is not None:
             vars(loop)["run_in_executor"] = partial(self._run_in_executor, loop.run_in_executor)
         self.hooks.install()
@@ -181,52 +167,12 @@ class ShardExecutor:
         keys = set(self.open_calls.unfinished.copy().values())
         return [call for key in keys if key is not None for call in key.mailbox.waiting()]
 
-    def unrouted(self) -> list[ActorCall]:
-        """Return the calls that have not reached the mailboxes of their keys (any thread)."""
-        return [*self.instance.mailbox.inbox.copy(), *self.context.queue.calls()]
-
-    def has_other_work(self, waiting: Container[bytes]) -> bool:
-        """Return whether any but these keys have something to do (any thread)."""
-        keys = [*self._ready.copy(), *self.fibers.gated.copy()]
-        keys += (turn.key for turn in self.turns.copy())
-        if self.hub.loop is not None:
-            active = self.activations.keys.copy().values()
-            keys += (key for key in active if key.activation and key.activation.tasks)
-        return (
-            any(key.packed not in waiting for key in keys)
-            or any(each.target.key not in waiting for each in self.unrouted())
-            or self.timers.is_due()
-        )
-
     def turn_of(self, identity: CallId | None) -> Turn | None:
         """Return the turn of a call that has started."""
         for turn in self.turns if identity else ():
             if any((each.client, each.number) == identity for each in turn.members):
                 return turn
         return None
-
-    def turn_with_thread(self) -> Turn | None:
-        """Return the running turn, unless it is in a wait that will let others run (any thread)."""
-        may_open = self.waits.blocked is not None and self.waits.interleaving.option is None
-        return None if may_open else self.fibers.turn
-
-    def parked_for(self, running: Execution) -> Collection[RefKey] | None:
-        """Return the objects that a parked turn needs, or None if it is not parked (any thread)."""
-        key = self.activations.keys.get(running.info.key or b"")
-        fiber = key and key.turn and key.turn.fiber
-        if (parked := None if fiber is None else self.fibers.parked.get(fiber)) is None:
-            return None
-        return parked.ref_keys if parked.is_strict else ()
-
-    def describe_open_calls(self) -> str:
-        """Return why the code can't change yet, or ""."""
-        if not (keys := [*self.open_calls.open_keys.values()]):
-            return ""
-        others = f" and {len(keys) - 1} more keys" if len(keys) > 1 else ""
-        return (
-            f"the old code must finish the call of {self.activations.label(keys[0])}{others},"
-            " which has called another actor with a journal"
-        )
 
     # -- Exclusive waits -------------------------------------------------------------------------
 
@@ -247,7 +193,7 @@ class ShardExecutor:
         self._urgent.update((active[each], None) for each in keys if each in active)
 
     def on_wait_ended(self) -> None:
-        if self.fibers.gated or self._ready:
+        if self.fibers.gated or self.ready:
             if self.waits.interleaving.waits:
                 self._urgent[next(reversed(self.waits.interleaving.waits)).key] = None
             self.run_soon()
@@ -258,12 +204,12 @@ class ShardExecutor:
             while self._urgent:
                 key, _none = self._urgent.popitem()
                 if self.may_run(key, key.turn):
-                    self._ready.pop(key, None)
+                    self.ready.pop(key, None)
                     return key
             return None
         if self.fibers.gated:
             return next(iter(self.fibers.gated))
-        return self._ready.popitem(last=False)[0] if self._ready else None
+        return self.ready.popitem(last=False)[0] if self.ready else None
 
     # -- The loop --------------------------------------------------------------------------------
 
@@ -297,7 +243,9 @@ class ShardExecutor:
                 self.run_soon()  # Its task must take its step first, which may be exclusive again.
                 break
         self.is_running = False
-        if not (mailbox.is_closed or fibers.starting) and (is_idle or self._drain is not None):
+        if not (mailbox.is_closed or fibers.starting) and (
+            is_idle or self.pauses.drain is not None
+        ):
             self._on_nothing_to_start()
 
     def _on_nothing_to_start(self) -> None:
@@ -308,8 +256,8 @@ class ShardExecutor:
             context.runtime.sender.flush()
         if self.hub.loop is not None and context.values.pinned:
             context.values.evict_pins(idle=not self.turns)
-        if self._drain is not None:
-            self._advance_drain(self._drain)
+        if self.pauses.drain is not None:
+            self.pauses.advance(self.pauses.drain)
         elif mailbox.is_drained and not any(self.open_calls.unfinished.values()) and not self.turns:
             self.dispatcher.on_stopped(self.instance)
 
@@ -353,22 +301,21 @@ class ShardExecutor:
                 if name == KILL_KEY:
                     self._kill(key, call)
                 key.mailbox.inbox.append(call)
-                self._ready[key] = None
+                self.ready[key] = None
                 if target.is_awaited or self.waits.interleaving.waits:
                     self._mark_if_awaited(key, call)
                     self._urgent[key] = None
         if not is_new:
             identity, unfinished = (call.client, call.number), self.open_calls.unfinished
             if identity not in unfinished or (call.returns == STREAMING and unfinished[identity]):
-                self._run_unkeyed(Skip(call, Reason.DUPLICATE))
+                self.run_unkeyed(Skip(call, Reason.DUPLICATE))
         elif has_run:
             self.open_calls.finish(call.client, call.number)
             self.commits.add(self.parts.deduplicator.admit(call) or ())
         elif packed is None and name == UPGRADE:
-            self._upgrades.append(call)
-            self._begin_drain()
+            self.pauses.add_upgrade(call)
         elif packed is None:
-            self._run_unkeyed(call)
+            self.run_unkeyed(call)
         elif key is None:
             self._watches.setdefault(packed, []).append(call)
             if (
@@ -380,14 +327,13 @@ class ShardExecutor:
             self.parts.replies.on_new_call(call)
 
     def _start(self, key: ActiveKey, now: float) -> None:
-        mailbox = key.mailbox
+        mailbox, pauses = key.mailbox, self.pauses
         if key.turn is not None:
             return
         if not (key.local or mailbox.inbox):
             self._urgent.pop(key, None)
             return
-        if (self._drain is not None or self.suspects.held) and self._must_pause(key):
-            self._paused[key] = None
+        if (pauses.drain is not None or pauses.suspects.held) and pauses.pause_if_necessary(key):
             return
         taken: ActorCall | Skip | None
         if key.local:
@@ -404,26 +350,26 @@ class ShardExecutor:
         elif taken is not None:
             self.dispatcher.answer_skip(taken)
             self.open_calls.finish(taken.call.client, taken.call.number)
-            self._make_ready(key)
+            self.make_ready(key)
         elif (timer := mailbox.timer) is not None:
             mailbox.timer = None
             self.hub.at(timer.due_at, partial(self._on_batch_due, key, timer.first))
 
-    def _make_ready(self, key: ActiveKey) -> None:
-        self._ready[key] = None
+    def make_ready(self, key: ActiveKey) -> None:
+        self.ready[key] = None
         if self.waits.interleaving.waits or key.last_awaited in self.open_calls.unfinished:
             self._urgent[key] = None
 
     def _on_batch_due(self, key: ActiveKey, first: ActorCall) -> None:
         with self.instance.lock:
             key.mailbox.batch_due(first)
-        self._make_ready(key)
+        self.make_ready(key)
         self.run_soon()
 
     def add_local(self, packed: bytes, local: LocalCall) -> None:
         key = self.activations.find(packed)
         key.local.append(local)
-        self._make_ready(key)
+        self.make_ready(key)
         self.run_soon()
 
     def unload_in_turn(self, key: ActiveKey) -> None:
@@ -438,7 +384,7 @@ class ShardExecutor:
         with self.instance.lock:
             key.mailbox.default.running.clear()
         if key.local or key.mailbox.inbox:
-            self._make_ready(key)
+            self.make_ready(key)
             return
         if self._urgent:
             self._urgent.pop(key, None)
@@ -484,7 +430,7 @@ class ShardExecutor:
 
     # -- Calls without a key ---------------------------------------------------------------------
 
-    def _run_unkeyed(self, taken: ActorCall | Skip) -> None:
+    def run_unkeyed(self, taken: ActorCall | Skip) -> None:
         instance = self.instance
         self.commit()
         if isinstance(taken, ActorCall):
@@ -494,76 +440,9 @@ class ShardExecutor:
             self.dispatcher.run_journaled(instance, taken, None)
         self.hooks.idempotent_calls.idempotency_keys.end()
         self.hooks.install()
-        if instance.ended:
-            self.hub.is_closed = True
-            self.dispatcher.on_stopped(instance)
+        self.stop_if_ended()
 
-    # -- Pauses ----------------------------------------------------------------------------------
-
-    def _must_pause(self, key: ActiveKey) -> bool:
-        call = key.local[0].call if key.local else key.mailbox.inbox[0]
-        if any((each.client, each.number) in self.suspects.held for each in members_of(call)):
-            return True
-        if self._drain is None or not self._drain.is_paused:
-            return False
-        if any(each.is_open or each.call.method == UNLOAD for each in key.local):
-            return False
-        # A running turn may need a call with an idempotency key, and those ahead of it.
-        targets = (each.target for each in key.mailbox.inbox)
-        is_needed = any(each.idempotency_key or each.is_awaited for each in targets)
-        return not (is_needed and (self.turns or self.open_calls.open_keys))
-
-    def _resume_paused(self) -> None:
-        for key in self._paused:
-            self._make_ready(key)
-        self._paused.clear()
-        self.run_soon()
-
-    def _release_suspects(self) -> None:
-        self.suspects.release(time.time())
-        self._resume_paused()
-
-    def _on_suspect_finished(self, identity: CallId) -> None:
-        self.suspects.on_finished(identity, time.time())
-        if self._paused and not self.suspects.held and self._drain is None:
-            self._resume_paused()
-
-    def _begin_drain(self) -> None:
-        """Prepare for the next change of code, if there is one."""
-        self._drain = None
-        if self._upgrades:
-            (spec,), _kwargs = self.context.values.load_arguments(self._upgrades[0].arguments)
-            self._drain = Drain(_now(), spec.drain_timeout_s, may_give_up=True)
-        elif self.instance.code_changes.next is not None:
-            self._drain = Drain(_now(), UPGRADE_DRAIN_S, may_give_up=False)
-
-    def _advance_drain(self, drain: Drain) -> None:
-        was_paused = drain.is_paused
-        step = drain.step(_now(), self.open_calls.open_keys.keys(), has_turns=bool(self.turns))
-        if step in (Step.PAUSE, Step.GO_ON):
-            self.hub.at(drain.due_at, self._run)
-            if was_paused and step is Step.GO_ON:
-                text = f"goes on with its old code for now: {self.describe_open_calls()}"
-                print(f"zray: {self.instance.description} {text}", file=sys.stderr)
-                self._resume_paused()
-            return
-        idle = [key for key in self.activations.keys.values() if key.turn is None]
-        started = [key for key in idle if hasattr(key.value, "__ray_shutdown__")]
-        if step is Step.CHANGE and started and not self.waits.interleaving.is_exclusive:
-            for key in started:
-                self.unload_in_turn(key)
-            return
-        if self._upgrades:
-            self._run_unkeyed(self._upgrades.pop(0))
-        else:
-            self._reload()
-        self._begin_drain()
-        self._resume_paused()
-
-    def _reload(self) -> None:
-        """Pass on to the edited code, now that the stored code has finished its calls."""
-        with self.dispatcher.calls.entered(self.instance.running):
-            self.recovery.end_for_reload()
+    def stop_if_ended(self) -> None:
         if self.instance.ended:
             self.hub.is_closed = True
             self.dispatcher.on_stopped(self.instance)

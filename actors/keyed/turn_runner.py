@@ -123,10 +123,10 @@ class TurnRunner:
             turn = next(reversed(self.in_thread))
         if turn is not None or not executor.turns:
             self._commits.blame(None if turn is None else turn.call_id)
-        elif (turn := executor.turn_of(executor.suspects.only_call)) is not None:
+        elif (turn := executor.turn_of(executor.pauses.suspects.only_call)) is not None:
             self._commits.blame(turn.call_id)
         else:
-            self._commits.blame(executor.suspects.blamed_id)
+            self._commits.blame(executor.pauses.suspects.blamed_id)
 
     # -- For the CallExecutor --------------------------------------------------------------------
 
@@ -254,7 +254,7 @@ class TurnRunner:
             turn.replies += earlier
             return False
         turn.is_deduplicated = deduplicator.is_holding
-        if executor.suspects.is_watching:
+        if executor.pauses.suspects.is_watching:
             self._commits.add()  # A checkpoint lists the call before it waits.
         if turn.was_active:
             self.on_loaded(turn)

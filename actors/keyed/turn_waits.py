@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from threading import get_ident
 from typing import TYPE_CHECKING
 
 from greenlet import getcurrent
 
 from zray import errors
+from zray.client.task_context import Execution
 from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import KILL_KEY, WATCH_KEY, key_of, name_of
 from zray.session.reference_counter import RefKey
 
+from ..actor_call import ActorCall
 from .interleaving import HELD_UP_S_MAX, Interleaving, Mode
 from .timers import KeyTimer
 from .turn import Turn
@@ -156,13 +158,12 @@ class TurnWaits:
 
     def _check(self) -> None:
         self._is_checking = False
-        executor, waits = self._executor, self.interleaving.waits.copy()
-        if not waits:
+        if not (waits := self.interleaving.waits.copy()):
             return
         self._check_later()
         own = {turn.key.packed for turn in waits}
         is_killed = any(
-            each.target.name == KILL_KEY and each.target.key in own for each in executor.unrouted()
+            each.target.name == KILL_KEY and each.target.key in own for each in self._unrouted()
         )
         if (self._open_if_due() or is_killed) and self.blocked is not None:
             self._is_hub_needed = True
@@ -170,7 +171,7 @@ class TurnWaits:
 
     def _open_if_due(self) -> bool:
         executor, waits = self._executor, self.interleaving.waits.copy()
-        holds_up_others = executor.has_other_work({turn.key.packed for turn in waits})
+        holds_up_others = self._has_other_work({turn.key.packed for turn in waits})
         with self._runtime.lock:
             turn = self.interleaving.check(time.monotonic(), holds_up_others=holds_up_others)
         if turn is None:
@@ -185,6 +186,40 @@ class TurnWaits:
             )
         executor.hub.soon(executor.on_wait_ended)
         return True
+
+    def _unrouted(self) -> list[ActorCall]:
+        """Return the calls that have not reached the mailboxes of their keys."""
+        executor = self._executor
+        return [*executor.instance.mailbox.inbox.copy(), *executor.context.queue.calls()]
+
+    def _has_other_work(self, waiting: Container[bytes]) -> bool:
+        """Return whether any but these keys have something to do."""
+        executor = self._executor
+        keys = [*executor.ready.copy(), *self._fibers.gated.copy()]
+        keys += (turn.key for turn in executor.turns.copy())
+        if executor.hub.loop is not None:
+            active = executor.activations.keys.copy().values()
+            keys += (key for key in active if key.activation and key.activation.tasks)
+        return (
+            any(key.packed not in waiting for key in keys)
+            or any(each.target.key not in waiting for each in self._unrouted())
+            or executor.timers.is_due()
+        )
+
+    # -- For probes and the state API (any thread) -----------------------------------------------
+
+    def turn_with_thread(self) -> Turn | None:
+        """Return the running turn, unless it is in a wait that will let others run."""
+        may_open = self.blocked is not None and self.interleaving.option is None
+        return None if may_open else self._fibers.turn
+
+    def parked_for(self, running: Execution) -> Collection[RefKey] | None:
+        """Return the objects that a parked turn needs, or None if it is not parked."""
+        key = self._executor.activations.keys.get(running.info.key or b"")
+        fiber = key and key.turn and key.turn.fiber
+        if (parked := None if fiber is None else self._fibers.parked.get(fiber)) is None:
+            return None
+        return parked.ref_keys if parked.is_strict else ()
 
     # -- Deadlocks within the shard --------------------------------------------------------------
 

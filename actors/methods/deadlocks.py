@@ -110,7 +110,7 @@ class Deadlocks:
         awaited, by_process = AwaitedObjects(runtime), defaultdict[ProcessId, list[Probe]](list)
         for holder, path in probes:
             shard, running = holder.instance.shard, holder.running
-            ref_keys = None if shard is None else shard.parked_for(running)
+            ref_keys = None if shard is None else shard.waits.parked_for(running)
             if ref_keys is None:
                 ref_keys = awaited.of(running)
             path = (*path, Waiter(running.task_id, _label_of(holder)))
@@ -171,7 +171,7 @@ class Deadlocks:
     def _with_thread(self, instance: Instance, other_than: Execution | None) -> list[Holder]:
         """Return the call that keeps the actor's only thread from all its others, if one does."""
         if instance.shard is not None:
-            turn = instance.shard.turn_with_thread()
+            turn = instance.shard.waits.turn_with_thread()
             found = [] if turn is None else [Holder(instance, turn.call, turn.running)]
         elif isinstance(instance.executor, EventLoop):
             found = [each for each in _running_in(instance) if has_thread(each.running)]

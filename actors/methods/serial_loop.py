@@ -77,6 +77,7 @@ class SerialLoop:
         self._watched_until: float | None = None
         """The time at which the watcher wakes the loop, or None if it does not watch."""
         self._alarm: asyncio.TimerHandle | None = None
+        self._scope = current_task.Scope()
         self._assigned: dict[contextvars.ContextVar[Any], Any] = {}
         """The context variables that calls and hooks have set. They last, as in a plain actor."""
 
@@ -154,7 +155,7 @@ class SerialLoop:
             variables.run(variable.set, value)
         variables.run(current_task.local.set, running)
         variables.run(current_task.scope.set, scope := current_task.Scope())
-        before = variables.copy()
+        before, self._scope = variables.copy(), scope
         # The loop's task factory may be eager, and the loop is not running yet.
         task = running.task = asyncio.Task(coroutine, loop=self._loop, context=variables)
         if running.is_cancelled:
@@ -210,9 +211,15 @@ class SerialLoop:
         finally:
             worker.on_blocked(False)
 
+    def undo(self) -> None:
+        """Keep the tasks of the latest call from calling journaled actors (any thread)."""
+        self._scope.is_undone = True
+
     def kill(self) -> None:
         """Abandon the running call at its await, because a shared worker lives on (any thread)."""
         self._is_killed = True
+        if not self._scope.has_ended:
+            self.undo()
         with contextlib.suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(bool)
 

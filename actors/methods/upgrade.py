@@ -61,7 +61,7 @@ class Upgrades:
         is_recovering = recovery is not None and (not recovery.is_restored or recovery.log.is_rerun)
         if is_recovering or self.failure(instance, spec.request) is not None:
             return ""  # The caller asks for the result, and tries again if there is none.
-        if instance.shard is not None and (obstacle := instance.shard.describe_open_calls()):
+        if instance.shard is not None and (obstacle := instance.shard.pauses.describe_open_calls()):
             return f"{obstacle}. Upgrade again later, or end that call with zray.kill() of its key"
         revision = 1 + (instance.version.revision if instance.version else 0)
         change = changes.to(NEW, upgrade=spec, revision=revision, failure="", is_pending=True)

@@ -102,6 +102,8 @@ class IdempotentCalls:
                     raise
                 generator.record_number(actor, number)
                 return number
+        if (scope := current_task.scope.get()) is not None and scope.is_undone:
+            raise errors.TaskCancelledError("this call is not sent, because its sender was undone")
         parent = self._parent_id()
         if not parent:
             if sending_key.get():  # A key's hook or background task, whose calls are not held.

@@ -144,6 +144,8 @@ class JournaledExecutor:
         changes = self._instance.code_changes
         self._attempts.before_output()
         self._commits.excuse()
+        if self._instance.loop is not None:
+            self._instance.loop.undo()
         changes.next = changes.to(changes.current.stage)
         self._instance.end()
 

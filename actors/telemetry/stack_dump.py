@@ -143,7 +143,7 @@ class WorkerInspector:
 
     def _awaited_by_turn(self, running: Execution) -> dict[str, Any]:
         runtime, shard = self._context.runtime, self._actors.instances[running.info.actor_id].shard
-        ref_keys = shard and shard.parked_for(running)
+        ref_keys = shard and shard.waits.parked_for(running)
         return describe_wait(runtime, ref_keys or self._awaited.of(running))
 
     def _loop_stack(self, runs: list[_Run], threads: dict[int, FrameType]) -> list[str]:

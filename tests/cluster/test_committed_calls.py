@@ -293,3 +293,25 @@ def test_an_upgrade_leaves_an_open_call_to_the_old_code(make, tmp_path):
     zray.upgrade(orders, DearOrder, drain_timeout=1.0)
     get([call, order.buy.remote(wallet, tmp_path)])
     assert get([order.read.remote(), wallet.read.remote()]) == [[10, 25]] * 2
+
+
+# -- Kills -----------------------------------------------------------------------------------------
+
+
+def test_a_killed_call_of_a_shared_actor_sends_nothing_afterwards(make, tmp_path):
+    async def pay(_self, other):
+        try:
+            (tmp_path / "begun").touch()
+            await asyncio.Event().wait()
+        finally:
+            try:
+                other.add.remote(30)
+            finally:
+                (tmp_path / "ended").touch()
+
+    actor = zray.remote(AsyncAccount).options(recovery="state", isolation="shared").remote()
+    actor.run_async.remote(pay, other := make("state"))
+    wait_until((tmp_path / "begun").exists)
+    zray.kill(actor)
+    wait_until((tmp_path / "ended").exists)
+    assert get(other.read.options(after=0.2).remote()) == []

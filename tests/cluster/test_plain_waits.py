@@ -275,6 +275,40 @@ def test_each_key_continues_its_own_random_numbers(make, library):
     assert len({*unseeded, seed_and_draw(None)}) == 21
 
 
+class Seeded(Key):
+    def __zray_start__(self):
+        random.seed(42)
+
+
+def test_a_repeat_continues_the_numbers_of_a_key_that_is_seeded_by_its_hook(make, tmp_path):
+    def send(_self, other):
+        zray.get(other.add.remote(number := random.random()))
+        if not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return number
+
+    key, oracle = make(Seeded)["a"], random.Random(42)
+    calls = [key.run.remote(lambda _self: random.random()), key.run.remote(send, make()["b"])]
+    assert get(calls) == [oracle.random(), oracle.random()]
+
+
+def test_the_task_of_a_method_keeps_its_key_in_memory(make):
+    keys, gate = make(MixedKey), Gate.remote()
+
+    async def start(_self):
+        async def later():
+            await gate.wait.remote()
+            keys["other"].add.remote("sent")
+
+        asyncio.get_running_loop().create_task(later())
+
+    get(keys["a"].run_async.remote(start))
+    get([keys[each].pid.remote() for each in range(5000)])
+    gate.open.remote()
+    wait_until(lambda: "sent" in get(keys["other"].add.remote(None)))
+
+
 @pytest.mark.parametrize("end", ["kill", "delete", "undo"])
 def test_the_tasks_of_a_key_end_with_it_and_send_nothing(make, end, tmp_path):
     keys, path = make(MixedKey), tmp_path / "log"

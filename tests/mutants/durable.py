@@ -8,6 +8,9 @@ _JOURNAL = "tests/zray/journal/test_durable_journal.py::"
 _FILES = "tests/property/test_durable_files.py -k "
 _EXACT = "tests/cluster/test_recovery_exact.py::"
 _CUT = "tests/whitebox/multinode/test_backup_cut.py -k "
+_COMMITTED = "tests/cluster/test_committed_calls.py -k "
+_PLAIN = "tests/cluster/test_plain_waits.py -k "
+_CYCLES = "tests/cluster/test_wait_cycles.py -k "
 
 DURABLE = (
     Fault(
@@ -234,9 +237,114 @@ DURABLE = (
     Fault(
         "durable: a shard drops changed states without storing them",
         "actors/keyed/shard_store.py",
-        "self._database.commit(self._rows, deferrable=self._row_bytes)",
+        "self._database.commit(self._rows, self._row_bytes)",
         "self._database.commit({})",
         "tests/cluster/test_keyed_actors.py::"
         "test_instances_that_leave_memory_agree_with_a_dict_through_crashes",
+    ),
+    Fault(
+        "commits: a single actor commits a repeat that differs",
+        "actors/recovery/journaled_executor.py",
+        "replies and self._attempts.must_undo()",
+        "False",
+        _COMMITTED + "raises_before_its_calls",
+    ),
+    Fault(
+        "commits: a repeat gets no items",
+        "actors/recovery/deduplication.py",
+        "if call.returns == STREAMING:\n                call.items = StreamItems(self._make_item)",
+        "pass",
+        _COMMITTED + "items_of_its_first_stream",
+    ),
+    Fault(
+        "commits: a stream that has changed the state runs again",
+        "actors/recovery/stream_items.py",
+        "return self._state_checksum == _checksum_of(encode)",
+        "return True",
+        _COMMITTED + "stopped_early",
+    ),
+    Fault(
+        "commits: a repeat waits for its busy key",
+        "actors/keyed/shard_executor.py",
+        "may_repeat and self.parts.deduplicator.has_run(call)",
+        "False",
+        _COMMITTED + "answered_while",
+    ),
+    Fault(
+        "commits: a deadline stops the task of an outgoing call",
+        "actors/recovery/cancellation.py",
+        "return number in needed or (",
+        "return (",
+        _COMMITTED + "takes_a_call_from",
+    ),
+    Fault(
+        "commits: a cancellation stops a repeat",
+        "actors/recovery/restore.py",
+        "call.must_finish = attempt.has_sent",
+        "pass",
+        _COMMITTED + "does_not_stop_a_repeat",
+    ),
+    Fault(
+        "commits: new code finishes an open call",
+        "actors/recovery/code_selection.py",
+        "self._migrator is None and store.has_open_calls()",
+        "False",
+        "tests/cluster/test_first_code.py",
+    ),
+    Fault(
+        "commits: an async method resumes inside a plain wait",
+        "actors/keyed/fibers.py",
+        "if not fibers.scheduler.may_run(self._turn):",
+        "if False:",
+        _PLAIN + "does_not_resume",
+    ),
+    Fault(
+        "commits: an awaited call is not marked",
+        "actors/keyed/turn_hooks.py",
+        "each.call.method = as_awaited(each.call.method)",
+        "pass",
+        _PLAIN + "need_no_fallback",
+    ),
+    Fault(
+        "commits: a message of a topic leaves at a wait",
+        "actors/keyed/turn_hooks.py",
+        "number not in effects.published and ",
+        "",
+        _PLAIN + "stay_in_the_outbox",
+    ),
+    Fault(
+        "commits: keys share their random generators",
+        "actors/keyed/key_random.py",
+        "if self._watch.has_changed():",
+        "if False:",
+        _PLAIN + "own_random_numbers",
+    ),
+    Fault(
+        "commits: a repeat draws from the seed of its hook",
+        "actors/keyed/turn_runner.py",
+        "self._executor.random.repeat(turn, is_loaded=True)",
+        "pass",
+        _PLAIN + "seeded_by_its_hook",
+    ),
+    Fault(
+        "commits: a key leaves memory with its method's task",
+        "actors/keyed/activations.py",
+        "return has_task or any(",
+        "return any(",
+        _PLAIN + "keeps_its_key_in_memory",
+    ),
+    Fault(
+        "commits: a call that closes a cycle still runs",
+        "actors/keyed/turn_waits.py",
+        "self._executor.dispatcher.cancel(session.process, number, False)",
+        "pass",
+        _CYCLES + "has_left_before_its_wait",
+    ),
+    Fault(
+        "commits: a reply waits for a method that may need it",
+        "actors/recovery/journaled_executor.py",
+        "commits.record_run(call.target.method, inf)",
+        "pass",
+        _CYCLES + "does_not_wait_for_a_later",
     ),
 )

@@ -120,6 +120,15 @@ def test_a_parent_beyond_its_limit_loses_only_its_own_oldest_results() -> None:
     assert not book.read_again(ended=0).known.parents
 
 
+def test_the_records_of_checkpoint_format_3_open() -> None:
+    stream = 1 << 62 | 1
+    entry = b"\x94\xa5drain\xc4\x01c\x07\x92\xc4\x02\x80e\xc4\x02\x80a"
+    book, snapshot = Book(), [4, {TASK: {3: b"add\0\x80r", stream: entry}}, [[TASK, 2, 3, True]]]
+    book.known.read([(journal_reader.DEDUP_SNAPSHOT, snapshot)], finished=4)
+    assert (lost(book, TASK, range(1, 5)), found(book, TASK, 3)) == ([1, 2], [b"\x80r"])
+    assert found(book, TASK, stream, "drain") == [b"\x80e", b"\x80a"]
+
+
 def test_a_snapshot_replaces_all_earlier_records() -> None:
     book = Book()
     book.ran(TASK, 1)

@@ -1,0 +1,131 @@
+"""Holds back the calls of keys during a change of code, and during the search for a poison call.
+
+This is the I/O layer of drain.py and suspects.py.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING
+
+from zray.protocol.limits import UPGRADE_DRAIN_S
+
+from ..actor_call import ActorCall
+from ..methods.batches import members_of
+from ..methods.mailbox import CallId
+from ..recovery.recorded_clocks import monotonic as _now
+from .drain import Drain, Step
+from .key_methods import UNLOAD
+from .suspects import Suspects
+from .turn import ActiveKey
+
+if TYPE_CHECKING:
+    from .shard_executor import ShardExecutor
+
+
+class Pauses:
+    """The paused keys of one incarnation of a shard."""
+
+    def __init__(self, executor: ShardExecutor) -> None:
+        self._executor, self._open_calls = executor, executor.open_calls
+        self._paused: dict[ActiveKey, None] = {}
+        self._upgrades: list[ActorCall] = []
+        self.drain: Drain | None = None
+        """Set while the code is to change, for an upgrade or after an edit."""
+        self._begin_drain()
+        now = time.time()
+        self.suspects = Suspects(executor.parts.attempts.earlier, self._open_calls.expected, now)
+        if self.suspects.is_watching:
+            self._open_calls.on_finished = self._on_suspect_finished
+            executor.hub.at(_now() + self.suspects.release_at - now, self._release_suspects)
+
+    def pause_if_necessary(self, key: ActiveKey) -> bool:
+        """Return whether a key's next call must wait. The key becomes ready again afterwards."""
+        call = key.local[0].call if key.local else key.mailbox.inbox[0]
+        held = self.suspects.held
+        is_held = any((each.client, each.number) in held for each in members_of(call))
+        if is_paused := is_held or self._awaits_new_code(key):
+            self._paused[key] = None
+        return is_paused
+
+    def _resume(self) -> None:
+        for key in self._paused:
+            self._executor.make_ready(key)
+        self._paused.clear()
+        self._executor.run_soon()
+
+    # -- Suspects --------------------------------------------------------------------------------
+
+    def _release_suspects(self) -> None:
+        self.suspects.release(time.time())
+        self._resume()
+
+    def _on_suspect_finished(self, identity: CallId) -> None:
+        was_holding = bool(self.suspects.held)
+        self.suspects.on_finished(identity, time.time())
+        if was_holding and not self.suspects.held:
+            self._resume()
+
+    # -- Changes of code -------------------------------------------------------------------------
+
+    def _awaits_new_code(self, key: ActiveKey) -> bool:
+        if self.drain is None or not self.drain.is_paused:
+            return False
+        if any(each.is_open or each.call.method == UNLOAD for each in key.local):
+            return False
+        # A running turn may need an awaited call and those ahead of it, or wait for a task that
+        # makes a call. But after an edit, the tasks are those of the new program.
+        targets = (each.target for each in key.mailbox.inbox)
+        is_needed = any(t.is_awaited or (self._upgrades and t.idempotency_key) for t in targets)
+        return not (is_needed and (self._executor.turns or self._open_calls.open_keys))
+
+    def add_upgrade(self, call: ActorCall) -> None:
+        self._upgrades.append(call)
+        if len(self._upgrades) == 1:
+            self._begin_drain()
+
+    def _begin_drain(self) -> None:
+        """Prepare for the next change of code, if there is one."""
+        executor, self.drain = self._executor, None
+        if self._upgrades:
+            (spec,), _kwargs = executor.context.values.load_arguments(self._upgrades[0].arguments)
+            self.drain = Drain(_now(), spec.drain_timeout_s, may_give_up=True)
+        elif executor.instance.code_changes.next is not None:
+            self.drain = Drain(_now(), UPGRADE_DRAIN_S, may_give_up=False)
+
+    def advance(self, drain: Drain) -> None:
+        """Take the next step of a change of code. The shard has just committed."""
+        executor, was_paused = self._executor, drain.is_paused
+        step = drain.step(_now(), self._open_calls.open_keys.keys(), has_turns=bool(executor.turns))
+        if step in (Step.PAUSE, Step.GO_ON):
+            executor.hub.at(drain.due_at, executor.run_soon)
+            if was_paused and step is Step.GO_ON:
+                text = f"goes on with its old code for now: {self.describe_open_calls()}"
+                print(f"zray: {executor.instance.description} {text}", file=sys.stderr)
+                self._resume()
+            return
+        idle = [key for key in executor.activations.keys.values() if key.turn is None]
+        started = [key for key in idle if hasattr(key.value, "__ray_shutdown__")]
+        if step is Step.CHANGE and started and not executor.waits.interleaving.is_exclusive:
+            for key in started:
+                executor.unload_in_turn(key)
+            return
+        if self._upgrades:
+            executor.run_unkeyed(self._upgrades.pop(0))
+        else:
+            with executor.dispatcher.calls.entered(executor.instance.running):
+                executor.recovery.end_for_reload()
+            executor.stop_if_ended()
+        self._begin_drain()
+        self._resume()
+
+    def describe_open_calls(self) -> str:
+        """Return why the code can't change yet, or ""."""
+        if not (keys := [*self._open_calls.open_keys.values()]):
+            return ""
+        others = f" and of {len(keys) - 1} more keys" if len(keys) > 1 else ""
+        return (
+            f"the old code must finish the call of {self._executor.activations.label(keys[0])}"
+            f"{others}, which has called another actor with a journal"
+        )
