@@ -5,8 +5,11 @@ get_runtime_context() and recursive cancellation depend on this.
 
 from __future__ import annotations
 
+import sys
 from contextvars import ContextVar
+from dataclasses import dataclass
 from threading import get_ident
+from weakref import WeakKeyDictionary
 
 from zray.client.core_worker import CoreWorker
 from zray.client.task_context import Execution
@@ -36,6 +39,32 @@ scope: ContextVar[Scope | None] = ContextVar("zray_scope", default=None)
 def is_background() -> bool:
     """Return whether the calling asyncio task has outlived its call, and is part of no other."""
     return (own := scope.get()) is not None and own.has_ended
+
+
+@dataclass(slots=True)
+class _Branch:
+    path: int = 0
+    """A hash of the task's place in the tree of its call's tasks, which no timing changes."""
+    children: int = 0
+
+
+_branches = WeakKeyDictionary[object, _Branch]()
+
+
+def add_branch(parent: object, task: object) -> None:
+    """Record that one asyncio task has created another."""
+    own = _branches.setdefault(parent, _Branch())
+    own.children += 1
+    _branches[task] = _Branch(hash((own.path, own.children)) & 0xFFFFFFFF)
+
+
+def branch() -> int:
+    """Return a number that the calling asyncio task has in every attempt of its call."""
+    if not _branches:
+        return 0
+    asyncio = sys.modules["asyncio"]
+    task = asyncio._get_running_loop() and asyncio.current_task()
+    return _branches[task].path if task and task in _branches else 0
 
 
 def current() -> Execution | None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from zray import errors
 from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
+from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 
 from .tasks.cancellation import END, advance
 
@@ -67,6 +68,7 @@ class GeneratorRunner:
         iterator, make_outcome = iterator_of(generator), (kept or self.values).make_outcome
         outbound.begin_stream(client, number)
         index, read_at = 0, 0.0
+        spare = 0 if kept is None else min(backlog, GENERATOR_BACKLOG_MAX)
         try:
             while (value := advance(iterator)) is not END:
                 item = return_number(number, index + 1)
@@ -78,7 +80,9 @@ class GeneratorRunner:
                 if not outbound.has_credit(client, number, index, backlog):
                     has_credit = partial(outbound.has_credit, client, number, index, backlog)
                     (wait or receiver.wait_until)(has_credit)
-                if outbound.is_abandoned(client, number) or (call and call.is_cancelled):
+                if spare and outbound.has_consumer_died(client, number):
+                    spare -= 1  # The consumer's repeat needs the end, if that is near.
+                elif outbound.is_abandoned(client, number) or (call and call.is_cancelled):
                     if kept is not None:
                         kept.is_cut = True
                     break

@@ -46,6 +46,8 @@ _PROBE_S_RUNNING = 0.25
 _PROBE_S_MAX = knobs.tunes(1.0)
 """The backoff with which generators probe their consumers: the first delay of one that waits, that
 of one that runs, and the longest."""
+_DIED = -2
+"""The credit of a generator whose consumer has died. It is -1 if that has closed the stream."""
 _STREAMS_BYTES_MAX = knobs.waits(8 << 20, tiny=256)
 """While a consumer has this much to read, each of its generators waits after every item. Many
 streams of one stopped process would otherwise stop the worker for all callers."""
@@ -271,8 +273,8 @@ class ResultBatcher:
             self._probe_in(_PROBE_S_RUNNING)
 
     def abandon_stream(self, client: bytes, number: int) -> None:
-        """Record that the consumer of a generator has gone, even before that begins."""
-        self._credit[(client, number)] = -1
+        """Record that the consumer of a generator has died, even before that begins."""
+        self._credit[(client, number)] = _DIED
 
     def send_item(self, client: bytes, number: int, index: int, outcome: bytes) -> None:
         """Send one item at once, because its consumer may be waiting for it."""
@@ -326,15 +328,19 @@ class ResultBatcher:
     def is_abandoned(self, client: bytes, number: int) -> bool:
         return self._credit.get((client, number), -1) < 0
 
+    def has_consumer_died(self, client: bytes, number: int) -> bool:
+        return self._credit.get((client, number)) == _DIED
+
     def on_consumed(self, client: bytes, number: int, callback: Callable[[], None]) -> None:
         """Register a callback for the consumer's progress. It may run in any thread."""
         self._credit_callbacks[(client, number)] = callback
 
-    def consumed(self, client: bytes, number: int, index: int) -> None:
+    def consumed(self, client: bytes, number: int, index: int, *, has_died: bool = False) -> None:
         """Handle CONSUMED: the consumer has reached `index`, or has gone if that is -1."""
         stream = (client, number)
         if self._credit.get(stream, -1) >= 0:  # A dead consumer's last message may arrive late.
-            self._credit[stream] = -1 if index < 0 else max(self._credit[stream], index)
+            gone = _DIED if has_died else -1
+            self._credit[stream] = gone if index < 0 else max(self._credit[stream], index)
             callback = self._credit_callbacks.get(stream)
             if callback is not None:
                 callback()

@@ -479,13 +479,15 @@ class WorkerLoop(Worker):
         elif isinstance(message, messages.StartActor):
             self._enqueue(message.actors)
         elif isinstance(message, messages.Consumed):
-            self.context.outbound.consumed(sender, message.number, message.index)
+            self.context.outbound.consumed(
+                sender, message.number, message.index, has_died=message.has_died
+            )
         elif isinstance(message, messages.WaitProbes):
             self.actors.deadlocks.on_probes(sender, message)
         elif isinstance(message, messages.ResultCredit):
             self.context.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):
-            self.context.outbound.consumed(message.consumer, message.number, -1)
+            self.context.outbound.consumed(message.consumer, message.number, -1, has_died=True)
 
     def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""

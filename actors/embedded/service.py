@@ -244,13 +244,13 @@ class Service(ExecutionContext, Worker):
         elif isinstance(message, messages.StartActor):
             items.extend(message.actors)
         elif isinstance(message, messages.Consumed):
-            self.outbound.consumed(sender, message.number, message.index)
+            self.outbound.consumed(sender, message.number, message.index, has_died=message.has_died)
         elif isinstance(message, messages.WaitProbes):
             self.actors.deadlocks.on_probes(sender, message)
         elif isinstance(message, messages.ResultCredit):
             self.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):
-            self.outbound.consumed(message.consumer, message.number, -1)
+            self.outbound.consumed(message.consumer, message.number, -1, has_died=True)
         self._wake()  # A thread that waits for something else may have read it.
 
     def enqueue_calls(self, deliveries: list[Delivery]) -> None:

@@ -27,6 +27,8 @@ class KeyRandom:
         self._watch = rng_state.RngWatch()
         self._installed = self._read()
         self._spare: Generators | None = self._installed
+        self._owner: Activation | None = None
+        """The key that has run last."""
 
     def _read(self) -> Generators:
         self._watch.reset()
@@ -34,9 +36,12 @@ class KeyRandom:
 
     def enter(self, activation: Activation) -> Generators:
         """Install the generators of a key, and return their state."""
-        wanted = activation.generators or self._spare
-        if wanted is self._installed:
+        owner, self._owner = self._owner, activation
+        if (activation.generators or self._spare) is self._installed:
             return self._installed
+        if owner is not None:
+            self.leave(owner)  # Numbers that a thread has drawn meanwhile must not come again.
+        wanted = activation.generators or self._spare
         if wanted is None or wanted.libraries < rng_state.count_libraries():
             rng_state.reseed_rngs()  # The key must not continue the numbers of another.
         if wanted is None:

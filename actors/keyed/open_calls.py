@@ -116,7 +116,8 @@ class OpenCalls:
     # -- Turns -----------------------------------------------------------------------------------
 
     def open(self, turn: Turn) -> None:
-        if not turn.is_open:
+        # A local call that is not open yet is zray's own. A timer's row makes it run again.
+        if not turn.is_open and turn.local is None:
             turn.is_open, self.open_keys[turn.call_id] = True, turn.key.packed
             write_open(self._store, turn.call, self._instance.actor, 0, turn.inputs)
 

@@ -307,7 +307,7 @@ class ShardExecutor:
                     self._urgent[key] = None
         if not is_new:
             identity, unfinished = (call.client, call.number), self.open_calls.unfinished
-            if identity not in unfinished or (call.returns == STREAMING and unfinished[identity]):
+            if identity not in unfinished or (call.returns == STREAMING and self.turn_of(identity)):
                 self.run_unkeyed(Skip(call, Reason.DUPLICATE))
         elif has_run:
             self.open_calls.finish(call.client, call.number)

@@ -6,6 +6,7 @@ from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.session.routes import HeldCalls
 
 from ..actor_call import ActorCall
 from ..methods.batches import members_of
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
 
     from zray.journal.checkpoints import Reply
     from zray.serialization.start_hook import Transient
-    from zray.session.routes import HeldCall
 
     from ..execution_context import CallForm
     from ..recovery.attempt_log import NewCall
@@ -112,8 +112,7 @@ class Effects:
     """The outgoing calls, timer changes and waits of a turn. Most turns have none."""
 
     def __init__(self) -> None:
-        self.held: dict[int, HeldCall] = {}
-        """The outgoing calls that wait for the turn's commit, by their numbers."""
+        self.held = HeldCalls()
         self.checked = 0
         """The number of the last call that a wait has looked at."""
         self.published: set[int] = set()

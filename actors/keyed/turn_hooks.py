@@ -24,7 +24,7 @@ from zray.protocol.ids import task_number_of
 from zray.protocol.method_names import MethodField, as_awaited, key_of, name_of
 from zray.serialization.exceptions import encode_exception
 from zray.session.reference_counter import RefKey
-from zray.session.routes import ActorRoute, HeldCall
+from zray.session.routes import ActorRoute, HeldCall, HeldCalls
 
 from .. import current_task
 from ..execution_context import CallForm
@@ -139,13 +139,21 @@ class TurnHooks:
         turn = self.turn()
         return read() if turn is None else self.running_attempts(turn).read(label, read)
 
-    def hold_call(self) -> dict[int, HeldCall] | None:
+    def hold_call(self, route: ActorRoute, /) -> HeldCalls | None:
         self._refuse_if_undone()
         if (turn := self.turn()) is None:
-            return None
+            return self._held_for_thread() if route.is_journaled else None
         if is_unmetered.get():
             turn.own_effects().published.add(self._session.tasks.next_number)
         return turn.own_effects().held
+
+    def _held_for_thread(self) -> HeldCalls | None:
+        """Return the outbox of the turn whose context a thread has. Others may serve any key."""
+        turn = None if get_ident() == self._thread else self._caller()
+        if turn is None or not turn.is_journaled or turn.activation is not current_activation.get():
+            return None
+        with self._runtime.lock:
+            return None if turn.effects is None else turn.effects.held
 
     def _refuse_if_undone(self) -> None:
         if (activation := current_activation.get()) is not None and activation.is_undone:
@@ -282,6 +290,8 @@ class TurnHooks:
 
     def take_outbox(self, effects: Effects) -> Collection[HeldCall]:
         """Return the calls that commit with a turn. Only their own timeouts hold, from now on."""
+        with self._runtime.lock:
+            effects.held.is_closed = True
         for _route, call in effects.held.values():
             if call.deadline is not None and (own := without_inherited(call.deadline)):
                 _node, _at, timeout_s, _slack_s = own

@@ -35,6 +35,7 @@ from .. import current_task
 from ..methods import exit_requests
 from ..methods.batches import BATCHED
 from ..methods.call_executor import CallExecutor
+from ..recovery.attempt_log import warn_of_standing_calls
 from ..recovery.recorded_clocks import monotonic as _now
 from .open_calls import open_row
 from .timers import END, FIRE
@@ -105,7 +106,8 @@ class TurnRunner:
         if turn.is_deduplicated:
             self._deduplicator.hold_results(is_holding=False)
         if not turn.is_finished and turn.effects is not None:
-            executor.hooks.release(turn)
+            if not executor.hub.is_closed and self._context.exiting is None:
+                executor.hooks.release(turn)  # Otherwise the turn has stopped, and does not wait.
             executor.hooks.on_suspended(turn.effects)
         current_task.main = None
         if executor.turns or self.in_thread:
@@ -224,6 +226,9 @@ class TurnRunner:
             # Nothing waits from here to _finish(), so a checkpoint has all of it or none.
             if call.items is not None and self._may_run_again(turn, encoded):
                 call.items = None
+            if encoded is None and (effects := turn.effects) is not None and not turn.deletes:
+                left = sum(number not in effects.held for _target, number in effects.numbers)
+                warn_of_standing_calls(turn.running.name, left)
             self._apply(turn, encoded)
             turn.may_park = False
             if turn.is_deduplicated:

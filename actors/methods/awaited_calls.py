@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import gc
 import sys
 import threading
 from collections.abc import Iterable, Iterator
 from functools import cached_property
+from inspect import isasyncgen
 from types import FrameType
 from typing import Any
 
@@ -88,6 +90,10 @@ class AwaitedObjects:
             return ()
         frame = None
         while coroutine is not None:
+            if type(coroutine).__name__ == "async_generator_asend":  # No attribute leads inside.
+                generator = next(filter(isasyncgen, gc.get_referents(coroutine)), None)
+                coroutine = getattr(generator, "ag_await", None)
+                continue
             inner = getattr(coroutine, "cr_frame", None)
             if inner is not None and inner.f_globals.get("__name__") != "asyncio.locks":
                 frame = inner

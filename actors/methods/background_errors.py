@@ -108,6 +108,8 @@ class BackgroundErrors:
         running = asyncio.current_task(self._loop)
         parent = None if running is None else weakref.ref(running)
         task: asyncio.Task[Any] = self._create_task(coro, **options)
+        if running is not None:
+            current_task.add_branch(running, task)
         name = getattr(coro, "__qualname__", "") or task.get_name()
         origin = _Origin(name, current_task.current(), parent)
         task.add_done_callback(partial(self._on_done, origin))

@@ -76,7 +76,7 @@ class CrashHandler:
             return False
         calls = members_of(call)
         if recovery is not None:
-            recovery.abort_calls([call, *calls])
+            recovery.abort_calls([call, *calls], label)
             if not recovery.is_restored:
                 raise error  # A resuming actor finishes earlier calls as a part of its start.
         result = self._context.values.make_error(error, label)

@@ -96,7 +96,7 @@ class Deadlocks:
             for holder in holders:
                 verdict = verdict_of(path, holder.running.task_id, may_fail=may_fail)
                 if verdict is Verdict.DEADLOCK and call is not None and not call.is_answered:
-                    self._fail(call, path)
+                    self._fail(call, path, holder)
                 step = path[0].call, holder.running.task_id
                 if verdict is Verdict.PASS_ON and step not in self._passed:
                     self._passed.add(step)
@@ -126,11 +126,16 @@ class Deadlocks:
                 session.outbox.message(process, messages.WaitProbes(each))
         runtime.sender.flush()
 
-    def _fail(self, call: ActorCall, path: Sequence[Waiter]) -> None:
+    def _fail(self, call: ActorCall, path: Sequence[Waiter], holder: Holder) -> None:
         labels = " waits for ".join(each.label for each in (path[-1], *path))
+        advice = "Pass the needed values as arguments, or do not wait for one of these calls"
+        if call.target.key != holder.call.target.key:
+            advice = (
+                f"{_label_of(holder)} keeps the thread that all keys of its shard need. Let it wait"
+                " with await, or with zray.get() in its own thread and without interleave=False"
+            )
         error = errors.DeadlockError(
-            f"deadlock: {labels}, so this call of {call.target.name} can never start. Pass the"
-            " needed values as arguments, or do not wait for one of these calls"
+            f"deadlock: {labels}, so this call of {call.target.name} can never start. {advice}"
         )
         call.is_cancelled = call.is_answered = True
         result = outcome.error(encode_exception(error, where=path[0].label))

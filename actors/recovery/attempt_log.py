@@ -17,6 +17,7 @@ from zray.protocol.method_names import MethodField, key_of, name_of
 from zray.protocol.packing import packb
 from zray.session.routes import ActorRoute
 
+from .. import current_task
 from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..generators import iterator_of
@@ -31,7 +32,7 @@ from .attempts import (
     call_id_of,
 )
 from .call_log import CallLog
-from .checksums import checksum_of_output
+from .checksums import checksum_of_call, checksum_of_output
 from .idempotency_keys import STREAM, is_of_stream
 from .output_commit import OutputCommit
 
@@ -128,7 +129,8 @@ class AttemptLog:
         if is_own and number_of(route.actor) >= self.first_number:
             return position, None  # Each attempt creates such an actor, which has seen no other.
         target = route.identity + (key_of(method) or b"") + STREAM * is_of_stream(position)
-        call = SentCall(name_of(method), checksum_of_output(arguments), position)
+        checksum = checksum_of_output if attempts.has_old_checksums(target) else checksum_of_call
+        call = SentCall(name_of(method), checksum(arguments), position, current_task.branch())
         placed, is_new = attempts.place_call(target, call)
         if not placed:
             self._refuse(attempts.difference())
@@ -246,3 +248,13 @@ class AttemptLog:
         self._uncommitted.clear()
         self.current, self.is_repeat = None, False
         return self.earlier.snapshot() if always or self.earlier.is_changed else None
+
+
+def warn_of_standing_calls(label: str, count: int) -> None:
+    """Say that an undone call has changed other journaled actors. Its own error does not."""
+    if count:
+        print(
+            f"zray: {label} is undone, but {count} of its calls to journaled actors had already"
+            " left, and they stand. Raise before such calls, or retry with max_task_retries",
+            file=sys.stderr,
+        )

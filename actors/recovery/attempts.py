@@ -14,7 +14,7 @@ method and arguments, and so gets that call's reply.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Any, NamedTuple
@@ -66,6 +66,8 @@ class SentCall(NamedTuple):
     checksum: int
     position: int
     """That of its idempotency key."""
+    branch: int = 0
+    """The asyncio task that has made it. It tells apart the calls that look the same."""
 
 
 def call_id_of(call: ActorCall) -> int:
@@ -81,23 +83,31 @@ class _EarlierCalls:
     def __init__(self, entries: Iterable[Sequence[Any]]) -> None:
         self.missing: dict[int, str] = {}
         """The method of each call that the running attempt has not repeated, by position."""
-        self._positions: dict[tuple[str, int], deque[int]] = {}
+        self._positions = defaultdict[tuple[Any, ...], deque[int]](deque)
+        """By method and checksum, and by those and the branch."""
         for index, (method, checksum, *stored) in enumerate(entries):
-            position = stored[0] if stored else ~index  # Release 0.3 has only kept the order.
-            positions = self._positions.setdefault((method, checksum), deque())
-            if not positions or positions[-1] != position:  # A failed submission was retried.
-                positions.append(position)
+            position, branch = stored or (~index, 0)  # Release 0.3 has only kept the order.
+            self._positions[method, checksum].append(position)
+            self._positions[method, checksum, branch].append(position)
             self.missing[position] = method
+        self.is_of_old_release = any(each < 0 for each in self.missing)
         self._used, self._count = {*self.missing}, 0
         self._spare: list[int] = []
         """The unused positions that repeated calls have left."""
 
+    def _find(self, call: SentCall) -> int | None:
+        for name in ((call.method, call.checksum, call.branch), (call.method, call.checksum)):
+            positions = self._positions.get(name)
+            while positions and positions[0] not in self.missing:
+                positions.popleft()
+            if positions:
+                return None if 0 > positions[0] != ~self._count else positions[0]
+        return None
+
     def match(self, call: SentCall) -> int | None:
         """Return the position of the earlier call that this one repeats, if there is one."""
-        positions = self._positions.get((call.method, call.checksum))
-        if not positions or 0 > positions[0] != ~self._count:
-            return None
-        return call.position if positions[0] < 0 else positions[0]
+        position = self._find(call)
+        return call.position if position is not None and position < 0 else position
 
     def free_position(self, call: SentCall) -> int | None:
         """Return a position for a new call, or None if it takes the place of an earlier one."""
@@ -107,8 +117,8 @@ class _EarlierCalls:
 
     def take(self, call: SentCall, position: int) -> None:
         """Note that a call has been submitted at the position that one of those has returned."""
-        if self.match(call) is not None:
-            self.missing.pop(self._positions[call.method, call.checksum].popleft(), None)
+        if (earlier := self._find(call)) is not None:
+            del self.missing[earlier]
             if call.position not in self._used and position != call.position:
                 self._spare.append(call.position)
         elif position != call.position:
@@ -226,6 +236,16 @@ class Attempts:
         how = "with other arguments" if call.method in methods else f"in place of {methods[0]}"
         self._difference = self._difference or f"called {call.method} {how}"
         return 0, True
+
+    def has_old_checksums(self, target: bytes) -> bool:
+        """Return whether release 0.3 has recorded the calls to an actor."""
+        return target in self._earlier and self._earlier[target].is_of_old_release
+
+    def count_calls(self) -> int:
+        """Return the number of calls that have left in any attempt."""
+        return sum(
+            len(each) for name, each in self._sequences.items() if type(name) is bytes and name
+        )
 
     @property
     def has_earlier_calls(self) -> bool:

@@ -15,14 +15,16 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
-from functools import cache, lru_cache
-from types import SimpleNamespace
+from functools import cache, lru_cache, partial
+from io import BytesIO, StringIO
+from types import CellType, FunctionType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
+from zray.actor.handle import ActorHandle, ActorMethod
 from zray.errors import ClusterError
 from zray.protocol import knobs
-from zray.protocol.method_names import MethodField
+from zray.protocol.method_names import MethodField, key_of
 from zray.serialization import blob
 from zray.serialization.module_sources import is_users_class
 
@@ -107,11 +109,17 @@ def checksum_of(value: Any, initial: int = 0, *, has_objects: bool = True) -> in
 
 
 def checksum_of_output(value: Any) -> int:
-    """Return the checksum of a call's arguments or of a generator's item."""
+    """Return the checksum of a generator's item, or of a call's arguments in release 0.3."""
     if type(value) is blob.EncodedSnapshot:
         value = value.value
     checksum = _OutputChecksum(1, has_objects=True)
     checksum.add(value, 0, has_data=True)
+    return checksum.value
+
+
+def checksum_of_call(arguments: Any) -> int:
+    checksum = _CallChecksum(1, has_objects=True)
+    checksum.add(arguments, 0, has_data=True)
     return checksum.value
 
 
@@ -120,6 +128,8 @@ def checksum_of_error(error: BaseException) -> int:
 
 
 class _Checksum:
+    _hidden_prefixes: tuple[str, ...] = ("_",)
+
     def __init__(self, initial: int, *, has_objects: bool) -> None:
         self.value, self._has_objects = initial, has_objects
         self._numpy: Any = sys.modules.get("numpy")
@@ -175,7 +185,7 @@ class _Checksum:
         if id(value) not in self._records:
             outer, self.value = self.value, 1
             self._records[id(value)] = value, 0  # For a cycle.
-            self._add_container(_public_values(value), depth, has_data=True)
+            self._add_container(_attributes_of(value, self._hidden_prefixes), depth, has_data=True)
             self._records[id(value)], self.value = (value, self.value), outer
         self._add_data(self._records[id(value)][1])
 
@@ -231,6 +241,45 @@ class _OutputChecksum(_Checksum):
         super()._add_container(value, depth, has_data=has_data)
 
 
+class _CallChecksum(_OutputChecksum):
+    """Covers more than that of a result, because it selects the reply that a repeated call gets."""
+
+    _hidden_prefixes = ("__",)
+
+    def add(self, value: Any, depth: int, *, has_data: bool) -> None:
+        if type(value) in _PLAIN or depth >= _DEPTH_MAX or (parts := _parts_of(value)) is None:
+            super().add(value, depth, has_data=has_data)
+        elif id(value) not in self._entered:
+            self._entered.add(id(value))
+            self._add_container(parts, depth + 1, has_data=True)
+            self._entered.discard(id(value))
+
+
+def _parts_of(value: Any) -> list[Any] | None:
+    """Return the content of a common object that is neither a container nor a record."""
+    if type(value) in (tuple, list, dict):
+        return None
+    if type(value) is blob.EncodedSnapshot:
+        return [value.value]
+    if isinstance(value, ActorHandle):  # Only a durable actor has the same id in a later run.
+        return [value._class_name, value._key, value._route.durable and value._route.identity]
+    if isinstance(value, ActorMethod):
+        return [value._name, key_of(value._call_name)]
+    if isinstance(value, range | slice):
+        return [value.start, value.stop, value.step]
+    if isinstance(value, BaseException):
+        return [type(value).__name__, *value.args]
+    if isinstance(value, partial):
+        return [value.func, value.args, value.keywords]
+    if isinstance(value, BytesIO | StringIO):
+        return [None if value.closed else value.getvalue()]
+    if isinstance(value, FunctionType):
+        cells = filter(lambda each: each != CellType(), value.__closure__ or ())
+        captured = [*(each.cell_contents for each in cells), *(value.__defaults__ or ())]
+        return [value.__qualname__, *(each for each in captured if type(each) in _PLAIN)]
+    return [value.__qualname__] if isinstance(value, type) else None
+
+
 @cache
 def _warn_of_depth() -> None:
     logging.getLogger("zray").warning(
@@ -259,13 +308,13 @@ def _is_record(kind: Any) -> bool:
     return all(map(is_users_class, bases))
 
 
-def _public_values(value: Any) -> list[Any]:
-    """Return the attributes of a record, but no cache and no field that == ignores."""
+def _attributes_of(value: Any, hidden_prefixes: tuple[str, ...]) -> list[Any]:
+    """Return the attributes of a record, but no field that == ignores."""
     kind = type(value)
     if (fields := getattr(kind, "__dataclass_fields__", None)) is not None:
         names = [name for name, field in fields.items() if field.compare]
     else:
         slots = (name for base in kind.__mro__ for name in vars(base).get("__slots__", ()))
         attributes = sorted({*getattr(value, "__dict__", ()), *slots})
-        names = [name for name in attributes if not name.startswith("_")]
+        names = [name for name in attributes if not name.startswith(hidden_prefixes)]
     return [getattr(value, name, None) for name in names]

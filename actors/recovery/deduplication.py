@@ -139,6 +139,14 @@ class Deduplicator:
             self._context.outbound.send_item(client, call.number, index, result)
         return [end]
 
+    def resend_stream(self, call: ActorCall) -> list[Reply]:
+        """Send the items of a finished stream again if they are inline, and return its end."""
+        idempotency_key = call.target.idempotency_key
+        entry = None if idempotency_key is None else self.table.get(idempotency_key)
+        if entry is None or any(each[0] not in PLAIN for each in entry.outcomes):
+            return []
+        return self._repeat(call, entry)
+
     def _refuse_lost(self, call: ActorCall) -> list[Reply]:
         error = self._error(
             call,

@@ -240,6 +240,8 @@ class JournaledExecutor:
     def resend(self, call: ActorCall) -> bool:
         """Answer a retry with the replies of an earlier incarnation, if there are any."""
         replies = self._reply_log.recovered_for(call)
+        if call.returns == STREAMING and (replies or self._reply_log.is_answered_remotely(call)):
+            replies = self._deduplicator.resend_stream(call) or replies
         # A link or a node may have lost more replies than the journal retains.
         if not replies and self._reply_log.is_answered_remotely(call):
             entry = self._deduplicator.entry_of(call)

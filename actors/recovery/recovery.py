@@ -51,6 +51,7 @@ from ..actor_call import ActorCall
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
 from . import recorded_clocks
+from .attempt_log import warn_of_standing_calls
 from .components import Components
 from .context_switch import ContextSwitcher
 from .idempotency_keys import IdempotencyKeys
@@ -108,8 +109,10 @@ class Recovery:
             with contextlib.suppress(OSError):
                 os.replace(self.log.journal.path, f"{self.log.journal.path}.failed")
 
-    def abort_calls(self, calls: Sequence[ActorCall]) -> None:
+    def abort_calls(self, calls: Sequence[ActorCall], label: str) -> None:
         """Forget the running calls, which have crashed the actor. No restart reruns them."""
+        if (attempts := self.parts.attempts.current) is not None:
+            warn_of_standing_calls(label, attempts.count_calls())
         journal = self.log.journal
         journal.append(ABORTED, packb([[call.client, call.number] for call in calls]))
         process = self._context.runtime.connection.process

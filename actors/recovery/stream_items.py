@@ -1,7 +1,8 @@
 """Keeps the items of a generator, so that a repeat of its call gets them again.
 
-A generator stops when its consumer dies, and nothing can continue it. If it has changed nothing by
-then, the repeat runs it again. Otherwise the repeat gets the items so far, and then an error.
+A generator whose consumer has died runs on for one backlog. If it has not ended by then, it stops,
+and nothing can continue it. If it has changed nothing, the repeat runs it again. Otherwise the
+repeat gets the items so far, and then an error.
 """
 
 from __future__ import annotations

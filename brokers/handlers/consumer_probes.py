@@ -33,5 +33,5 @@ def on_probe(node: Node, worker: Process, probe: messages.ProbeConsumer) -> None
 def on_peer_probe(cluster: Cluster, _peer: NodeId, probe: peer_messages.ProbeConsumer) -> None:
     """Close the stream in the name of a dead consumer, which even a gateway's node may do."""
     if probe.consumer not in cluster.node.processes.by_id:
-        closed = encode(messages.Consumed(probe.number, -1))
+        closed = encode(messages.Consumed(probe.number, -1, has_died=True))
         cluster.relays.send(probe.worker, [closed], source=probe.consumer)

@@ -2,6 +2,10 @@
 
 import asyncio
 import itertools
+import random
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
 
 import numpy as np
 import pytest
@@ -120,6 +124,33 @@ def test_a_repeat_that_raises_before_its_calls_does_not_commit(make, kind, tmp_p
     assert get(caller.read.remote()) == []
 
 
+@pytest.mark.parametrize("kind", ["key", "state"])
+def test_tasks_whose_calls_look_the_same_get_their_own_first_replies(make, kind, tmp_path):
+    async def ask_both(_self, other):
+        is_repeat, answered = attempt(tmp_path / "n") > 1, asyncio.Event()
+
+        async def ask(item, is_second):
+            if is_second:
+                await answered.wait()
+            reply = await other.add.remote(zray.put(item))
+            answered.set()
+            return reply
+
+        replies = await asyncio.gather(ask("a", is_repeat), ask("b", not is_repeat))
+        return replies if is_repeat else die()
+
+    assert get(make(kind, AsyncAccount).run_async.remote(ask_both, make("key"))) == ["a", "b"]
+
+
+def test_a_repeat_that_passes_another_key_does_not_commit(make, tmp_path):
+    keys = zray.KeyedActors(Account, name="passed", shards=1)
+    first, second = [keys["a"]], [keys["b"]]
+    call = make("state").run.remote(ask_in_order, keys["c"], tmp_path / "n", first, second)
+    with pytest.raises(errors.CallRecoveryError, match="other arguments"):
+        get(call)
+    keys.close()
+
+
 def test_a_repeat_is_answered_while_its_receiver_waits_for_the_caller(node, tmp_path):
     keys = zray.KeyedActors(Account, name="both", shards=1, interleave=True)
 
@@ -182,6 +213,18 @@ def test_a_stream_that_has_stopped_early_runs_again_only_if_it_changed_nothing(
         get(caller.run.remote(read, source, True, tmp_path / "n"))
     rows = get(source.read.remote())
     assert rows == [*range(len(rows))]
+
+
+@pytest.mark.parametrize("producer", ["key", "state"])
+def test_a_short_stream_ends_although_its_consumer_has_died(make, producer, tmp_path):
+    def read(_self, source):
+        items = source.drain.options(_generator_backpressure_num_objects=2).remote()
+        first = zray.get(next(items))
+        return [first, *zray.get([*items])] if attempt(tmp_path / "n") > 1 else die()
+
+    source = make(producer)
+    get([source.add.remote(each) for each in "abc"])
+    assert get(make("key").run.remote(read, source)) == [*"abc"]
 
 
 # -- Cancellations and deadlines -------------------------------------------------------------------
@@ -315,3 +358,59 @@ def test_a_killed_call_of_a_shared_actor_sends_nothing_afterwards(make, tmp_path
     zray.kill(actor)
     wait_until((tmp_path / "ended").exists)
     assert get(other.read.options(after=0.2).remote()) == []
+
+
+# -- Threads ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_context", [True, False])
+def test_an_undone_call_takes_back_the_call_of_its_thread_or_warns(node, has_context):
+    def pay(_self, other):
+        def credit():
+            other.add.remote(10)
+
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(partial(copy_context().run, credit) if has_context else credit).result()
+        raise ConnectionError
+
+    policy = zray.RestartPolicy(on=(ConnectionError,))
+    keys = zray.KeyedActors(Account, name="threads", shards=1, restart_policy=policy)
+    with printed() as output:
+        with pytest.raises(ConnectionError):
+            get(keys["a"].run.remote(pay, keys["b"]))
+        rows = get(keys["a"].run.remote(lambda _self, b: zray.get(b.read.remote()), keys["b"]))
+        assert rows == ([] if has_context else [10])
+        if not has_context:
+            wait_until(lambda: "Account.run is undone, but 1 of its calls" in output())
+    keys.close()
+
+
+def test_a_single_actor_warns_of_the_calls_that_its_undone_call_has_sent(make):
+    def pay(_self, other):
+        other.add.remote(10)
+        raise ConnectionError
+
+    policy = zray.RestartPolicy(on=(ConnectionError,))
+    payer = zray.remote(Account).options(recovery="state", restart_policy=policy).remote()
+    with printed() as output:
+        payer.run.remote(pay, make("key")).future().exception(60)
+        wait_until(lambda: "Account.run is undone, but 1 of its calls" in output())
+
+
+def test_the_numbers_that_a_thread_has_drawn_do_not_come_again(node, tmp_path):
+    async def draw(_self):
+        def in_thread():
+            (tmp_path / "waits").touch()
+            wait_until((tmp_path / "go").exists)
+            return random.random()
+
+        random.seed(1)
+        return await asyncio.to_thread(in_thread)
+
+    keys = zray.KeyedActors(AsyncAccount, name="draws", shards=1)
+    first = keys["a"].run_async.remote(draw)
+    wait_until((tmp_path / "waits").exists)
+    get(keys["b"].run.remote(lambda _self: random.seed(2)))
+    (tmp_path / "go").touch()
+    assert get(first) != get(keys["b"].run.remote(lambda _self: random.random()))
+    keys.close()

@@ -35,6 +35,11 @@ class Async(Plain):
         return await wait(other)
 
 
+class AsyncStreams(Plain):
+    async def pull(self, others):
+        yield [await each async for each in others[0].pull.remote(others[1:])] if others else 0
+
+
 def meet(folder, count):
     (folder / str(os.getpid())).touch()
     wait_until(lambda: len([*folder.iterdir()]) >= count)
@@ -151,6 +156,13 @@ def test_a_pool_thread_that_waits_for_its_own_process_gets_the_error(make, kind,
     other = zray.get_actor("k0")["b"] if kind == "key" else actor
     with pytest.raises(errors.DeadlockError):
         zray.get(actor.pay.remote(by_thread, other, tmp_path, 1), timeout=60)
+
+
+@pytest.mark.slow
+def test_a_cycle_of_async_generators_fails(make):
+    first, second = make("key", AsyncStreams), make("state", AsyncStreams)
+    with pytest.raises(errors.DeadlockError):
+        zray.get(next(first.pull.remote([second, first])), timeout=60)
 
 
 def with_timeout(other):

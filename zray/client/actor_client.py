@@ -368,7 +368,7 @@ class ActorClient:
         """Submit a call whose arguments are encoded and placed, and return its number."""
         if self._connection.closed:
             self._connection.check_usable()
-        held = None if self._hooks.recorder is None else self._hooks.recorder.hold_call()
+        held = None if self._hooks.recorder is None else self._hooks.recorder.hold_call(route)
         session, lock, number, reserved = self._session, self._lock, 0, 0
         resolver = session.resolver
         try:
@@ -389,12 +389,12 @@ class ActorClient:
                     else:
                         data = arguments.pack()
                     call = ActorCall(reserved, method, returns, data, keepalive, retries, deadline)
-                    if held is not None:
+                    if held is not None and not held.is_closed:
                         call.is_held, held[reserved], may_flush = True, HeldCall(route, call), False
                     session.actors.call(route, call)
                     if data is None and ref_args and not isinstance(arguments, bytes):
                         resolver.add_actor_call(route, reserved, method, arguments, ref_args)
-                    if deadline is not None and held is None:  # Its release starts the timeout.
+                    if deadline is not None and not call.is_held:  # Its release starts that.
                         self._deadlines.add(reserved, deadline)
                         if may_flush and slack_of(deadline):
                             may_flush = False  # The caller may be about to drop the reference.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from zray.client.task_context import Execution
     from zray.errors import ZrayError
     from zray.session.reference_counter import RefKey
-    from zray.session.routes import ActorRoute, HeldCall
+    from zray.session.routes import ActorRoute, HeldCalls
 
 
 def _noop() -> None:
@@ -107,7 +107,7 @@ class Recorder(Protocol):
     def before_output(self) -> None:
         """Journal the values that the running call has read, before it submits anything."""
 
-    def hold_call(self) -> dict[int, HeldCall] | None:
+    def hold_call(self, route: ActorRoute, /) -> HeldCalls | None:
         """Return the table in which an actor call waits for a commit, or None if it may leave."""
 
     def track(self, ref: Any) -> None:

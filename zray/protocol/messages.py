@@ -200,6 +200,7 @@ class Consumed(ToWorker, tag=18):
     sender = "client"
     number: Count
     index: CountOrMinusOne
+    has_died: bool = False
 
 
 class WaitProbes(ToWorker, tag=30):

@@ -280,3 +280,10 @@ class HeldCall(NamedTuple):
 
     route: ActorRoute
     call: ActorCall
+
+
+class HeldCalls(dict[int, HeldCall]):
+    """The calls that wait for one commit, by their numbers."""
+
+    is_closed = False
+    """Whether the commit has taken them. A thread's later call then leaves at once."""

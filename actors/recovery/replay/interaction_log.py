@@ -119,7 +119,7 @@ class InteractionLog:
         if self._log.commits.is_in_call and self._is_actor_thread():
             self._outgoing.attempts.before_output()
 
-    def hold_call(self) -> None:
+    def hold_call(self, _route: ActorRoute, /) -> None:
         self.before_output()
 
     def track(self, ref: Ref) -> None:

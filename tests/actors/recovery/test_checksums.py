@@ -5,7 +5,9 @@ import copy
 import dataclasses
 import datetime
 import decimal
+import functools
 import http
+import io
 import logging
 import pathlib
 import types
@@ -14,7 +16,7 @@ import uuid
 import pytest
 
 from zray.actors.recovery import checksums
-from zray.actors.recovery.checksums import checksum_of, checksum_of_output
+from zray.actors.recovery.checksums import checksum_of, checksum_of_call, checksum_of_output
 
 
 @dataclasses.dataclass
@@ -57,6 +59,25 @@ def test_the_content_of_an_object_counts_and_its_identity_does_not(make):
 def test_the_members_of_an_output_count_and_their_order_does_not(kind, make):
     first, same, other = (kind(map(make, each)) for each in ((0, 8), (8, 0), (0, 9)))
     assert checksum_of_output(first) == checksum_of_output(same) != checksum_of_output(other)
+
+
+class Money:
+    def __init__(self, cents):
+        self._cents = cents
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        *(Record, Money, range, slice, ValueError),
+        lambda number: functools.partial(int, number),
+        lambda number: io.BytesIO(bytes([number])),
+        lambda number: lambda: number,
+    ],
+)
+def test_the_checksum_of_a_call_tells_common_arguments_apart(make):
+    first, same, other = (checksum_of_call((make(each),)) for each in (200, 200, 201))
+    assert first == same != other
 
 
 def test_the_objects_of_libraries_do_not_count():
