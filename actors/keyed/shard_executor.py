@@ -306,9 +306,7 @@ class ShardExecutor:
                     self._mark_if_awaited(key, call)
                     self._urgent[key] = None
         if not is_new:
-            identity, unfinished = (call.client, call.number), self.open_calls.unfinished
-            if identity not in unfinished or (call.returns == STREAMING and self.turn_of(identity)):
-                self.run_unkeyed(Skip(call, Reason.DUPLICATE))
+            self._on_duplicate(call)
         elif has_run:
             self.open_calls.finish(call.client, call.number)
             self.commits.add(self.parts.deduplicator.admit(call) or ())
@@ -325,6 +323,12 @@ class ShardExecutor:
                 self._cancel_watch(call.client, call.number)
         elif self.parts.replies.recovered:
             self.parts.replies.on_new_call(call)
+
+    def _on_duplicate(self, call: ActorCall) -> None:
+        """Answer a resent call, unless its turn will. A running stream may have lost items."""
+        identity, unfinished = (call.client, call.number), self.open_calls.unfinished
+        if identity not in unfinished or (call.returns == STREAMING and self.turn_of(identity)):
+            self.run_unkeyed(Skip(call, Reason.DUPLICATE))
 
     def _start(self, key: ActiveKey, now: float) -> None:
         mailbox, pauses = key.mailbox, self.pauses

@@ -83,7 +83,7 @@ class OutgoingCalls:
 
     def is_unsettled(self, number: int) -> bool:
         if self._output_commit is not None:
-            self.calls.on_replicated(self._output_commit.replicated_start)
+            self.calls.on_replicated(self._output_commit.replicated_commit)
         return self.calls.may_repeat(number)
 
     def may_repeat(self, number: int) -> bool:
@@ -128,7 +128,8 @@ class OutgoingCalls:
     def take_answered(self) -> list[int]:
         with self._runtime.lock:
             is_pending = self._runtime.session.actors.by_number.__contains__
-            return self.calls.take_answered(is_pending, self._log.commits.running)
+            commits = self._log.commits
+            return self.calls.take_answered(is_pending, max(commits.running, commits.completed))
 
     # -- During a replay -------------------------------------------------------------------------
 

@@ -84,8 +84,8 @@ class OutputCommit:
         self._superseded: deque[tuple[int, object]] = deque()
         """The last committed call and the references of each keep_for_replica()."""
         self._is_in_flight = False
-        self.replicated_start = 0
-        """The last call whose start the replica has."""
+        self._replicated_start = self.replicated_commit = 0
+        """The last call whose start the replica has, and the last whose commit it has."""
         self._mark = self._replicated_mark = int.from_bytes(os.urandom(8), "big") & MARK_MASK
         """The last mark of the RUNNING cell, and the replica's. It starts at random, because an
         acknowledgement for an earlier incarnation may still arrive."""
@@ -130,7 +130,7 @@ class OutputCommit:
 
     def await_started(self, call: int) -> None:
         """Block until the replica has the start of this call (any thread)."""
-        self._await(lambda: self.replicated_start >= call)
+        self._await(lambda: self._replicated_start >= call)
 
     def await_journal(self) -> None:
         """Block until the replica has every record so far."""
@@ -170,7 +170,7 @@ class OutputCommit:
             self._send((reply,))
         self._is_in_flight = False
         with self._progress:
-            self.replicated_start = started & NUMBER_MASK
+            self._replicated_start, self.replicated_commit = started & NUMBER_MASK, done
             self._replicated_mark = started & MARK_MASK
             self._progress.notify_all()
         if waiting:

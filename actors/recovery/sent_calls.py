@@ -56,9 +56,12 @@ class SentCalls:
             self._unsettled.difference_update(answered)
         return answered
 
-    def on_replicated(self, started: int) -> None:
-        """Record that the replica has everything up to the start of this call."""
-        while self._unreplicated and self._unreplicated[0][0] < started:
+    def on_replicated(self, committed: int) -> None:
+        """Record that the replica has everything up to the commit of this call.
+
+        Its start would not do: a shard's next turn has its number before the answers are recorded.
+        """
+        while self._unreplicated and self._unreplicated[0][0] < committed:
             self._unsettled.discard(self._unreplicated.popleft()[1])
 
     def may_repeat(self, number: int) -> bool:

@@ -1,5 +1,11 @@
 """Tests when a journaled actor may let the receiver of a call forget it."""
 
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+from zray.actors.recovery.commits import Commits
+from zray.actors.recovery.outgoing_calls import OutgoingCalls
+from zray.actors.recovery.output_commit import OutputCommit
 from zray.actors.recovery.sent_calls import SentCalls
 
 
@@ -22,3 +28,19 @@ def test_with_a_replica_it_may_repeat_until_the_replica_has_a_later_call():
     assert calls.may_repeat(1)
     calls.on_replicated(6)
     assert not calls.may_repeat(1)
+
+
+def test_a_waiting_turn_does_not_make_an_answer_count_as_replicated():
+    context, commits = MagicMock(), Commits(SimpleNamespace(cells=[0] * 128), 0, print)
+    context.runtime.connection.control_handlers, context.runtime.session.actors.by_number = {}, {}
+    replica = OutputCommit(context.runtime, MagicMock(), commits)
+    log = SimpleNamespace(commits=commits)
+    outgoing = OutgoingCalls(context, log, None, None, replica, is_actor_thread=bool)
+    outgoing.on_sent(b"a", 1)
+    commits.add()
+    replica.on_ack(done=1, started=2, acknowledged=0)
+    assert outgoing.take_answered() == [1]
+    assert outgoing.is_unsettled(1)
+    commits.add()
+    replica.on_ack(done=2, started=0, acknowledged=0)
+    assert not outgoing.is_unsettled(1)
