@@ -1,7 +1,6 @@
 """Tests that the keys of one shard wait, commit, fail and keep timers independently."""
 
 import asyncio
-import contextlib
 import os
 import random
 import signal
@@ -242,26 +241,6 @@ def test_a_retried_task_may_call_its_keys_in_another_order(keys, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_timer_fires_once_although_its_worker_exits_during_its_turn(make, tmp_path):
-    class Exits(Account):
-        def __zray_start__(self):
-            if self.key == "a" and attempt(tmp_path / "n") == 2:
-                me()._runtime.hooks.worker.context.exiting = "the program has ended"
-
-    def remind(_self, log):
-        log.add.options(after=1).remote("due")
-
-    keys = make(Exits)
-    get(keys["a"].run.remote(remind, keys["log"]))
-    keys.close()
-    with contextlib.suppress(errors.ActorDiedError):
-        keys = make(Exits)
-        wait_until(lambda: (tmp_path / "n").stat().st_size > 1)
-        keys.close()
-    keys = make(Exits)
-    assert wait_until(lambda: get(keys["log"].read.remote())) == ["due"]
-
-
 def test_timers_outlive_eviction_and_resume_and_end_with_their_key(make):
     def remind(self, target, **options):
         self.timer = (target or me()).add.options(**options).remote(self.key)

@@ -347,4 +347,25 @@ DURABLE = (
         "pass",
         _CYCLES + "does_not_wait_for_a_later",
     ),
+    Fault(
+        "commits: a receiver forgets a call whose answer the sender's replica lacks",
+        "actors/recovery/outgoing_calls.py",
+        "_output_commit.replicated_commit)",
+        "_output_commit._replicated_start)",
+        "tests/actors/recovery/test_sent_calls.py",
+    ),
+    Fault(
+        "commits: a short stream stops with its consumer",
+        "actors/generators.py",
+        "if spare and outbound",
+        "if False and outbound",
+        _COMMITTED + "short_stream",
+    ),
+    Fault(
+        "commits: the tasks of a repeat swap their replies",
+        "actors/recovery/attempt_log.py",
+        "current_task.branch()",
+        "0",
+        _COMMITTED + "look_the_same",
+    ),
 )

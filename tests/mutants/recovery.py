@@ -158,7 +158,7 @@ RECOVERY = (
     Fault(
         "a repeated call may have other arguments",
         "actors/recovery/attempts.py",
-        "self._positions.get((call.method, call.checksum))",
+        "self._positions.get(name)",
         "next(iter(self._positions.values()))",
         _REPEATED + "test_a_second_attempt_that_sends_something_else_is_an_error",
     ),
