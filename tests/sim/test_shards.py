@@ -107,15 +107,18 @@ def test_the_sweep_enters_most_functions_of_shards():
 def test_a_seed_of_the_bank_gives_the_same_trace_in_every_process():
     # The trace of a seed with a directory has digests of that directory's random name.
     program = "from tests.sim.bank import *; print(*simulate_bank(3).lines(), sep=chr(10))"
-    other = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        check=True,
-        env={**os.environ, "PYTHONHASHSEED": "1"},
+    # Both processes are new, because a function's pickle depends on the imported submodules.
+    first, second = (
+        subprocess.check_output(
+            [sys.executable, "-c", program],
+            cwd=Path(__file__).parents[2],
+            text=True,
+            env={**os.environ, "PYTHONHASHSEED": seed},
+        )
+        for seed in "12"
     )
-    assert other.stdout == "\n".join([*simulate_bank(3).lines(), ""])
+    assert first.count("\n") > 100
+    assert first == second
 
 
 # -- scenarios -----------------------------------------------------------------------------------
