@@ -53,7 +53,7 @@ class Generators(NamedTuple):
 
 
 class Activation:
-    """What belongs to a key's instance while that is in memory, and ends with it."""
+    """The context variables, asyncio tasks and RNG state of a key that is loaded in memory."""
 
     generators: Generators | None = None
     """None until the key uses the global random generators."""
@@ -71,7 +71,7 @@ class Activation:
 
 
 current_activation: ContextVar[Activation | None] = ContextVar("zray_activation", default=None)
-"""That of the calling code, also in the tasks and callbacks that it has started."""
+"""The activation of the calling code. Its asyncio tasks and callbacks inherit it."""
 
 
 class ActiveKey:

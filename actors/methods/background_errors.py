@@ -20,6 +20,7 @@ from itertools import takewhile
 from typing import Any, NamedTuple, cast
 
 from zray.client.task_context import Execution, ExecutionInfo
+from zray.session.routes import sending_key
 
 from .. import current_task
 
@@ -108,8 +109,8 @@ class BackgroundErrors:
         running = asyncio.current_task(self._loop)
         parent = None if running is None else weakref.ref(running)
         task: asyncio.Task[Any] = self._create_task(coro, **options)
-        if running is not None:
-            current_task.add_branch(running, task)
+        if running is not None and (current_task.scope.get() or sending_key.get()):
+            current_task.add_branch(running, task)  # Only journaled actors and keys repeat calls.
         name = getattr(coro, "__qualname__", "") or task.get_name()
         origin = _Origin(name, current_task.current(), parent)
         task.add_done_callback(partial(self._on_done, origin))

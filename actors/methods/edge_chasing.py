@@ -19,7 +19,7 @@ from zray.protocol.rows import Waiter
 
 
 class Verdict(Enum):
-    """What the receiver of a probe does with it."""
+    """The action that a worker takes on a deadlock probe."""
 
     DROP = auto()
     PASS_ON = auto()

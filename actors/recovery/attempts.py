@@ -48,7 +48,7 @@ _DRIFT_S = 1.0
 
 
 class SteadyClock(Struct, frozen=True):
-    """A source of values that never goes back, but that starts anew in another boot or process."""
+    """A monotonic or CPU clock, whose zero differs after a reboot or in another process."""
 
     name: str
     read: Callable[[], Any]
@@ -65,7 +65,7 @@ class SentCall(NamedTuple):
     method: str
     checksum: int
     position: int
-    """That of its idempotency key."""
+    """The position in its idempotency key."""
     branch: int = 0
     """The asyncio task that has made it. It tells apart the calls that look the same."""
 
@@ -151,11 +151,12 @@ class Attempts:
     def begin_repeat(self) -> None:
         """Start an attempt that must repeat the outputs of the earlier ones."""
         self._positions, self._difference, self._offsets = {}, "", {}
-        self._earlier = {
-            name: _EarlierCalls(sequence)
-            for name, sequence in self._sequences.items()
-            if type(name) is bytes and name != _ITEMS
-        }
+        self._earlier = {name: _EarlierCalls(calls) for name, calls in self._calls().items()}
+
+    def _calls(self) -> dict[bytes, list[Any]]:
+        """Return the recorded calls to each actor."""
+        sequences = self._sequences.items()
+        return {name: each for name, each in sequences if type(name) is bytes and name != _ITEMS}
 
     # -- Values ----------------------------------------------------------------------------------
 
@@ -243,9 +244,7 @@ class Attempts:
 
     def count_calls(self) -> int:
         """Return the number of calls that have left in any attempt."""
-        return sum(
-            len(each) for name, each in self._sequences.items() if type(name) is bytes and name
-        )
+        return sum(map(len, self._calls().values()))
 
     @property
     def has_earlier_calls(self) -> bool:
@@ -289,8 +288,7 @@ class Attempts:
         return self.first_of(_REFUSAL) or ""
 
     def refuse(self, difference: str) -> None:
-        if not self.refusal:
-            self._add(_REFUSAL, difference)
+        self._add(_REFUSAL, difference)
 
     # -- The journal -----------------------------------------------------------------------------
 
@@ -301,7 +299,8 @@ class Attempts:
     def add_record(self, record: AttemptRecord) -> None:
         self.written_at, self.crashes, self.failures = record.time, record.crashes, record.failures
         for name, entry in record.entries:
-            if type(name) is bytes and name != _ITEMS and [*entry[::2]] == [RETIRED_CALL]:
+            is_call = type(name) is bytes and name != _ITEMS
+            if is_call and len(entry) == 2 and entry[0] == RETIRED_CALL:
                 continue  # Only the entries of release 0.3 have no position.
             self._sequences.setdefault(name, []).append(entry)
 

@@ -43,7 +43,7 @@ class OutgoingCalls:
         self._is_resubmitting = False
         self._last_sender = 0
         self.last_position = 0
-        """That of the running call's latest outgoing call."""
+        """The position in the idempotency key of the running call's latest outgoing call."""
 
     @property
     def parent_id(self) -> ParentId:

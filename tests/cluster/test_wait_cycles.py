@@ -9,8 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zray
+from tests.cluster.test_committed_calls import make
 from tests.waiting import wait_until
 from zray import errors
+
+__all__ = ["make"]
 
 
 class Plain:
@@ -98,21 +101,6 @@ async def by_to_thread(other):
 
 WAITS = [by_get, by_wait, by_future, by_stream, by_thread]
 WAITS += [by_await, by_gather, by_task_group, by_asyncio_wait, by_async_stream, by_to_thread]
-
-
-@pytest.fixture
-def make(node):
-    made = []
-
-    def create(kind, cls):
-        if kind != "key":
-            return zray.remote(cls).options(num_cpus=0, recovery=kind).remote()
-        made.append(zray.KeyedActors(cls, name=f"k{len(made)}", shards=1))
-        return made[-1]["a"]
-
-    yield create
-    for each in made:
-        each.close()
 
 
 def outcomes(actors, wait, folder):
