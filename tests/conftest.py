@@ -213,9 +213,10 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
 
 @pytest.fixture
-def no_leaks(run_folder: Path) -> Iterator[Snapshot]:
+def no_leaks(request: pytest.FixtureRequest, run_folder: Path) -> Iterator[Snapshot]:
     """Fail the test if it leaks a descriptor, thread, process, segment or session directory."""
-    before = Snapshot.take(run_folder)
+    shared = request.config.stash.get(SHARED, None)
+    before = Snapshot.take(run_folder, shared=() if shared is None else shared.pids)
     yield before
     before.assert_returned()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -47,12 +48,13 @@ def command_of(process: psutil.Process) -> list[str]:
         return []
 
 
-def children() -> dict[int, str]:
-    """Map each descendant's pid to its command. Unreaped zombies count as leaks too."""
+def children(shared: Collection[int] = ()) -> dict[int, str]:
+    """Map each descendant's pid to its command, except below `shared`. Zombies count too."""
     found: dict[int, str] = {}
     for child in psutil.Process().children(recursive=True):
         try:
-            found[child.pid] = f"{child.status()} {' '.join(child.cmdline())[:120]}"
+            if not any(each.pid in shared for each in child.parents()):
+                found[child.pid] = f"{child.status()} {' '.join(child.cmdline())[:120]}"
         except psutil.NoSuchProcess:
             continue
     return found
@@ -69,25 +71,28 @@ class Snapshot:
     """The resources of this process at one moment."""
 
     folders: tuple[Path, ...] = ()
+    shared: Collection[int] = ()
+    """The pids of nodes that outlive the test. They start workers and a standby GCS at any time."""
     descriptors: Counter[str] = field(default_factory=Counter)
     threads: set[threading.Thread] = field(default_factory=set)
     processes: dict[int, str] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
 
     @classmethod
-    def take(cls, *folders: Path) -> Snapshot:
+    def take(cls, *folders: Path, shared: Collection[int] = ()) -> Snapshot:
         """Take a snapshot. ``folders`` are the directories in which sessions keep their files."""
         return cls(
             folders,
+            shared,
             open_descriptors(),
             set(threading.enumerate()),
-            children(),
+            children(shared),
             files_of_zray(folders),
         )
 
     def leaked(self) -> list[str]:
         """Describe each resource that exists now and is not in the snapshot."""
-        now = Snapshot.take(*self.folders)
+        now = Snapshot.take(*self.folders, shared=self.shared)
         lines = [
             f"{count} more open: {target}"
             for target, count in sorted((now.descriptors - self.descriptors).items())

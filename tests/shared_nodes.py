@@ -29,6 +29,7 @@ class _Standalone:
         self.directory = nodes.new_directory()
         settings = config.resolve({"num_cpus": NUM_CPUS}, environ={}, directory=os.sep).node()
         self._process = nodes.launch_node(self.directory, settings | {"parent": os.getpid()})
+        self.pid = self._process.pid
 
     def shutdown(self) -> None:
         self._process.send_signal(signal.SIGINT)
@@ -73,12 +74,15 @@ class SharedNodes:
     def __init__(self) -> None:
         self._idle_node: _Standalone | None = None
         self._idle_cluster: tuple[tuple[dict[str, Any], ...], Cluster] | None = None
+        self.pids: set[int] = set()
+        """The pid of each node that has been shared."""
 
     @contextmanager
     def standalone(self) -> Iterator[str]:
         """Yield the directory of the standalone node."""
         node = self._idle_node or _Standalone()
         self._idle_node = None
+        self.pids.add(node.pid)
         try:
             yield node.directory
             _await_idle([node.directory])
@@ -97,7 +101,7 @@ class SharedNodes:
         self._idle_cluster = None
         try:
             for each in options if is_new else ():
-                cluster.add_node(**each)
+                self.pids.add(cluster.add_node(**each).pid)
             yield cluster
             assert len(cluster.nodes) == len(options), "the file has changed a shared cluster"
             _await_idle([node.directory for node in cluster.nodes])
