@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 import zray
+from tests.printed import printed
+from tests.waiting import wait_until
 from zray.errors import ActorDiedError
 from zray.testing import Cluster
 
@@ -17,6 +19,7 @@ THERE: dict[str, Any] = {"resources": {"there": 0.1}}
 class _Named:
     def __init__(self) -> None:
         self.calls = 0
+        print("incarnation", zray.fencing_token())
 
     def call(self) -> int:
         self.calls += 1
@@ -36,12 +39,13 @@ Named: Any = _Named
 def test_an_idle_actor_whose_node_died_restarts_and_answers_the_next_call(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     others = [cluster.add_node(num_cpus=1, resources={"there": 1}) for _ in range(2)]
-    with zray.init(cluster.address):
+    with printed() as output, zray.init(cluster.address):
         actor = Named.options(name="moves", max_restarts=-1, **THERE).remote()
         first = zray.get(actor.node.remote(), timeout=20)
         (host,) = (each for each in others if each.node_id == first)
         cluster.kill_node(host)
-        cluster.wait_for_nodes(2)
+        # A call that races with the notice of the death counts as started. The output follows it.
+        wait_until(lambda: "incarnation 2" in output())
         assert zray.get(actor.node.remote(), timeout=20) != first
         assert zray.get(zray.get_actor("moves").call.remote(), timeout=20) == 1
 
@@ -57,8 +61,7 @@ def test_the_fencing_token_increases_when_an_actor_restarts_on_another_node(
         assert token == 1
         (host,) = (each for each in others if each.node_id == first)
         cluster.kill_node(host)
-        cluster.wait_for_nodes(2)
-        assert zray.get(actor.token.remote(), timeout=20) == 2
+        assert zray.get(actor.token.options(max_task_retries=1).remote(), timeout=20) == 2
 
 
 def test_a_name_is_free_again_after_the_owner_node_dies(cluster: Cluster) -> None:
