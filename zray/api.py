@@ -90,7 +90,10 @@ def put(value: Any) -> Any:
             recorder = current.hooks.recorder
             if recorder is not None and recorder.is_recording():
                 return recorder.put(sys._getframe(1).f_code.co_name, partial(put, value))
-            return current.objects.put(value, partial(ObjectRef, current))
+            ref: ObjectRef[Any] = current.objects.put(value, partial(ObjectRef, current))
+            if recorder is not None:
+                recorder.on_put(ref)
+            return ref
     except errors.ReentrantWaitError:
         pass  # A signal handler needs store memory, but has interrupted a request of its thread.
     snapshot = EncodedSnapshot(value)

@@ -28,6 +28,7 @@ from zray.session.routes import ActorRoute, HeldCall, HeldCalls
 
 from .. import current_task
 from ..execution_context import CallForm
+from ..recovery import put_checksums
 from ..recovery.attempt_log import AttemptLog, NewCall
 from ..recovery.attempts import Attempts
 from ..recovery.idempotency_keys import parent_id_of
@@ -130,6 +131,9 @@ class TurnHooks:
             self._parts.recorder.track(ref)
         elif self._executor.runner.inputs is not None:
             self._executor.runner.inputs.append((ref.id, ref))
+
+    def on_put(self, ref: Any, /) -> None:
+        put_checksums.on_put(ref)
 
     def set_timer(self, payload: Any, delay_s: float, period_s: float | None) -> Any:
         assert self._fibers.turn is not None

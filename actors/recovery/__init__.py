@@ -16,6 +16,7 @@ Files (P = pure state machine, S = does I/O):
     attempts.py            P  what the attempts of an unfinished call have read and sent
     attempt_log.py         S  journals those attempts, and fails poison calls
     checksums.py           P  the checksums of results, which detect divergence
+    put_checksums.py       S  the checksums of stored values that are passed to other actors
     checkpointer.py        S  writes checkpoints: the I/O layer of commits.py
     rng_state.py           S  saves, loads and switches the global random generators
     recorded_clocks.py     S  routes the clocks and os.urandom() through the determinant log

@@ -35,6 +35,7 @@ from .call_log import CallLog
 from .checksums import checksum_of_call, checksum_of_output
 from .idempotency_keys import STREAM, is_of_stream
 from .output_commit import OutputCommit
+from .put_checksums import checksum_of_put
 
 NewCall = tuple[bytes, SentCall]
 
@@ -129,8 +130,11 @@ class AttemptLog:
         if is_own and number_of(route.actor) >= self.first_number:
             return position, None  # Each attempt creates such an actor, which has seen no other.
         target = route.identity + (key_of(method) or b"") + STREAM * is_of_stream(position)
-        checksum = checksum_of_output if attempts.has_old_checksums(target) else checksum_of_call
-        call = SentCall(name_of(method), checksum(arguments), position, current_task.branch())
+        if attempts.has_old_checksums(target):
+            checksum, puts = checksum_of_output(arguments), list[int | None]()
+        else:
+            checksum, puts = checksum_of_call(arguments, checksum_of_put)
+        call = SentCall(name_of(method), checksum, position, current_task.branch(), puts)
         placed, is_new = attempts.place_call(target, call)
         if not placed:
             self._refuse(attempts.difference())

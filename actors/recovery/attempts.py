@@ -68,6 +68,9 @@ class SentCall(NamedTuple):
     """The position in its idempotency key."""
     branch: int = 0
     """The asyncio task that has made it. It tells apart the calls that look the same."""
+    puts: Sequence[int | None] = ()
+    """The checksum of the value of each reference in its arguments. It is None, which matches any
+    other, unless the attempt's own process has stored the value."""
 
 
 def call_id_of(call: ActorCall) -> int:
@@ -75,6 +78,10 @@ def call_id_of(call: ActorCall) -> int:
     if type(call.method) is bytes and (packed := idempotency_bytes_of(call.method)):
         return int.from_bytes(packed, "big") % _ID_MODULUS
     return (int.from_bytes(call.client, "big") << 64 | call.number) % _ID_MODULUS
+
+
+def _are_alike(first: Sequence[int | None], second: Sequence[int | None]) -> bool:
+    return all(a == b or None in (a, b) for a, b in zip(first, second, strict=False))
 
 
 class _EarlierCalls:
@@ -85,8 +92,10 @@ class _EarlierCalls:
         """The method of each call that the running attempt has not repeated, by position."""
         self._positions = defaultdict[tuple[Any, ...], deque[int]](deque)
         """By method and checksum, and by those and the branch."""
+        self._puts: dict[int, Sequence[int | None]] = {}
         for index, (method, checksum, *stored) in enumerate(entries):
-            position, branch = stored or (~index, 0)  # Release 0.3 has only kept the order.
+            position, branch, puts = stored or (~index, 0, ())  # Release 0.3 only kept the order.
+            self._puts[position] = puts
             self._positions[method, checksum].append(position)
             self._positions[method, checksum, branch].append(position)
             self.missing[position] = method
@@ -100,8 +109,9 @@ class _EarlierCalls:
             positions = self._positions.get(name)
             while positions and positions[0] not in self.missing:
                 positions.popleft()
-            if positions:
-                return None if 0 > positions[0] != ~self._count else positions[0]
+            for each in positions or ():
+                if each in self.missing and _are_alike(self._puts[each], call.puts):
+                    return None if 0 > each != ~self._count else each
         return None
 
     def match(self, call: SentCall) -> int | None:

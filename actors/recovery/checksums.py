@@ -13,7 +13,7 @@ import marshal
 import pickle
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import cache, lru_cache, partial
 from io import BytesIO, StringIO
@@ -25,6 +25,7 @@ from zray.actor.handle import ActorHandle, ActorMethod
 from zray.errors import ClusterError
 from zray.protocol import knobs
 from zray.protocol.method_names import MethodField, key_of
+from zray.refs import ObjectRef
 from zray.serialization import blob
 from zray.serialization.module_sources import is_users_class
 
@@ -43,6 +44,7 @@ _DEPTH_MAX = knobs.counts(32)
 """The nesting depth up to which a checksum covers a value. A warning says that a difference in
 deeper parts goes unnoticed. This value is part of the stored format."""
 _dumps = pickle.dumps
+_RefChecksum = Callable[[ObjectRef[Any]], int | None]
 
 
 class ChecksummedValues:
@@ -117,10 +119,11 @@ def checksum_of_output(value: Any) -> int:
     return checksum.value
 
 
-def checksum_of_call(arguments: Any) -> int:
-    checksum = _CallChecksum(1, has_objects=True)
+def checksum_of_call(arguments: Any, of_ref: _RefChecksum) -> tuple[int, list[int | None]]:
+    """Return the checksum of a call's arguments, and that of each reference in them."""
+    checksum = _CallChecksum(of_ref)
     checksum.add(arguments, 0, has_data=True)
-    return checksum.value
+    return checksum.value, checksum.refs
 
 
 def checksum_of_error(error: BaseException) -> int:
@@ -232,13 +235,19 @@ class _OutputChecksum(_Checksum):
             keys = sorted(value)
             value = [*keys, *map(value.__getitem__, keys)]
         elif isinstance(value, dict | set | frozenset):
-            outer, checksums = self.value, list[int]()
-            for member in value.items() if isinstance(value, dict) else value:
-                self.value = 1
-                self.add(member, depth, has_data=has_data)
-                checksums.append(self.value)
-            self.value, value = outer, sorted(checksums)
+            members = value.items() if isinstance(value, dict) else value
+            value = self._checksums_of(members, depth, has_data=has_data)
         super()._add_container(value, depth, has_data=has_data)
+
+    def _checksums_of(self, members: Iterable[Any], depth: int, *, has_data: bool) -> list[int]:
+        """Return the sorted checksums of members that have no order."""
+        outer, checksums = self.value, list[int]()
+        for member in members:
+            self.value = 1
+            self.add(member, depth, has_data=has_data)
+            checksums.append(self.value)
+        self.value = outer
+        return sorted(checksums)
 
 
 class _CallChecksum(_OutputChecksum):
@@ -246,7 +255,22 @@ class _CallChecksum(_OutputChecksum):
 
     _hidden_prefixes = ("__",)
 
+    def __init__(self, of_ref: _RefChecksum) -> None:
+        super().__init__(1, has_objects=True)
+        self._of_ref = of_ref
+        self.refs: list[int | None] = []
+
+    def _checksums_of(self, members: Iterable[Any], depth: int, *, has_data: bool) -> list[int]:
+        count = len(self.refs)
+        checksums = super()._checksums_of(members, depth, has_data=has_data)
+        # An unknown value would shift the others, so that no position could be compared.
+        found = self.refs[count:]
+        self.refs[count:] = [None] * len(found) if None in found else sorted(found, key=str)
+        return checksums
+
     def add(self, value: Any, depth: int, *, has_data: bool) -> None:
+        if type(value) is ObjectRef:
+            self.refs.append(self._of_ref(value))
         if type(value) in _PLAIN or depth >= _DEPTH_MAX or (parts := _parts_of(value)) is None:
             super().add(value, depth, has_data=has_data)
         elif id(value) not in self._entered:

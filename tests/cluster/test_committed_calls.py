@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -132,7 +133,7 @@ def test_tasks_whose_calls_look_the_same_get_their_own_first_replies(make, kind,
         async def ask(item, is_second):
             if is_second:
                 await answered.wait()
-            reply = await other.add.remote(zray.put(item))
+            reply = await other.add.remote(after.remote(tmp_path, item))
             answered.set()
             return reply
 
@@ -140,6 +141,68 @@ def test_tasks_whose_calls_look_the_same_get_their_own_first_replies(make, kind,
         return replies if is_repeat else die()
 
     assert get(make(kind, AsyncAccount).run_async.remote(ask_both, make("key"))) == ["a", "b"]
+
+
+def shuffled(items):
+    return random.Random(os.getpid()).sample(items, len(items))
+
+
+WRAPPERS = {
+    "small": zray.put,
+    "large": lambda item: zray.put(np.full(1 << 17, ord(item))),
+    "nested": lambda item: {"rows": [zray.put(0), zray.put(item)]},
+    "set": lambda item: [{zray.put(each) for each in shuffled([item, *range(20)])}],
+}
+
+
+def ask_by_reference(self, other, path, wrap, first, second):
+    number = attempt(path)
+    for item in first if number == 1 else second:
+        self.rows.append((item, zray.get(other.run.remote(count_rows, wrap(item)))))
+    if number == 1:
+        die()
+
+
+def count_rows(self, _argument):
+    return self.add(len(self.rows))
+
+
+@KINDS
+@pytest.mark.parametrize("wrap", WRAPPERS)
+def test_a_repeat_is_matched_by_the_values_that_it_has_stored(make, kind, wrap, tmp_path):
+    caller, other = make(kind), make("state")
+    get(caller.run.remote(ask_by_reference, other, tmp_path / "m", WRAPPERS[wrap], "abc", "cab"))
+    assert get(caller.read.remote()) == [("c", 2), ("a", 0), ("b", 1)]
+    differs = caller.run.remote(ask_by_reference, other, tmp_path / "n", WRAPPERS[wrap], "a", "x")
+    with pytest.raises(errors.CallRecoveryError, match="other arguments"):
+        get(differs)
+    assert [*map(len, get([caller.read.remote(), other.read.remote()]))] == [3, 4]
+
+
+@KINDS
+def test_a_repeat_may_pass_a_value_that_an_earlier_incarnation_has_stored(make, kind, tmp_path):
+    def store(self):
+        self.weights = zray.put("weights")
+
+    def ask(self, other):
+        reply = zray.get(other.run.remote(count_rows, [self.weights, zray.put("batch")]))
+        return reply if attempt(tmp_path / "n") > 1 else die()
+
+    caller, other = make(kind), make("state")
+    get(caller.run.remote(store))
+    assert (get(caller.run.remote(ask, other)), get(other.read.remote())) == (0, [0])
+
+
+class Unreadable:
+    def __reduce__(self):
+        return int, ("no number",)
+
+
+def test_a_stored_value_that_the_caller_cannot_unpickle_can_be_passed(make):
+    def ask(_self, other):
+        return zray.get(other.run.remote(count_rows, [zray.put(Unreadable())]))
+
+    assert get(make("key").run.remote(ask, make("state"))) == 0
 
 
 def test_a_repeat_that_passes_another_key_does_not_commit(make, tmp_path):

@@ -113,6 +113,9 @@ class Recorder(Protocol):
     def track(self, ref: Any) -> None:
         """Take note of a reference that has been unpickled."""
 
+    def on_put(self, ref: Any, /) -> None:
+        """Take note of a reference that put() has returned (any thread)."""
+
     def put(self, site: str, store: Callable[[], Any]) -> Any:
         """Store a value for the function that is named `site`."""
         ...

@@ -41,6 +41,7 @@ from zray.session.reference_counter import RefKey
 from zray.session.routes import ActorRoute
 
 from ...execution_context import ExecutionContext
+from .. import put_checksums
 from ..call_log import CallLog
 from ..object_archive import Ref
 from ..outgoing_calls import OutgoingCalls
@@ -130,6 +131,9 @@ class InteractionLog:
         elif self._pins.is_replaying or self._log.commits.is_in_call:
             self._pins.created.append(weakref.ref(ref))
             self._tracker.baseline += self._log.is_replayed
+
+    def on_put(self, ref: Ref, /) -> None:
+        put_checksums.on_put(ref)
 
     def put(self, site: str, store: Callable[[], Ref]) -> Ref:
         label = f"put in {site}"

@@ -76,7 +76,7 @@ class Money:
     ],
 )
 def test_the_checksum_of_a_call_tells_common_arguments_apart(make):
-    first, same, other = (checksum_of_call((make(each),)) for each in (200, 200, 201))
+    first, same, other = (checksum_of_call((make(each),), id) for each in (200, 200, 201))
     assert first == same != other
 
 
