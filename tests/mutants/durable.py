@@ -368,4 +368,25 @@ DURABLE = (
         "0",
         _COMMITTED + "look_the_same",
     ),
+    Fault(
+        "commits: a repeat's put values are ignored",
+        "actors/recovery/put_checksums.py",
+        "if ref not in _checksums:",
+        "if True:",
+        _COMMITTED + "values_that_it_has_stored",
+    ),
+    Fault(
+        "commits: an earlier incarnation's put values count as different",
+        "actors/recovery/attempts.py",
+        "a == b or None in (a, b)",
+        "a == b",
+        _COMMITTED + "earlier_incarnation_has_stored",
+    ),
+    Fault(
+        "commits: put values that the caller cannot unpickle are refused",
+        "actors/recovery/put_checksums.py",
+        "except errors.SerializationError as",
+        "except errors.InternalError as",
+        _COMMITTED + "cannot_unpickle",
+    ),
 )
