@@ -19,6 +19,7 @@ from zray.interrupts.reentrancy import calls_user_code
 from zray.protocol.ids import return_number
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX
 
+from .result_checksums import extended
 from .tasks.cancellation import END, advance
 
 if TYPE_CHECKING:
@@ -68,11 +69,19 @@ class GeneratorRunner:
         iterator, make_outcome = iterator_of(generator), (kept or self.values).make_outcome
         outbound.begin_stream(client, number)
         index, read_at = 0, 0.0
+        work, checksum = self.values.work, 0
+        is_compared = call is None and work is not None and work.task_class.is_compared
         spare = 0 if kept is None else min(backlog, GENERATOR_BACKLOG_MAX)
         try:
             while (value := advance(iterator)) is not END:
                 item = return_number(number, index + 1)
-                outbound.send_item(client, number, index, make_outcome(value, client, item, method))
+                before = checksum
+                if is_compared:
+                    result, of_item = self.values.make_item(value, client, item)
+                    checksum = extended(before, of_item)
+                else:
+                    result = make_outcome(value, client, item, method)
+                outbound.send_item(client, number, index, result, before, checksum)
                 index += 1
                 if (now := time.monotonic()) >= read_at:
                     read_at = now + _READ_INTERVAL_S
@@ -86,6 +95,8 @@ class GeneratorRunner:
                     if kept is not None:
                         kept.is_cut = True
                     break
+            if is_compared and value is END:
+                outbound.end_items(client, number, index, checksum)
         finally:
             outbound.end_stream(client, number)
             close = getattr(iterator, "close", None)

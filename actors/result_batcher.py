@@ -276,13 +276,27 @@ class ResultBatcher:
         """Record that the consumer of a generator has died, even before that begins."""
         self._credit[(client, number)] = _DIED
 
-    def send_item(self, client: bytes, number: int, index: int, outcome: bytes) -> None:
+    def send_item(
+        self,
+        client: bytes,
+        number: int,
+        index: int,
+        outcome: bytes,
+        before: int = 0,
+        after: int = 0,
+    ) -> None:
         """Send one item at once, because its consumer may be waiting for it."""
         payloads = (outcome,) if len(outcome) >= _SEPARATE_BYTES_MIN else ()
-        item = messages.Yielded(number, index, b"" if payloads else outcome)
+        item = messages.Yielded(number, index, b"" if payloads else outcome, before, after)
         with self.runtime.lock:
             self.runtime.session.outbox.message(client, item, payloads=payloads)
         self.runtime.sender.flush()
+
+    def end_items(self, client: bytes, number: int, count: int, checksum: int) -> None:
+        """Queue the end of a task's items, ahead of its outcome. A retry may have had fewer."""
+        end = messages.Yielded(number, count, b"", checksum, checksum)
+        with self.runtime.lock:
+            self.runtime.session.outbox.message(client, end)
 
     def has_credit(self, client: bytes, number: int, sent: int, backlog: int) -> bool:
         """Return whether a generator that has sent `sent` items may continue, or must stop."""

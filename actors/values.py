@@ -9,6 +9,7 @@ still gets a private copy-on-write view, so no call sees the writes of an earlie
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import pickle
 import time
@@ -21,6 +22,7 @@ from zray.client.core_worker import CoreWorker
 from zray.compat import legacy_arguments
 from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues, stored_inputs, unpack_record
+from zray.protocol.attempts import attempt_id
 from zray.protocol.ids import node_of, object_id, task_number_of
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.method_names import MethodField, client_of, name_of
@@ -34,6 +36,7 @@ from zray.serialization.plain_values import encode_for_gateway
 from zray.session.reference_counter import RefKey
 
 from .load_failures import missing_module_note
+from .result_checksums import checksum_of
 from .work_queue import TaskRange
 
 _loads = pickle.loads
@@ -110,6 +113,7 @@ class ValueIO:
         """An object was pinned since then. It may replace another, as new weights do."""
         self._credit: dict[tuple[bytes, int | str], int] = {}
         """The bytes that each caller accepts eagerly from each function (eager_results.py)."""
+        self._serials = itertools.count()
 
     def load_arguments(
         self, data: bytes, writable: bool = False
@@ -444,6 +448,25 @@ class ValueIO:
             if len(data) <= INLINE_BYTES_MAX:
                 return data
         encoded = encode_result(value, method)
+        return self._outcome_of(value, encoded, client, number, method, is_recorded=is_recorded)
+
+    def make_item(self, value: Any, client: bytes, number: int) -> tuple[bytes, int]:
+        """Encode an item of a task's generator, and return its checksum too."""
+        encoded = blob.encode(value)
+        checksum = checksum_of(value, encoded, self.runtime.connection.process)
+        return self._outcome_of(value, encoded, client, number, checksum=checksum), checksum
+
+    def _outcome_of(
+        self,
+        value: Any,
+        encoded: blob.Encoded,
+        client: bytes,
+        number: int,
+        method: MethodField = "",
+        *,
+        is_recorded: bool = False,
+        checksum: int = 0,
+    ) -> bytes:
         nested_ids: list[bytes] = []
         runtime = self.runtime
         if encoded.refs:
@@ -458,8 +481,17 @@ class ValueIO:
             is_wanted = self._take_credit(holder, method, encoded.nbytes, may_read=not is_recorded)
             if is_wanted and not (nested_ids or is_recorded):
                 return blob.to_bytes_with_header(encoded)
-            result = runtime.objects.write_result(encoded, result_id, holder, nested_ids, is_wanted)
-            if work is not None and work.direct and runtime.connection.welcome["in_cluster"]:
+            process, in_cluster = (
+                runtime.connection.process,
+                runtime.connection.welcome["in_cluster"],
+            )
+            if in_cluster and not checksum and work is not None and work.task_class.is_compared:
+                checksum = checksum_of(value, encoded, process)
+            attempt = attempt_id(process, next(self._serials), checksum)
+            result = runtime.objects.write_result(
+                encoded, result_id, holder, nested_ids, attempt, push=is_wanted
+            )
+            if work is not None and work.direct and in_cluster:
                 # The lineage record holds only this call, not its whole batch.
                 call = unpackb(work.payload)[task_number_of(number) - work.first]
                 with runtime.lock:

@@ -51,6 +51,7 @@ class LoadedTaskClass:
         "group",
         "has_names",
         "info",
+        "is_compared",
         "measurements_left",
         "name",
         "number",
@@ -73,6 +74,8 @@ class LoadedTaskClass:
         self.returns = spec.returns
         self.runs_once = spec.max_retries == 0
         """Its tasks run at most once."""
+        self.is_compared = not (self.runs_once or spec.any_attempt)
+        """Its results need checksums, for the comparison with those of another attempt."""
         self.speculates = spec.speculate
         """A task may also run on another worker, and only one attempt delivers an outcome."""
         self.runs_singly = self.runs_once or self.speculates

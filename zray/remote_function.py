@@ -459,6 +459,7 @@ class RemoteFunction(CalledWithOptions):
             speculate=options.speculate,
             auto_resources=options.auto_resources,
             has_task_names=self._has_names,
+            any_attempt=options.any_attempt,
         )
         packed = packed_spec(spec)
         task_class = code.classes.get(packed)

@@ -102,6 +102,7 @@ class TaskKeywords(PlacedKeywords, total=False):
     retry_exceptions: Retried | None
     max_calls: int | None
     speculate: bool | None
+    any_attempt: bool | None
     timeout: float | None
     _generator_backpressure_num_objects: int | None
 

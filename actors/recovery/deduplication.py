@@ -16,6 +16,7 @@ from zray import errors
 from zray.client.actor_client import STREAMING
 from zray.journal.checkpoints import Reply
 from zray.protocol import messages, outcome
+from zray.protocol.attempts import split_attempt
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.method_names import (
     CallTarget,
@@ -79,6 +80,19 @@ class Deduplicator:
             refs = self._references(entry)
             if refs:
                 self._refs[entry.parent, entry.position] = refs
+                self._accept(entry)
+
+    def _accept(self, entry: FinishedCall) -> None:
+        """Accept the results of a committed call, whose reply may not have left before a crash.
+
+        This incarnation may have to read them before their owner has heard of them.
+        """
+        runtime = self._context.runtime
+        for index, result in enumerate(entry.outcomes):
+            if result[0] in IN_MEMORY and (attempt := split_attempt(result)[1]):
+                accept = messages.Accept(_result_id(entry, index), attempt, is_shared=False)
+                with runtime.lock:
+                    runtime.session.outbox.call(accept)
 
     def rebind_objects(self) -> None:
         """Give the objects in the table's outcomes their current ids, after a resume."""
@@ -345,5 +359,5 @@ class Deduplicator:
 def _result_id(entry: FinishedCall, index: int) -> bytes:
     """Return the id of a stored outcome. After rebind_objects(), the outcome contains it."""
     result = entry.outcomes[index]
-    rebound = result[1:] if result[0] == outcome.REMOTE else b""
+    rebound = split_attempt(result)[0][1:] if result[0] == outcome.REMOTE else b""
     return rebound or object_id(entry.client, return_number(entry.number, index))

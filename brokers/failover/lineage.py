@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from zray.protocol import knobs
+from zray.protocol import knobs, outcome
+from zray.protocol.attempts import split_attempt
 from zray.protocol.ids import (
     NodeId,
     ObjectId,
@@ -128,12 +129,12 @@ class LineageFailover:
     def _find(self, object_id: ObjectId) -> None:
         """Recover an object's value, or register its task after the tasks of its inputs."""
         node = self._node
-        if node.objects.ownership.is_lost(object_id):
-            for index in self._replicas.indexes_of(node_of(object_id)).values():
-                value = index.value(object_id)
-                if value is not None:
-                    store_recovered_value(node.store, object_id, value)
-                    return
+        if node.objects.ownership.is_lost(object_id) and (value := self._outcome(object_id)):
+            if value[0] != outcome.REMOTE:
+                store_recovered_value(node.store, object_id, value)
+                return
+            entry = node.objects.entries[object_id]
+            entry.attempt, entry.is_accepted, entry.was_read = split_attempt(value)[1], True, True
         reconstruction = node.objects.reconstruction
         batches: dict[ObjectId, tuple[LineageBatch, int] | None] = {}
         stack = [object_id]
@@ -157,12 +158,20 @@ class LineageFailover:
                 batch = batches[task]
                 # If a task can't run again, the tasks that need its result pin that result.
                 if batch is not None and not batch[0].unrepeatable_reason:
-                    reconstruction.record_task(task, *batch)
+                    attempts = reconstruction.record_task(task, *batch).reconstructible_inputs
+                    for each in attempts:
+                        if (value := self._outcome(each)) and value[0] == outcome.REMOTE:
+                            attempts[each] = split_attempt(value)[1]
         task = task_of(object_id)
         known = reconstruction.tasks.get(task)
         batch = batches.get(task) if known is None else (known.batch, known.item)
         if batch is not None:
             reconstruction.record_output(object_id, *batch)
+
+    def _outcome(self, object_id: ObjectId) -> bytes | None:
+        """Return what a dead node has recorded when an object's reference was shared."""
+        indexes = self._replicas.indexes_of(node_of(object_id)).values()
+        return next(filter(None, (index.value(object_id) for index in indexes)), None)
 
     def _batch(self, task: ObjectId) -> tuple[LineageBatch, int] | None:
         """Return the batch that contains a task, and the task's index in it."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from zray import errors
-from zray.protocol import knobs, outcome, peer_messages
+from zray.protocol import knobs, peer_messages
 from zray.protocol.arguments import dependencies
 from zray.protocol.ids import (
     ObjectId,
@@ -29,7 +29,7 @@ from zray.protocol.ids import (
 from zray.protocol.rows import Batch
 
 from ..objects.reconstruction import BEYOND_CAP, OWNER_DIED, RUNS_ONCE, LineageBatch
-from ..objects.types import RemoveRemoteRef, Resubmit
+from ..objects.types import AnnounceAttempt, RemoveRemoteRef, Resubmit
 from ..processes.jobs import job_of
 from ..processes.outcomes import error_outcome
 from ..scheduling.types import Range, WorkerState
@@ -55,12 +55,16 @@ def join(cluster: Cluster) -> None:
 
 
 def _on_stored_at(node: Node, peer: bytes, message: peer_messages.StoredAt) -> None:
-    if message.holder == node.node_id and is_redundant_result(node, message.object, peer):
-        node.objects.commands.append(RemoveRemoteRef(peer, message.object))
+    assert node.cluster is not None
+    objects, object_id = node.objects, message.object
+    node.cluster.remote_objects.inline.pushed.pop(object_id, None)  # It is an earlier attempt's.
+    if message.holder == node.node_id and is_redundant_result(node, object_id, peer):
+        if (entry := objects.entries.get(object_id)) is not None:
+            objects.commands.append(AnnounceAttempt(peer, object_id, entry.attempt))
+        objects.commands.append(RemoveRemoteRef(peer, object_id))
         return
-    node.objects.on_stored_at(
-        peer, message.object, message.nbytes, message.holder, message.contained
-    )
+    fields = (message.nbytes, message.holder, message.contained, message.attempt)
+    objects.on_stored_at(peer, object_id, *fields, is_contested=message.is_contested)
     if message.nbytes >= 0:
         on_remote_object_created(node, peer, message.object)
 
@@ -90,18 +94,15 @@ def on_refs_shared(
 ) -> None:
     """Replicate the lineage of refs that a worker passes on, if its job outlives this node.
 
-    The lineage is either the tasks, which may have been submitted a moment ago, or the small value
-    of one object (`packed_outcome`).
+    The lineage is either the tasks, which may have been submitted a moment ago, or the outcome of
+    one object: its small value, or REMOTE with the attempt id of its large one.
     """
     worker = node.scheduler.workers.get(process)
     if worker is None or node.cluster is None or not node.cluster.lineage.replication.copies:
         return
     job = job_of(worker.env)
     if job and node_of(bytes.fromhex(job)) != node.node_id:
-        if packed_outcome is not None and packed_outcome[0] not in (
-            outcome.STORED,
-            outcome.REMOTE,
-        ):
+        if packed_outcome is not None:
             node.local_tables.value_shared(job, object_id, packed_outcome)
         node.cluster.lineage.on_ref_shared(process)
 

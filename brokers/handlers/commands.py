@@ -547,6 +547,7 @@ _PERFORM: dict[type, Callable[[Any, Any], None]] = {
     types.Unreferenced: _unreferenced,
     types.Replicated: _replicated,
     types.Reconstruct: lambda node, _command: node.objects.reconstruction.advance(),
+    types.WarnJob: lambda node, command: node.log_forwarder.warn(command.job, command.text),
     types.Resubmit: object_recovery.resubmit,
     scheduling.RequestRemoteWorker: _in_cluster(
         lambda handlers, command: handlers.send_request(command)

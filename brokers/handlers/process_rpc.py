@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from zray import errors
 from zray.protocol import messages, outcome, peer_messages
+from zray.protocol.attempts import checksum_in
 from zray.protocol.codec import Message
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.specs import ActorSpec, Lifecycle, unpack_actor
@@ -196,7 +197,9 @@ def _register(node: Node, caller: Process, rpc: messages.Register) -> None:
     if holder == node.node_id and object_recovery.is_redundant_result(node, object_id):
         node.store.free_extent(offset)
         return
-    node.objects.register(process, object_id, offset, rpc.nbytes, rpc.contained, holder)
+    node.objects.register(
+        process, object_id, offset, rpc.nbytes, rpc.contained, holder, rpc.attempt
+    )
     object_recovery.on_local_object_created(node, process, object_id)
     if rpc.push and node.cluster is not None:
         node.cluster.remote_objects.inline.push(node_of(holder), object_id)
@@ -204,11 +207,29 @@ def _register(node: Node, caller: Process, rpc: messages.Register) -> None:
         object_recovery.on_refs_shared(node, process)
 
 
+@_handles(messages.Accept)
+def _accept(node: Node, process: Process, rpc: messages.Accept) -> None:
+    objects, object_id = node.objects, rpc.object
+    if node.cluster is not None and objects.is_foreign(object_id):
+        owner_node = objects.ownership.owner_node(object_id)
+        node.cluster.members.send(owner_node, peer_messages.Accept(object_id, rpc.attempt))
+        return
+    # The owner got the result directly from a worker, whose REGISTER may still be unread.
+    entry = objects.entries.get(object_id)
+    if (entry is None or entry.attempt != rpc.attempt) and node.defer_rpc(process, rpc):
+        return
+    objects.attempts.on_accept(object_id, rpc.attempt, is_shared=rpc.is_shared)
+    if rpc.is_shared and entry is not None and checksum_in(entry.attempt):
+        # A successor needs the checksum to reconstruct the object.
+        location = outcome.REMOTE_OUTCOME + entry.attempt
+        object_recovery.on_refs_shared(node, process.process_id, object_id, location)
+
+
 @_handles(messages.Share)
 def _share(node: Node, caller: Process, rpc: messages.Share) -> None:
     process, value = caller.process_id, rpc.outcome
     if value is not None and outcome.is_medium(value) and not rpc.contained:
-        node.objects.share(process, rpc.object, None, [], first=rpc.first)
+        node.objects.share(process, rpc.object, outcome.AT_NODE, [], first=rpc.first)
         store_shared_value(node.store, rpc.object, value, node.loop.now)
     else:
         node.objects.share(process, rpc.object, value, rpc.contained, first=rpc.first)
@@ -238,7 +259,7 @@ def _add_ref(node: Node, process: Process, rpc: messages.AddRef) -> None:
     if not rpc.certain:
         objects.add_refs(process.process_id, object_ids)
         return
-    if not objects.knows(object_ids) and node.defer_rpc(process, rpc):
+    if not objects.can_locate(object_ids) and node.defer_rpc(process, rpc):
         return
     outcomes = objects.add_refs_and_locate(process.process_id, object_ids, for_task=rpc.for_task)
     node.sender.reply(process, outcomes)
@@ -256,7 +277,7 @@ def _transfer_refs(node: Node, process: Process, rpc: messages.TransferRefs) -> 
 @_handles(messages.Locate)
 def _locate(node: Node, process: Process, rpc: messages.Locate) -> None:
     objects = node.objects
-    if not objects.knows(rpc.objects) and node.defer_rpc(process, rpc):
+    if not objects.can_locate(rpc.objects) and node.defer_rpc(process, rpc):
         return
     # This is a command, because replies that are already queued must keep the earlier ticket.
     objects.commands.append(LocateTicket(process.process_id, rpc.ticket))

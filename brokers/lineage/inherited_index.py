@@ -78,7 +78,7 @@ class LineageIndex:
         return None if record is None else (first, record)
 
     def value(self, object_id: ObjectId) -> bytes | None:
-        """Return an object's outcome, if it was small and its reference had left the node."""
+        """Return an object's outcome, if its reference had left its owner."""
         position = self._values.get(object_id)
         record = None if position is None else self._record(position)
         if record is None:

@@ -7,7 +7,7 @@ can't evict another job's lineage, and ended jobs cost nothing. Each record is a
     ["tasks", client, row, payload]      a batch of tasks as it was submitted
     ["took", client, row, refs]          only the refs of a large batch, on a standalone node
     ["origins", client, notes, dropped]  the refs that calls took, and their parent tasks
-    ["value", object, outcome]           a small object whose reference was shared
+    ["value", object, outcome]           a shared object's small value, or REMOTE and its attempt id
 """
 
 from __future__ import annotations

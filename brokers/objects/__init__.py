@@ -6,6 +6,7 @@ Files (P = pure state machine, S = does I/O):
 
     directory.py           P  The object directory and distributed reference counting.
     types.py               P  The directory's entries and commands.
+    attempts.py            P  Serves only the attempt of a task that the owner has accepted.
     ownership.py           P  The owner node of each object, and failover to a successor.
     ownership_transfer.py  S  The messages and timeouts of that failover.
     reconstruction.py      P  Lineage reconstruction of lost objects.

@@ -25,9 +25,8 @@ result for another node has the primary copy, and keeps it until the owner node 
 copies may be evicted.
 
 A process that has been told an object's offset has it pinned. The object is not spilled or evicted
-until the process has sent UNPINNED, has released the object, or has died. If a retried task stores
-a second value, both extents stay until the entry is dropped, because a process may have been told
-of either.
+until the process has sent UNPINNED, has released the object, or has died. If a task runs twice,
+only the value that the owner has accepted is served (attempts.py).
 
 Failures. If a process dies, its pending objects fail with OwnerDiedError. A failed pull is retried
 with the remaining sources, up to three times. If no copy is left, the outcome becomes
@@ -43,9 +42,11 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.protocol import knobs, outcome
+from zray.protocol.attempts import AttemptId
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of, owner_of
 from zray.protocol.purposes import Purpose
 
+from .attempts import Attempts
 from .drain import Evacuation
 from .orphaned_results import orphaned_results
 from .ownership import Ownership
@@ -70,6 +71,7 @@ from .types import (
     Restore,
     Serve,
     StoredHere,
+    StoredValue,
     Unreferenced,
 )
 
@@ -106,6 +108,7 @@ class ObjectDirectory:
         )
         self.is_foreign = self.ownership.is_foreign
         """Returns whether another node is an object's owner node."""
+        self.attempts = Attempts(self, resolve=self._resolve)
         self.evacuation = Evacuation(self, self.ownership.owner_node)
         self.replication = ObjectReplication(self, resolve=self._resolve, successor=replica_node)
         self.reconstruction = Reconstruction(
@@ -180,7 +183,7 @@ class ObjectDirectory:
         if self.entries.pop(object_id, None) is None:
             return
         self.evacuation.dropped(object_id)
-        self.reconstruction.dropped(object_id)
+        self.reconstruction.dropped(object_id, entry)
         self.replication.dropped(object_id)
         if entry.is_actor:
             self.commands.append(Unreferenced(object_id))
@@ -196,8 +199,12 @@ class ObjectDirectory:
         if entry.offset >= 0:
             self.commands.append(FreeExtent(entry.offset))
             entry.offset = -1
-        copies, entry.duplicate_offsets = entry.duplicate_offsets, []
-        self.commands.extend(map(FreeExtent, copies))
+        others, entry.set_aside = entry.set_aside, []
+        for other in others:
+            if other.offset >= 0:
+                self.commands.append(FreeExtent(other.offset))
+            elif other.file is not None:
+                self.commands.append(DeleteSpilled(object_id, other.file))
         if entry.file is not None:
             self.commands.append(DeleteSpilled(object_id, entry.file))
             entry.file = None
@@ -222,16 +229,18 @@ class ObjectDirectory:
         """Handle SHARE: a reference leaves its owner (``first``), or its outcome arrives."""
         if first:
             entry = self.entry(object_id)
-            entry.known = True
+            entry.known, entry.awaits_owner = True, result is None
             self.adjust_refs(object_id, entry, process, 1)
         else:
             existing = self.entries.get(object_id)
             if existing is None:
                 return  # All references were released before the value existed.
             entry = existing
-        if result is not None and entry.outcome is None:
-            self.add_nested_refs(object_id, entry, contained)
-            self._resolve(object_id, entry, result)
+        if result is not None and (entry.outcome is None or entry.is_tentative):
+            self.attempts.choose(object_id, entry, b"")
+            if result != outcome.AT_NODE:  # Otherwise value_shared() follows.
+                self.add_nested_refs(object_id, entry, contained)
+                self._resolve(object_id, entry, result)
         self._drop_if_unreferenced(object_id, entry)
 
     def value_shared(self, object_id: ObjectId, value: bytes, offset: int) -> None:
@@ -264,21 +273,15 @@ class ObjectDirectory:
         nbytes: int,
         contained: list[ObjectId],
         holder: ProcessId,
+        attempt: AttemptId = b"",
     ) -> None:
         """Handle REGISTER: an extent contains this sealed object, which is for ``holder``."""
         entry = self._register_result(process, object_id, contained, holder)
-        # A journaled actor keeps the result of a caller that has died, for that call's repeat.
-        if entry.outcome not in (None, self.all_copies_lost_outcome, self.owner_died_outcome):
-            # A worker stored the object before it crashed, and may have told its caller that
-            # location. All extents therefore stay until the entry is dropped.
-            entry.duplicate_offsets.append(offset)
-            if entry.offset >= 0 or entry.file is not None:
-                nbytes = entry.nbytes  # Other nodes pull the first value.
-        else:
-            entry.offset, entry.nbytes = offset, nbytes
-            self._resolve(object_id, entry, outcome.stored(offset, nbytes))
+        value = StoredValue(attempt, nbytes, offset)
+        self.attempts.on_stored(object_id, entry, value, is_rebuilt=holder == self.node_id)
         if self.ownership.owner_node(holder) in entry.holders:
-            self.commands.append(StoredHere(object_id, nbytes, holder))
+            stored = StoredHere(object_id, nbytes, holder, (), attempt, entry.is_contested)
+            self.commands.append(stored)
         self._drop_if_unreferenced(object_id, entry)
 
     def register_inline_result(
@@ -323,7 +326,12 @@ class ObjectDirectory:
     ) -> None:
         """Send a waiter the outcome, or start to make the value available on this node."""
         assert entry.outcome is not None
-        if entry.outcome is self.all_copies_lost_outcome and not self.is_foreign(object_id):
+        if entry.is_tentative and self.attempts.is_withheld(object_id, entry, process):
+            if self.is_foreign(object_id):
+                self.ownership.locate_remote(object_id, entry, process, purpose)
+            else:
+                self.add_waiter(process, object_id, entry, purpose)
+        elif entry.outcome is self.all_copies_lost_outcome and not self.is_foreign(object_id):
             self.add_waiter(process, object_id, entry, purpose)
             if not self.ownership.awaits_reports(object_id):
                 self.reconstruction.request(object_id, entry)
@@ -335,6 +343,7 @@ class ObjectDirectory:
                 return
             if process in entry.holders or process == entry.registered_for:
                 entry.pinned.add(process)
+            entry.was_read = True
             self.commands.append(Locate(process, object_id, entry.outcome))
         elif purpose == Purpose.PLACE and (entry.file is not None or entry.locations):
             self.commands.append(Locate(process, object_id, outcome.REMOTE_OUTCOME))
@@ -400,33 +409,39 @@ class ObjectDirectory:
         """
         assert entry.outcome is not None
         sources = entry.sources_for(node, self.node_id)
-        if sources:
-            self.commands.append(LocateReply(node, object_id, None, entry.nbytes, sources))
+        # A node that stores the value itself only needs to know that its attempt counts.
+        if sources or (entry.outcome == outcome.REMOTE_OUTCOME and entry.primary_nodes.get(node)):
+            reply = LocateReply(node, object_id, None, entry.nbytes, sources, entry.attempt)
+            self.commands.append(reply)
             if purpose < Purpose.PLACE:
-                entry.locations[node] = None
-        elif entry.outcome == outcome.REMOTE_OUTCOME and not entry.primary_nodes.get(node):
+                entry.locations[node], entry.was_read = None, True
+        elif entry.outcome == outcome.REMOTE_OUTCOME:
             # The requester was the only known location.
             entry.outcome = self.all_copies_lost_outcome
             self._notify(node, object_id, entry, purpose)
-        elif entry.outcome == outcome.REMOTE_OUTCOME:  # It stored the value after it asked.
-            self.commands.append(LocateReply(node, object_id, self.all_copies_lost_outcome, -1, ()))
         else:
             self.commands.append(LocateReply(node, object_id, entry.outcome, -1, ()))
 
     def on_locate_reply(
-        self, object_id: ObjectId, result: bytes | None, nbytes: int, sources: list[NodeId]
+        self,
+        object_id: ObjectId,
+        result: bytes | None,
+        nbytes: int,
+        sources: list[NodeId],
+        attempt: AttemptId = b"",
     ) -> None:
         """Handle LOCATE_REPLY from the owner node."""
         entry = self.entries.get(object_id)
         if entry is None or entry.locating is None:
             return
         entry.locating = None
-        if entry.outcome is not None:
-            return  # The object was produced here in the meantime.
-        if result is None:
-            entry.nbytes, entry.locations = nbytes, dict.fromkeys(sources)
-            result = outcome.REMOTE_OUTCOME if sources else self.all_copies_lost_outcome
-        self._resolve(object_id, entry, result)
+        if entry.outcome is None or entry.is_tentative:
+            self.attempts.choose(object_id, entry, attempt)
+        if entry.outcome is None:  # Otherwise the value was produced here.
+            if result is None:
+                entry.nbytes, entry.locations = nbytes, dict.fromkeys(sources)
+                result = outcome.REMOTE_OUTCOME if sources else self.all_copies_lost_outcome
+            self._resolve(object_id, entry, result)
         self._drop_if_unreferenced(object_id, entry)
 
     def on_stored_at(
@@ -436,6 +451,9 @@ class ObjectDirectory:
         nbytes: int,
         holder: ProcessId,
         contained: tuple[ObjectId, ...] = (),
+        attempt: AttemptId = b"",
+        *,
+        is_contested: bool = False,
     ) -> None:
         """Handle STORED_AT: another node has the primary copy, or holds the nested references."""
         entry = self.entry(object_id)
@@ -444,16 +462,10 @@ class ObjectDirectory:
         self.add_nested_refs(object_id, entry, list(contained))
         if holder in self.alive:
             entry.registered_for, entry.producer = holder, node
-        if nbytes >= 0 and entry.outcome in (None, self.all_copies_lost_outcome):
-            entry.nbytes = nbytes
-            entry.primary_nodes[node] = True
-            entry.locations[node] = None
-            entry.dropped_copies = 0
-            self._resolve(object_id, entry, outcome.REMOTE_OUTCOME)
-        elif nbytes >= 0 and not entry.primary_nodes[node]:
-            # A second execution may produce other bytes, which a pull must not mix with the
-            # first's.
-            self._drop_location(object_id, entry, node)
+        if nbytes >= 0:
+            entry.is_contested |= is_contested and not entry.is_accepted
+            value = StoredValue(attempt, nbytes, nodes=[node])
+            self.attempts.on_stored(object_id, entry, value, is_rebuilt=holder == self.node_id)
         self._drop_if_unreferenced(object_id, entry)
 
     def on_copy_dropped(self, node: NodeId, object_ids: list[ObjectId]) -> None:
@@ -601,6 +613,13 @@ class ObjectDirectory:
             for object_id in object_ids
         )
 
+    def can_locate(self, object_ids: list[ObjectId]) -> bool:
+        """Return whether no unread message of a local process can change these objects' values."""
+        entries = (self.entries.get(each) for each in object_ids if not self.is_foreign(each))
+        return all(
+            entry is not None and entry.known and not entry.is_tentative for entry in entries
+        )
+
     def add_refs(self, process: ProcessId, object_ids: list[ObjectId]) -> None:
         """Handle ADD_REF: add one reference of a process to each object."""
         for object_id in object_ids:
@@ -634,9 +653,14 @@ class ObjectDirectory:
             if entry is None or not entry.known:
                 replies.append((object_id, None))
                 continue
+            must_locate = (
+                entry.outcome in (None, self.all_copies_lost_outcome)
+                or entry.needs_fetch
+                or (entry.is_tentative and self.attempts.is_withheld(object_id, entry, process))
+            )
             is_reader = for_task and entry.offset >= 0 and node_of(object_id) in entry.holders
-            self.adjust_refs(object_id, entry, process, 1, is_reader=is_reader)
-            if entry.outcome in (None, self.all_copies_lost_outcome) or entry.needs_fetch:
+            self.adjust_refs(object_id, entry, process, 1, is_reader=is_reader and not must_locate)
+            if must_locate:
                 replies.append((object_id, outcome.REMOTE_OUTCOME))
                 continue
             if entry.offset >= 0:
@@ -719,6 +743,8 @@ class ObjectDirectory:
             is_owned = owner_of(object_id) == process and not self.is_foreign(object_id)
             if is_owned and entry.outcome is None and not entry.is_actor:
                 self._resolve(object_id, entry, self.owner_died_outcome)
+            elif is_owned:
+                self.attempts.settle(object_id, entry)
             self._drop_if_unreferenced(object_id, entry)
         self._awaited_by.pop(process, None)
         self.commands += orphaned_results(self.entries, process)
@@ -813,7 +839,7 @@ class ObjectDirectory:
             for inner in entry.contained:
                 assert self.entries[inner].holders.get(object_id), "a contained object is not held"
             assert entry.pinned <= self.alive
-            if entry.outcome not in (None, self.all_copies_lost_outcome):
+            if entry.outcome not in (None, self.all_copies_lost_outcome) and not entry.is_tentative:
                 assert Purpose.PLACE not in entry.waiters.values()
             assert self.node_id not in entry.locations
             # The owner node may reach nodes that this one cannot.

@@ -75,7 +75,7 @@ class InlineTransfer:
             if (
                 row.outcome is None
                 and row.nbytes <= INLINE_TRANSFER_BYTES_MAX
-                and row.sources[0] == self._node
+                and row.sources[:1] == [self._node]
                 and entry is not None
                 and 0 <= entry.offset < ON_DISK  # Reading from disk would block the event loop.
                 and node in entry.locations  # Otherwise it asked only for the location.
@@ -137,7 +137,7 @@ class InlineTransfer:
         member, entry = self._members.get(node), self._directory.entries.get(object_id)
         if member is None or entry is None or self._members.is_congested(member.link):
             return ()
-        if not 0 <= entry.offset < ON_DISK or entry.nbytes > bytes_max:
+        if not 0 <= entry.offset < ON_DISK or entry.nbytes > bytes_max or entry.is_contested:
             return ()
         return self._copy_value(entry.offset, entry.nbytes)
 

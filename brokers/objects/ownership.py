@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 
 from zray.protocol import outcome
+from zray.protocol.attempts import AttemptId
 from zray.protocol.ids import NodeId, ObjectId, ProcessId, node_of
 from zray.protocol.purposes import Purpose
 
@@ -32,9 +33,9 @@ from .types import (
 if TYPE_CHECKING:
     from .directory import ObjectDirectory
 
-ReportRow = tuple[ObjectId, bool, int, bytes | None]
+ReportRow = tuple[ObjectId, bool, int, bytes | None, AttemptId]
 """A row of FAILOVER_REPORT: (object, whether the node holds it, size of the value that it stores
-for the successor or -1, inline outcome or None)."""
+for the successor or -1, inline outcome or None, the attempt of the stored value)."""
 
 
 ReplicaRow = tuple[ObjectId, list[ObjectId], bytes | None]
@@ -118,8 +119,10 @@ class Ownership:
             entry.locating = purpose
             directory.commands.append(LocateRemote(object_id, purpose))
 
-    def _locate_again(self, object_id: ObjectId, entry: ObjectEntry) -> None:
-        if entry.waiters and entry.outcome is None and entry.locating is None:
+    def locate_again(self, object_id: ObjectId, entry: ObjectEntry) -> None:
+        """Ask the owner node for an object whose waiters no reply or value will reach."""
+        is_unknown = entry.outcome is None or entry.is_tentative
+        if entry.waiters and is_unknown and entry.locating is None:
             entry.locating = min(entry.waiters.values())
             self._directory.commands.append(LocateRemote(object_id, entry.locating))
 
@@ -143,7 +146,7 @@ class Ownership:
         if not store_full:
             _forget_value(entry)
             if retry:
-                self._locate_again(object_id, entry)
+                self.locate_again(object_id, entry)
         return entry.locating is not None
 
     # -- lost owner nodes ------------------------------------------------------------------------
@@ -161,11 +164,13 @@ class Ownership:
             if entry.outcome == self._directory.owner_node_died_outcome:
                 entry.outcome = None
             self.sync_remote_ref(object_id, entry)
-            self._locate_again(object_id, entry)
+            self.locate_again(object_id, entry)
 
     def owner_lost(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         """Handle the temporary or permanent loss of an object's owner node."""
-        entry.counted_by_owner, entry.locating = False, None
+        entry.counted_by_owner, entry.locating, entry.is_contested = False, None, False
+        if self.owner_node(object_id) not in self.undecided:
+            self._directory.attempts.settle(object_id, entry)
         if entry.pulling is None and (entry.outcome is None or entry.is_remote):
             if self.owner_node(object_id) in self.undecided:
                 _forget_value(entry)
@@ -177,6 +182,7 @@ class Ownership:
         self.undecided.discard(node)
         self.release_replicas(node)
         for object_id, entry in self._owned_by(node):
+            self._directory.attempts.settle(object_id, entry)
             if entry.outcome is None and entry.pulling is None:
                 self._resolve(object_id, entry, self._directory.owner_node_died_outcome)
             self._drop_if_unreferenced(object_id, entry)
@@ -206,8 +212,8 @@ class Ownership:
                 self._directory.adjust_refs(object_id, entry, successor, 1)
             is_new_ref = entry.counted_by_owner and not was_held
             if is_new_ref or nbytes >= 0 or result is not None:
-                rows.append((object_id, is_new_ref, nbytes, result))
-            self._locate_again(object_id, entry)
+                rows.append((object_id, is_new_ref, nbytes, result, entry.attempt))
+            self.locate_again(object_id, entry)
         for object_id, entry in entries:  # Last: dropping an entry can drop nested ones.
             self._drop_if_unreferenced(object_id, entry)
         return rows
@@ -253,6 +259,8 @@ class Ownership:
             entry.known = True
             if FAILOVER_HOLDER not in entry.holders:
                 directory.adjust_refs(object_id, entry, FAILOVER_HOLDER, 1)
+            entry.was_read = bool(entry.attempt)
+            directory.attempts.settle(object_id, entry)
         for dead_node in dead_nodes:
             self._unreported[dead_node] = set(others)
 
@@ -263,7 +271,7 @@ class Ownership:
         and have different bytes.
         """
         directory = self._directory
-        for object_id, is_held, nbytes, result in rows:
+        for object_id, is_held, nbytes, result, attempt in rows:
             entry = directory.entry(object_id)
             if self.awaits_reports(object_id) and FAILOVER_HOLDER not in entry.holders:
                 directory.adjust_refs(object_id, entry, FAILOVER_HOLDER, 1)
@@ -274,6 +282,7 @@ class Ownership:
                 self.set_inline_value(object_id, result)
             elif nbytes >= 0 and needs_value and entry.pulling is None:
                 entry.nbytes, entry.primary_nodes[node], entry.locations[node] = nbytes, True, None
+                entry.attempt, entry.is_accepted, entry.was_read = attempt, True, True
                 self._resolve(object_id, entry, outcome.REMOTE_OUTCOME)
             elif nbytes >= 0:
                 directory.commands.append(RemoveRemoteRef(node, object_id))

@@ -145,7 +145,7 @@ class OwnershipTransfer:
         nbytes = 0
         for row in self._ownership.report_to_successor(dead_nodes, successor, values=is_node):
             part.append(row)
-            _object_id, _is_held, _length, result = row
+            _object_id, _is_held, _length, result, _attempt = row
             nbytes += len(result or b"")
             if len(part) == _ROWS_MAX or nbytes > _BYTES_MAX:
                 if len(part) == _ROWS_MAX:

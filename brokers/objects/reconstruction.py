@@ -23,6 +23,11 @@ be dead. The task then returns to IDLE and releases its inputs, which frees the 
 that were recreated only for it. advance() uses work lists instead of recursion, so a chain may have
 any length.
 
+A task may be random, so each new value is compared with the lost one by its checksum. An equal
+value is accepted at once. So is the other value of a task with one result, with a warning if the
+old one was read. A task with several results may replace them only all together, and only if no
+process has seen any of them. In every other case the waiters get an error.
+
 Lineage is bounded. If a job's lineage log reaches its cap, or the values pinned only by lineage
 exceed the size of the store, the oldest batches are evicted and their objects can no longer be
 reconstructed. All lineage of a job ends with the job.
@@ -37,15 +42,25 @@ This module is a pure state machine: the node reads the log and runs the tasks.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
 
 from zray.protocol import outcome
-from zray.protocol.ids import TASK_NUMBER_BITS, ObjectId, ProcessId, number_of, object_id, task_of
+from zray.protocol.attempts import AttemptId, checksum_in, is_same_value, split_attempt
+from zray.protocol.ids import (
+    TASK_NUMBER_BITS,
+    ObjectId,
+    ProcessId,
+    number_of,
+    object_id,
+    owner_of,
+    return_number,
+    task_of,
+)
 from zray.protocol.purposes import Purpose
 
-from .types import LINEAGE, DeleteSpilled, ObjectEntry, Reconstruct, Resubmit
+from .types import LINEAGE, DeleteSpilled, ObjectEntry, Reconstruct, Resubmit, WarnJob
 
 if TYPE_CHECKING:
     from .directory import ObjectDirectory
@@ -66,7 +81,17 @@ OWNER_DIED = (
 )
 RUNS_ONCE = "its task has max_retries=0: allow retries so that it can run again"
 _INPUT_LOST = "an input of its task is no longer available: object "
-_NOT_PRODUCED = "its task ran again but did not produce it"
+_NOT_PRODUCED = "task {} ran again but did not produce it, so it is not deterministic"
+_NOT_DETERMINISTIC = (
+    "task {} is not deterministic, or its input has changed. It ran again and returned another"
+    " value, which would not match its other results. Pass the task a seed, or give it"
+    " any_attempt=True if its results do not depend on each other"
+)
+_REPLACED = (
+    "task {} is not deterministic, or its input has changed. One of its results was lost with a"
+    " node after it had been read or passed on, and its reconstruction has another value. Pass"
+    " the task a seed, or give it any_attempt=True if any result will do."
+)
 
 
 class LineageBatch(Struct):
@@ -95,12 +120,20 @@ class LineageBatch(Struct):
     task_count: int = 0
 
 
+class _PastResult(NamedTuple):
+    """What the directory knew of a result when its last reference was released."""
+
+    attempt: AttemptId
+    was_read: bool
+
+
 class TaskLineage:
     """The lineage and the reconstruction state of one task."""
 
     __slots__ = (
         *("missing_inputs", "batch", "active_inputs", "item", "pinned_inputs"),
-        *("reconstructible_inputs", "outputs", "state", "task", "ref_count"),
+        *("reconstructible_inputs", "outputs", "state", "task", "ref_count", "past_results"),
+        "returns",
     )
 
     def __init__(self, task: ObjectId, batch: LineageBatch, item: int) -> None:
@@ -111,11 +144,15 @@ class TaskLineage:
         """The task's results that are still referenced."""
         self.ref_count = 0
         """The number of those results, plus the number of uses as another task's input."""
-        self.reconstructible_inputs: list[ObjectId] = []
-        """The inputs that have lineage of their own."""
+        self.past_results: dict[ObjectId, _PastResult] | None = None
+        """The results that are no longer referenced, if the task returns several."""
+        self.reconstructible_inputs: dict[ObjectId, AttemptId] = {}
+        """The inputs that have lineage of their own, each with the attempt that the task read."""
         self.pinned_inputs: list[ObjectId] = []
         """The inputs that have none, and are pinned for this task."""
         self.state = _IDLE
+        self.returns = 0
+        """The number of results that the running task has been asked for."""
         self.active_inputs: list[ObjectId] = []
         """The inputs that are referenced until the task has run again."""
         self.missing_inputs: set[ObjectId] = set()
@@ -170,6 +207,8 @@ class Reconstruction:
         """The batches that have lineage, by the id of their first task."""
         self.run_count = 0
         """The number of tasks that have run again."""
+        self._warned: dict[str, set[str]] = {}
+        """The names of the tasks that each job has been warned of."""
         self._unused: list[TaskLineage] = []
         self._requested: list[TaskLineage] = []
         self._ready: list[TaskLineage] = []
@@ -192,7 +231,7 @@ class Reconstruction:
             batch.task_count += 1
             self.batches[batch.task] = batch
             if not batch.unrepeatable_reason:
-                for each in batch.inputs[item]:
+                for each in dict.fromkeys(batch.inputs[item]):
                     self._add_input(lineage, each)
         return lineage
 
@@ -205,22 +244,27 @@ class Reconstruction:
         producer = self.tasks.get(task_of(object_id))
         if producer is not None and not producer.batch.unrepeatable_reason:
             producer.ref_count += 1
-            lineage.reconstructible_inputs.append(object_id)
+            entry = self._directory.entries.get(object_id)
+            lineage.reconstructible_inputs[object_id] = b"" if entry is None else entry.attempt
         else:
             self._directory.add_refs(LINEAGE, [object_id])
             lineage.pinned_inputs.append(object_id)
 
-    def dropped(self, object_id: ObjectId) -> None:
+    def dropped(self, object_id: ObjectId, entry: ObjectEntry) -> None:
         """Handle an object whose last reference was released."""
         self._waiting_for.pop(object_id, None)
         lineage = self.producers.pop(object_id, None)
         if lineage is not None:
             lineage.outputs.remove(object_id)
+            if entry.attempt and lineage.batch.task_class.spec.returns > 1:
+                lineage.past_results = lineage.past_results or {}
+                lineage.past_results[object_id] = _PastResult(entry.attempt, entry.was_read)
             self._unused.append(lineage)
             self._schedule()
 
     def job_ended(self, job: str) -> None:
         """Drop the lineage of a job, and fail its reconstructions in progress."""
+        self._warned.pop(job, None)
         for lineage in list(self.tasks.values()):
             if lineage.batch.job == job:
                 is_awaited = lineage.state != _IDLE
@@ -246,11 +290,8 @@ class Reconstruction:
             producer = self.tasks.get(task_of(each))
             if producer is not None:
                 self._unused.append(producer)
-        pinned, lineage.reconstructible_inputs, lineage.pinned_inputs = (
-            lineage.pinned_inputs,
-            [],
-            [],
-        )
+        pinned = lineage.pinned_inputs
+        lineage.reconstructible_inputs, lineage.pinned_inputs = {}, []
         self._release(pinned)
         self._schedule()
 
@@ -365,6 +406,8 @@ class Reconstruction:
             if was_dropped and producer is not None:
                 entry = directory.entries[each]
                 entry.known, entry.outcome = True, directory.all_copies_lost_outcome
+                entry.attempt = lineage.reconstructible_inputs.get(each, b"")
+                entry.is_accepted = entry.was_read = True
                 self._add_output(each, producer)
             self._waiting_for.setdefault(each, []).append(lineage)
         directory.locate(LINEAGE, inputs, Purpose.PLACE)
@@ -394,7 +437,7 @@ class Reconstruction:
         order = sorted(lineages, key=lambda each: each.task)
         run: Resubmit | None = None
         for lineage in order:
-            returns = 1 + max(map(_return_index, lineage.outputs), default=0)
+            lineage.returns = returns = 1 + max(map(_return_index, lineage.outputs), default=0)
             if run is not None and run.batch is lineage.batch and run.high == lineage.item:
                 run.high += 1
                 run.returns = max(run.returns, returns)
@@ -419,26 +462,82 @@ class Reconstruction:
             self.run_count += 1
             self._set_idle(lineage)
             results = outcomes[offset * returns : (offset + 1) * returns]
+            may_differ = self._may_replace_all(lineage, results)
             for output in list(lineage.outputs):
                 index = _return_index(output)
-                was_produced = index < len(results)
-                value = results[index] if was_produced else self.lost_error(_NOT_PRODUCED)
-                self._complete(output, value)
+                if index < len(results):
+                    self._complete(output, results[index], may_differ=may_differ)
+                elif index < lineage.returns:
+                    name = lineage.batch.task_class.spec.name
+                    self._complete(output, self.lost_error(_NOT_PRODUCED.format(name)))
+                else:  # The item has got its reference during the run, and needs another one.
+                    self._complete(output, outcome.REMOTE_OUTCOME)
 
-    def _complete(self, object_id: ObjectId, result: bytes) -> None:
+    def allows_other_value(
+        self, object_id: ObjectId, entry: ObjectEntry, attempt: AttemptId
+    ) -> bool:
+        """Return whether a stored value may replace a lost one, whatever its siblings are."""
+        lineage = self.producers.get(object_id)
+        if lineage is None or not checksum_in(attempt):
+            return True  # The task has any_attempt=True.
+        returns = lineage.batch.task_class.spec.returns
+        if returns == 1:
+            self._warn_if_read(lineage, entry)
+        # A successor has no checksum of an item that no other process has got.
+        return bool(returns == 1 or (returns < 0 and not entry.attempt))
+
+    def _warn_if_read(self, lineage: TaskLineage, entry: ObjectEntry) -> None:
+        if entry.was_read and checksum_in(entry.attempt):
+            job, name = lineage.batch.job, lineage.batch.task_class.spec.name
+            if name not in self._warned.setdefault(job, set()):
+                self._warned[job].add(name)
+                self._directory.commands.append(WarnJob(job, _REPLACED.format(name)))
+
+    def _may_replace_all(self, lineage: TaskLineage, results: list[bytes]) -> bool:
+        """Return whether no process has, or can get, a result that differs from these."""
+        directory, task = self._directory, lineage.task
+        if len(results) == 1:
+            return True
+        for index, result in enumerate(results):
+            each = object_id(owner_of(task), return_number(number_of(task), index))
+            entry = directory.entries.get(each)
+            old = entry or (lineage.past_results or {}).get(each)
+            if old is None:
+                # The submitter has an inline result, unless it has died with its node.
+                if not directory.ownership.is_taken_over(task):
+                    return False
+            elif not is_same_value(old.attempt, _attempt_of(result)):
+                kept = None, directory.all_copies_lost_outcome, result
+                if (old.attempt and old.was_read) or (entry and entry.outcome not in kept):
+                    return False
+        return True
+
+    def _complete(self, object_id: ObjectId, result: bytes, *, may_differ: bool = False) -> None:
         """Apply the outcome of a reconstruction to an object that is still lost."""
-        lost = self._directory.all_copies_lost_outcome
-        entry = self._directory.entries.get(object_id)
+        lost, attempts = self._directory.all_copies_lost_outcome, self._directory.attempts
+        entry, lineage = self._directory.entries.get(object_id), self.producers.get(object_id)
         if entry is None or entry.outcome is not lost:
             return  # Its value was registered, or the object was dropped.
         if result[0] == outcome.WITH_REFS:
             _contained, result = outcome.split_refs(result)
-        if result[0] == outcome.ERROR:
+        attempt, is_stored = _attempt_of(result), result[0] in (outcome.STORED, outcome.REMOTE)
+        differs = result != outcome.REMOTE_OUTCOME and not is_same_value(entry.attempt, attempt)
+        differs = differs and bool(checksum_in(entry.attempt))
+        if result[0] == outcome.ERROR or (differs and not may_differ):
+            if (
+                attempts.discard_rebuilt(object_id, entry) or result[0] != outcome.ERROR
+            ) and lineage:
+                name = lineage.batch.task_class.spec.name
+                result = self.lost_error(_NOT_DETERMINISTIC.format(name))
             self._fail_waiters(object_id, entry, result)
         else:
-            is_stored = result[0] in (outcome.STORED, outcome.REMOTE)
+            if lineage is not None and differs:
+                self._warn_if_read(lineage, entry)
+            if differs or not is_stored or any(each.attempt == attempt for each in entry.set_aside):
+                attempts.choose(object_id, entry, attempt)
             # A stored result that is not registered has been lost again, with another node.
-            self._resolve(object_id, entry, lost if is_stored else result)
+            if not is_stored or entry.outcome is lost:
+                self._resolve(object_id, entry, lost if is_stored else result)
         self._drop_if_unreferenced(object_id, entry)
 
     def failed(self, client: ProcessId, numbers: Sequence[int], reason: str) -> None:
@@ -490,3 +589,7 @@ class Reconstruction:
 def _return_index(object_id: ObjectId) -> int:
     """Return the index of an object among its task's return values."""
     return number_of(object_id) >> TASK_NUMBER_BITS
+
+
+def _attempt_of(result: bytes) -> AttemptId:
+    return split_attempt(result)[1] if result[0] in (outcome.STORED, outcome.REMOTE) else b""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
+from msgspec.structs import astuple
 
 from zray import errors
 from zray.net.peer_router import Payload
@@ -46,8 +47,8 @@ _DEAD_REFS_GRACE_S = 0.25
 """The time that a dead node's references still count. It may have passed references to other nodes,
 whose ADD_REF messages are in flight."""
 _NOTICE_DELAY_S = 0.01
-"""STORED_AT and REMOVE_REF wait this long for another message to their node, and share its packet.
-A result follows its STORED_AT, and no process waits for a release."""
+"""STORED_AT, ACCEPT and REMOVE_REF wait this long for another message to their node, and share its
+packet. A result follows its STORED_AT, a task follows ACCEPT, and nobody waits for a release."""
 _REPLY_BYTES = knobs.waits(1 << 20, tiny=1)
 """A LOCATE_REPLY is full once its inline values have this size."""
 _ROWS_MAX = knobs.waits(500, tiny=1)
@@ -115,6 +116,7 @@ class RemoteObjects:
         cluster.members.on(peer_messages.AddRef, self.on_add_ref)
         cluster.members.on(peer_messages.AddRefAck, self.on_add_ref_ack)
         cluster.members.on(peer_messages.RemoveRef, self.on_remove_ref)
+        cluster.members.on(peer_messages.Accept, self.on_accept)
         cluster.members.on(peer_messages.CopyDropped, self.on_copy_dropped)
         cluster.members.on(peer_messages.Evacuate, self.on_evacuate)
         cluster.members.on(peer_messages.LocateRemote, self.on_locate_remote)
@@ -204,6 +206,9 @@ class RemoteObjects:
             self.node_lost(node)
         for object_id in self._deferred_pulls.take_failed(now, self._is_connecting):
             self._pull_failed(object_id, "the nodes that have it can't be reached")
+        self._serve_expected()
+
+    def _serve_expected(self) -> None:
         for object_id in [each for each in self._expected if not self._is_expected(each)]:
             self._expected.discard(object_id)
             self._directory.serve(object_id)
@@ -244,6 +249,14 @@ class RemoteObjects:
     def on_remove_ref(self, peer: NodeId, message: peer_messages.RemoveRef) -> None:
         self._directory.release(peer, message.deltas, message.results)
 
+    def on_accept(self, peer: NodeId, message: peer_messages.Accept) -> None:
+        attempts = self._directory.attempts
+        if self._directory.is_foreign(message.object):
+            attempts.on_announced(message.object, message.attempt)
+            self._serve_expected()
+        elif self._is_source(peer):
+            attempts.on_accept(message.object, message.attempt, is_shared=False)
+
     def on_copy_dropped(self, peer: NodeId, message: peer_messages.CopyDropped) -> None:
         self._directory.on_copy_dropped(peer, message.objects)
 
@@ -261,7 +274,9 @@ class RemoteObjects:
         if values and rows and self._is_source(peer):
             self.inline.set_received(rows[0].object, values[0])
         for row in rows:
-            self._directory.on_locate_reply(row.object, row.outcome, row.nbytes, row.sources)
+            self._directory.on_locate_reply(
+                row.object, row.outcome, row.nbytes, row.sources, row.attempt
+            )
         if values:
             self._perform()  # Performs the Pull command, which takes the value.
             self.inline.clear_received()
@@ -317,7 +332,7 @@ class RemoteObjects:
         """
         owner_node, send = self._directory.ownership.owner_node, self._members.send
         add_refs: dict[NodeId, list[ObjectId]] = defaultdict(list)
-        stored: list[peer_messages.StoredAt] = []
+        notices: list[tuple[NodeId, peer_messages.PeerMessage]] = []
         replication: list[tuple[NodeId, peer_messages.PeerMessage]] = []
         locates: dict[tuple[NodeId, int], list[ObjectId]] = defaultdict(list)
         dropped: dict[NodeId, list[ObjectId]] = defaultdict(list)
@@ -334,13 +349,17 @@ class RemoteObjects:
                         locates[owner_node(object_id), purpose].append(object_id)
                 case types.CopyDropped(object_id):
                     dropped[owner_node(object_id)].append(object_id)
-                case types.LocateReply(node, object_id, result, nbytes, sources):
-                    location = peer_messages.Location(object_id, result, nbytes, list(sources))
-                    replies[node].append(location)
-                case types.StoredHere(object=object_id, nbytes=nbytes, holder=holder):
-                    stored.append(
-                        peer_messages.StoredAt(object_id, nbytes, holder, command.contained)
+                case types.LocateReply(node, object_id, result, nbytes, sources, attempt):
+                    location = peer_messages.Location(
+                        object_id, result, nbytes, [*sources], attempt
                     )
+                    replies[node].append(location)
+                case types.StoredHere(object_id):
+                    notices.append(
+                        (owner_node(object_id), peer_messages.StoredAt(*astuple(command)))
+                    )
+                case types.AnnounceAttempt(node, object_id, attempt):
+                    notices.append((node, peer_messages.Accept(object_id, attempt)))
                 case types.Replicate(node, row):
                     replication.append((node, peer_messages.Replicate([row], is_leaving=False)))
                 case types.AckReplicated(node, object_id):
@@ -352,8 +371,8 @@ class RemoteObjects:
                 self.barrier.ref_added(node)
                 send(node, peer_messages.AddRef(object_ids))
         flush_by = self._loop.now + _NOTICE_DELAY_S
-        for notice in stored:
-            send(owner_node(notice.object), notice, flush_by=flush_by)
+        for node, notice in notices:
+            send(node, notice, flush_by=flush_by)
         for node, message in replication:
             send(node, message)
         for (node, purpose), object_ids in locates.items():
@@ -515,9 +534,11 @@ class RemoteObjects:
         return node in self.peers and member is not None and member.role is not Role.GATEWAY
 
     def _is_expected(self, object_id: ObjectId) -> bool:
-        """Return whether this node is a named source that still awaits its own LOCATE_REPLY."""
+        """Return whether this node is a named source that still awaits LOCATE_REPLY or ACCEPT."""
         entry = self._directory.entries.get(object_id)
-        return entry is not None and entry.locating is not None and entry.outcome is None
+        if entry is None or not self._directory.is_foreign(object_id):
+            return False
+        return entry.is_contested or (entry.locating is not None and entry.outcome is None)
 
     def _allocate(self, pull: int, object_id: ObjectId, nbytes: int) -> None:
         def done(extent: Extent | None, error: Exception | None) -> None:

@@ -61,8 +61,15 @@ class ObjectReplication:
     def replicate(self, object_ids: Iterable[ObjectId]) -> list[ObjectId]:
         """Replicate those of the objects that only this node has, and return them."""
         objects = self._without_other_copy(object_ids)
+        directory = self._directory
         for object_id in objects:
             self.replica_nodes.setdefault(object_id, b"")
+            # An actor has committed its latest attempt, and replies only after the replication.
+            entry = directory.entries[object_id]
+            if directory.is_foreign(object_id):
+                entry.is_contested = False
+            else:
+                directory.attempts.settle(object_id, entry)
         self._send_replicate(objects)
         return objects
 
@@ -185,6 +192,12 @@ class ObjectReplication:
             if other == node:
                 self.replica_nodes[object_id] = b""
                 self._acknowledged.discard(object_id)
+
+    def superseded(self, object_id: ObjectId) -> None:
+        """End the replication of a value whose place another attempt takes."""
+        for node in sorted(self._incoming.get(object_id, ())):
+            self._directory.commands.append(AckReplicated(node, object_id))
+        self.dropped(object_id)
 
     def dropped(self, object_id: ObjectId) -> None:
         """Forget an object whose last reference was released."""

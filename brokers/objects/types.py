@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct
 
 from zray.protocol import knobs, outcome
+from zray.protocol.attempts import AttemptId
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 
 LINEAGE: ProcessId = b"lineage\0"
@@ -87,6 +88,13 @@ class Resubmit(Struct):
     returns: int
 
 
+class WarnJob(Struct):
+    """Show a warning to a job's driver."""
+
+    job: str
+    text: str
+
+
 # -- commands that involve other nodes -----------------------------------------------------------
 
 
@@ -118,6 +126,16 @@ class StoredHere(Struct):
     holder: ProcessId
     contained: tuple[ObjectId, ...] = ()
     """The references in an inline result."""
+    attempt: AttemptId = b""
+    is_contested: bool = False
+
+
+class AnnounceAttempt(Struct):
+    """Tell a node that stores a result for this one which attempt counts."""
+
+    node: NodeId
+    object: ObjectId
+    attempt: AttemptId
 
 
 class CopyDropped(Struct):
@@ -134,6 +152,7 @@ class LocateReply(Struct):
     outcome: bytes | None
     nbytes: int
     sources: tuple[NodeId, ...]
+    attempt: AttemptId = b""
 
 
 class Replicate(Struct):
@@ -197,10 +216,12 @@ Command = (
     | Unreferenced
     | Reconstruct
     | Resubmit
+    | WarnJob
     | AddRemoteRef
     | RemoveRemoteRef
     | LocateRemote
     | StoredHere
+    | AnnounceAttempt
     | CopyDropped
     | LocateReply
     | Replicate
@@ -213,17 +234,36 @@ Command = (
 )
 
 
+class StoredValue(Struct, eq=False):
+    """The value of one attempt: in an extent, in a spill file, or on the nodes that keep it."""
+
+    attempt: AttemptId
+    nbytes: int = 0
+    offset: int = -1
+    file: Any = None
+    nodes: list[NodeId] = []
+    is_rebuilt: bool = False
+    """A reconstruction has stored it, and has not decided about it yet."""
+
+    @property
+    def is_local(self) -> bool:
+        return self.offset >= 0 or self.file is not None
+
+
 class ObjectEntry:
     """The directory's entry for one object."""
 
     __slots__ = (
+        "attempt",
+        "awaits_owner",
         "contained",
         "counted_by_owner",
         "dropped_copies",
-        "duplicate_offsets",
         "file",
         "holders",
+        "is_accepted",
         "is_actor",
+        "is_contested",
         "known",
         "locating",
         "locations",
@@ -238,7 +278,9 @@ class ObjectEntry:
         "readers",
         "registered_for",
         "restoring",
+        "set_aside",
         "waiters",
+        "was_read",
     )
 
     def __init__(self) -> None:
@@ -265,8 +307,17 @@ class ObjectEntry:
         reference however often the task ran, because a crash may lose the report of any run."""
         self.producer: ProcessId | NodeId | None = None
         """The worker that last produced the value or, if that worker is remote, its node."""
-        self.duplicate_offsets: list[int] = []
-        """The extents of duplicate executions. A process may have been told of any of them."""
+        self.attempt: AttemptId = b""
+        """The attempt that has stored the value. It stays if the value is lost (attempts.py)."""
+        self.is_accepted = False
+        self.awaits_owner = False
+        """The reference has left its owner before the outcome arrived there."""
+        self.is_contested = False
+        """There are several attempts, and this node does not know yet which one counts."""
+        self.set_aside: list[StoredValue] = []
+        """The values of the other attempts."""
+        self.was_read = False
+        """For an owned object: whether any process may have seen the value."""
         self.counted_by_owner = False
         """For a foreign object: whether its owner node counts this node as a holder."""
         self.locating: int | None = None
@@ -317,6 +368,16 @@ class ObjectEntry:
         assert self.known or not self.waiters, "an unknown object has waiters"
         assert 0 not in self.holders.values()
         assert self.pulling is None or self.offset < 0, "a local object is being pulled"
+
+    @property
+    def is_tentative(self) -> bool:
+        """Return whether the owner may yet choose the outcome of another attempt."""
+        return not self.is_accepted and bool(self.attempt)
+
+    @property
+    def duplicate_offsets(self) -> list[int]:
+        """Return the extents of the other attempts. A process may have been told of any of them."""
+        return [each.offset for each in self.set_aside if each.offset >= 0]
 
     @property
     def needs_fetch(self) -> bool:

@@ -21,6 +21,8 @@ TASK, PLENTY = 5, 100
 class PlainValues:
     """A fake serializer whose results include their object's caller and number."""
 
+    work = None
+
     def make_outcome(
         self, value: Any, client: bytes, number: int, method: str | bytes = ""
     ) -> bytes:

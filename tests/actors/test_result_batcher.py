@@ -264,7 +264,7 @@ def test_a_cancelled_item_is_reported_immediately_and_only_to_its_caller(
 def test_a_yielded_item_is_sent_immediately(runtime, outbound):
     outbound.begin_stream(CALLER, 5)
     outbound.send_item(CALLER, 5, 0, ONE)
-    assert runtime.left() == [(CALLER, messages.Yielded, [5, 0, ONE], ())]
+    assert runtime.left() == [(CALLER, messages.Yielded, [5, 0, ONE, 0, 0], ())]
     assert runtime.flushed == 1
 
 

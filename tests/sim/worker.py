@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from zlib import crc32
 
 import msgpack
 from msgspec.structs import astuple
@@ -32,6 +33,7 @@ from zray.client.core_worker import CoreWorker
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import unpack_record
 from zray.protocol.at_most_once import AtMostOnceRecord
+from zray.protocol.attempts import attempt_id
 from zray.protocol.codec import Message
 from zray.protocol.ids import node_of, object_id, return_number, task_number_of
 from zray.protocol.limits import LEASED_TASK_US
@@ -68,6 +70,7 @@ class SimWorker(SimRuntime):
 
     def __init__(self, world: Any, identity: bytes) -> None:
         self.queue = WorkQueue()
+        self._serial = 0
         self._ahead: list[Any] = []
         """The references that callers have taken for their calls, released when the worker is idle.
         """
@@ -530,14 +533,18 @@ class SimWorker(SimRuntime):
         plain = {"v": value["v"], "refs": [[ref.id, expected] for ref, expected in refs]}
         if value.get("stored"):
             offset = yield from self.write(pack({**plain, "me": identity}))
-            self.call(messages.Register(identity, offset, STORED_BYTES, held, holder))
+            self._serial += 1
+            checksum = 0 if work is None else 1 + crc32(repr(value["v"]).encode())
+            attempt = attempt_id(self.session.process, self._serial, checksum)
+            fields = (identity, offset, STORED_BYTES, held, holder, False, attempt)
+            self.call(messages.Register(*fields))
             if work is not None and work.direct:
                 call = msgpack.unpackb(work.payload)[task_number_of(number) - work.first]
                 submitted = (work.task_class.number, msgpack.packb([call]))
                 self.call(messages.LeasedTask(identity, *submitted))
             if node_of(client) != self.node:
-                return outcome.REMOTE_OUTCOME
-            return outcome.stored(offset, STORED_BYTES)
+                return outcome.REMOTE_OUTCOME + attempt
+            return outcome.stored(offset, STORED_BYTES) + attempt
         if held:
             self.session.outbox.call(messages.AddNestedRefs(identity, held, holder))
             return outcome.with_refs(held, pack(plain))

@@ -264,7 +264,8 @@ class Connection:
 
 
 def _error_outcome(kind: str, reason: str) -> bytes:
-    error_type = errors.ActorDiedError if kind == "actor" else errors.WorkerCrashedError
+    error_types = {"actor": errors.ActorDiedError, "object": errors.ObjectLostError}
+    error_type = error_types.get(kind, errors.WorkerCrashedError)
     return outcome.error(encode_exception(error_type(reason), where="node"))
 
 

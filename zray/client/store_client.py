@@ -18,6 +18,7 @@ from zray.interrupts.atomic import atomically
 from zray.interrupts.locks import interrupt_safe
 from zray.net.fds import release_in_child
 from zray.protocol import knobs, messages, outcome
+from zray.protocol.attempts import AttemptId
 from zray.protocol.ids import ObjectId, ProcessId, node_of
 from zray.protocol.limits import INLINE_BYTES_MAX
 from zray.protocol.outcome import ON_DISK
@@ -211,9 +212,11 @@ class StoreClient:
         result_id: ObjectId,
         holder: ProcessId,
         contained: list[ObjectId],
+        attempt: AttemptId,
+        *,
         push: bool = False,
     ) -> bytes:
-        """Write and register a result that another process owns, and return its outcome.
+        """Write and register a result for another process. Return its outcome and attempt id.
 
         A flush sends RPCs before messages, so the outcome cannot overtake the registration.
         """
@@ -222,13 +225,11 @@ class StoreClient:
         if self.before_result is not None:
             self.before_result(result_id)
         with connection.lock:
-            connection.session.outbox.call(
-                messages.Register(result_id, offset, encoded.nbytes, contained, holder, push),
-                then=assign,
-            )
+            fields = (result_id, offset, encoded.nbytes, contained, holder, push, attempt)
+            connection.session.outbox.call(messages.Register(*fields), then=assign)
         if node_of(holder) != connection.node:
-            return outcome.REMOTE_OUTCOME  # The holder's node will locate it.
-        return outcome.stored(offset, encoded.nbytes)
+            return outcome.REMOTE_OUTCOME + attempt  # The holder's node will locate it.
+        return outcome.stored(offset, encoded.nbytes) + attempt
 
     # -- reading -----------------------------------------------------------------------------
 

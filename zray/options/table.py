@@ -231,6 +231,12 @@ _ROWS = (
         " functions without side effects.",
     ),
     Option(
+        "any_attempt", "bool", {"task": False}, validators.boolean,
+        "Whether the results of differing attempts may be mixed, because each return value or item"
+        " stands on its own. A lost result is then replaced without a comparison, and a retried"
+        " generator continues its stream with whatever it yields.",
+    ),
+    Option(
         "max_calls", "integer >= 0", {"task": None}, validators.integer_from(0),
         "The number of calls after which a worker exits, which frees leaked resources; 0"
         " means never. None means 1 for tasks with GPUs or other devices, whose driver keeps their"
@@ -518,6 +524,7 @@ class TaskOptions(_PlacedOptions):
     max_calls: int | None
     writable: bool
     speculate: bool
+    any_attempt: bool
     timeout: float | None
 
     def _check_consistency(self) -> None:

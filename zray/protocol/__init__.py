@@ -5,6 +5,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     accelerators.py       The table of accelerator vendors, and the names of devices.
     arguments.py          The argument record of a task or an actor call.
     at_most_once.py       A dead worker's record of tasks that must not run twice.
+    attempts.py           The ids that tell apart the stored results of a task's attempts.
     autoscaling.py        The records that the nodes and the autoscaler exchange.
     buffers.py            Byte strings that consist of several buffers.
     cancelled.py          The error of a cancelled task or call.

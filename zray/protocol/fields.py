@@ -8,6 +8,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from . import knobs
+from .attempts import ATTEMPT_ID_BYTES
 from .ids import GROUP_ID_BYTES, OBJECT_ID_BYTES, PROCESS_ID_BYTES, TASK_NUMBER_MAX
 from .units import RESOURCE_UNITS_MAX
 
@@ -28,6 +29,8 @@ ProcessId = Annotated[bytes, Meta(min_length=PROCESS_ID_BYTES, max_length=PROCES
 NodeId = ProcessId
 ObjectId = Annotated[bytes, Meta(min_length=OBJECT_ID_BYTES, max_length=OBJECT_ID_BYTES)]
 ActorId = ObjectId
+AttemptId = Annotated[bytes, Meta(max_length=ATTEMPT_ID_BYTES)]
+"""It is empty for a value that only one process can have stored."""
 GroupId = Annotated[bytes, Meta(min_length=GROUP_ID_BYTES, max_length=GROUP_ID_BYTES)]
 JobId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 """The id of the job's driver in hex."""

@@ -14,6 +14,7 @@ from .codec import Message
 from .end_reasons import EndReason
 from .fields import (
     ActorId,
+    AttemptId,
     Count,
     CountOrMinusOne,
     Integer,
@@ -350,13 +351,19 @@ class Located(ToClient, tag=16):
 
 
 class Yielded(ToClient, tag=17):
-    """Item `index` of a generator."""
+    """Item `index` of a generator.
+
+    If the task may be retried, before and after are the checksums of its items without and with
+    this one. A last message without an outcome then marks their end.
+    """
 
     sender = "worker"
     payload = "the outcome, if it is large"
     number: Count
     index: Count
     outcome: bytes
+    before: Count = 0
+    after: Count = 0
 
 
 class Ping(ToClient, tag=19):
@@ -456,6 +463,19 @@ class Register(Rpc, tag=38):
     contained: list[ObjectId]
     holder: ProcessId
     push: bool = False
+    attempt: AttemptId = b""
+
+
+class Accept(Rpc, tag=92):
+    """Names the attempt whose stored result counts. The first choice for an object stands.
+
+    If is_shared is true, the reference has left its owner.
+    """
+
+    sender = "client"
+    object: ObjectId
+    attempt: AttemptId
+    is_shared: bool
 
 
 class LeasedTask(Rpc, tag=71):

@@ -4,6 +4,7 @@ The first byte is a tag. Every pickle starts with 0x80, so the common case, a pi
 no wrapper. Nodes store and forward outcomes without unpickling them.
 """
 
+from .attempts import split_attempt
 from .limits import INLINE_BYTES_MAX
 from .packing import packb, unpackb
 
@@ -57,7 +58,7 @@ def stored(offset: int, nbytes: int) -> bytes:
 
 def stored_location(outcome: bytes) -> tuple[int, int]:
     """Return (offset, nbytes) of a STORED outcome."""
-    offset, nbytes = unpackb(outcome[1:])
+    offset, nbytes = unpackb(split_attempt(outcome)[0][1:])
     return offset, nbytes
 
 

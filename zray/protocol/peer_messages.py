@@ -19,6 +19,7 @@ from .fields import (
     LABELS_MAX,
     ActorId,
     Amounts,
+    AttemptId,
     Count,
     CountOrMinusOne,
     GroupId,
@@ -122,6 +123,7 @@ class Location(Row):
     outcome: bytes | None
     nbytes: CountOrMinusOne
     sources: list[NodeId]
+    attempt: AttemptId = b""
 
 
 class BulkPort(Row):
@@ -783,6 +785,8 @@ class StoredAt(PeerMessage, tag=126):
 
     If nbytes is -1, the sender only holds the references nested in the value. They are in
     contained, and the receiver holds them too, because the value outlives the sender.
+    is_contested means that the sender has other values of the object too, and sends none before
+    ACCEPT.
     """
 
     senders = _NODES_AND_CLIENTS  # A program that serves objects stores results too.
@@ -790,9 +794,27 @@ class StoredAt(PeerMessage, tag=126):
     nbytes: CountOrMinusOne
     holder: ProcessId
     contained: tuple[ObjectId, ...] = ()
+    attempt: AttemptId = b""
+    is_contested: bool = False
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return node_of(self.object) in receiver
+
+
+class Accept(PeerMessage, tag=kind_of(messages.Accept)):
+    """From the owner node, the attempt whose value counts; it is empty for an inline outcome.
+
+    To the owner node, the attempt that a restarted actor has found in its journal.
+    """
+
+    senders = _ALL
+    uses_barrier = False
+    object: ObjectId
+    attempt: AttemptId
+    is_shared: bool = False
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return node_of(self.object) in (*sender, *receiver)
 
 
 class LocateRemote(PeerMessage, tag=127):
@@ -926,18 +948,18 @@ class FailoverReport(PeerMessage, tag=138):
     """Reports on the objects of these dead nodes.
 
     Each is [object, whether the sender holds a reference, size of the value that it stores or -1,
-    inline outcome or null]. is_last marks the end of the report.
+    inline outcome or null, attempt]. is_last marks the end of the report.
     """
 
     senders = _ALL
     uses_barrier = False
     dead_nodes: list[NodeId]
-    objects: list[tuple[ObjectId, bool, CountOrMinusOne, bytes | None]]
+    objects: list[tuple[ObjectId, bool, CountOrMinusOne, bytes | None, AttemptId]]
     is_last: bool
 
     def check(self) -> None:
         _check_nodes(self.dead_nodes)
-        for _id, _is_held, _nbytes, result in self.objects:
+        for _id, _is_held, _nbytes, result, _attempt in self.objects:
             _check_outcome(result)
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
@@ -946,7 +968,8 @@ class FailoverReport(PeerMessage, tag=138):
     def is_allowed_from(self, client: NodeId) -> bool:
         # Only a node may report a value.
         return all(
-            nbytes == -1 and result is None for _id, _is_held, nbytes, result in self.objects
+            nbytes == -1 and result is None
+            for _id, _is_held, nbytes, result, _attempt in self.objects
         )
 
 

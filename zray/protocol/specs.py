@@ -56,6 +56,7 @@ class TaskSpec(NamedTuple):
     """The resources whose amounts the node estimates from earlier runs."""
     has_task_names: bool = False
     """Whether the argument record of each task carries a name that replaces ``name``."""
+    any_attempt: bool = False
 
 
 class MethodSpec(NamedTuple):

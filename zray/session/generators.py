@@ -3,6 +3,9 @@
 Item i of generator task n is object (i + 1) << 40 | n. The worker sends each item as it is yielded,
 and pauses when its backlog of unconsumed items is full; CONSUMED lets it continue. The task's own
 outcome (object n) is the number of items, or an error.
+
+A retry yields the items from the start again. The stream continues only if the running checksum of
+those repeated items equals that of the items that have arrived.
 """
 
 from zray.protocol import messages
@@ -17,11 +20,23 @@ from .reference_counter import ReferenceCounter
 class Stream:
     """The consumer's position in one generator task."""
 
-    __slots__ = ("arrived", "consumed", "number", "unacknowledged", "worker")
+    __slots__ = (
+        "arrived",
+        "checksum",
+        "consumed",
+        "is_broken",
+        "number",
+        "unacknowledged",
+        "worker",
+    )
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.arrived = 0
+        self.checksum = 0
+        """The checksum of the items that have arrived, or 0 if the task has none."""
+        self.is_broken = False
+        """A retry has yielded other items, so no further item counts."""
         self.consumed = 0
         self.worker: ProcessId | None = None
         self.unacknowledged = 0
@@ -39,10 +54,18 @@ class Streams:
         stream = self.open[number] = Stream(number)
         return stream
 
-    def on_yielded(self, worker: ProcessId, number: int, index: int, result: bytes) -> None:
+    def has_diverged(self, item: messages.Yielded, *, is_end: bool) -> bool:
+        """Return whether an item, or the end, belongs to an attempt with other earlier items."""
+        stream = self.open.get(item.number)
+        if stream is None or stream.is_broken:
+            return False
+        return (is_end or item.index == stream.arrived) and item.before != stream.checksum
+
+    def on_yielded(self, worker: ProcessId, item: messages.Yielded, result: bytes) -> None:
         """Handle YIELDED. Items that a retry repeats are acknowledged and discarded."""
+        number, index = item.number, item.index
         stream = self.open.get(number)
-        if stream is None:
+        if stream is None or stream.is_broken:
             self.references.duplicate_arrived(return_number(number, index + 1), result)
             self.outbox.message(worker, messages.Consumed(number, -1))
             return
@@ -52,7 +75,7 @@ class Streams:
             self.outbox.message(worker, messages.Consumed(number, max(stream.consumed, index + 1)))
             return
         self.references.arrived(return_number(number, index + 1), result)
-        stream.arrived = index + 1
+        stream.arrived, stream.checksum = index + 1, item.after  # No signal handler runs between.
 
     def consume(self, stream: Stream) -> int:
         """Take the next item and return its object number."""

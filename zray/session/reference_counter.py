@@ -40,6 +40,7 @@ from typing import Any
 
 from zray.interrupts.atomic import atomically, called, run_all
 from zray.protocol import knobs, messages, outcome
+from zray.protocol.attempts import AttemptId, split_attempt
 from zray.protocol.codec import encode
 from zray.protocol.ids import (
     ObjectId,
@@ -88,6 +89,8 @@ class ReferenceCounter:
         """The units that the node counts for this process. A private object has no entry."""
         self.registered: set[RefKey] = set()
         """Results that the node holds for this process: stored ones, or ones that contain refs."""
+        self.attempts: dict[RefKey, AttemptId] = {}
+        """The attempt ids of the stored results that have not been shared yet."""
         self.task_arguments: set[RefKey] = set()
         """Objects of other nodes that are held only as arguments. Their owner nodes may not count
         this process, so the first unpickled reference to one takes another unit."""
@@ -140,8 +143,6 @@ class ReferenceCounter:
         """Set by the I/O layer: whether tasks may depend on values that only this node has."""
         self._last_repeated_task = 0
         """The last task for which the node may have had a different result than this process."""
-        self._repeated_medium: set[int] = set()
-        """The medium results of such tasks. Only these are copied into messages."""
 
     def id_of(self, key: RefKey) -> ObjectId:
         return object_id(self.process, key) if isinstance(key, int) else key
@@ -207,9 +208,7 @@ class ReferenceCounter:
             nth: the position of the reference among those in the enclosing value.
         """
         result = self.results.get(key)
-        if result is None or result[0] not in outcome.VALUES:
-            return None
-        if outcome.is_medium(result) and key not in self._repeated_medium:
+        if result is None or result[0] not in outcome.VALUES or outcome.is_medium(result):
             return None
         is_first = nth <= PIGGYBACK_FIRST_REFS_MAX and not self.is_shared(key)
         return result if is_first or len(result) <= PIGGYBACK_BYTES_MAX else None
@@ -319,6 +318,7 @@ class ReferenceCounter:
                 self.unhandled_errors.passed_on(number)
         elif number in self.registered:
             self.discard_result(number)
+            self.attempts.pop(number, None)
             self.registered.discard(number)
         elif result is not None and result[0] == outcome.STORED and not units:
             self.free_private(number)
@@ -422,6 +422,8 @@ class ReferenceCounter:
             self.unhandled_errors.dismiss(key)  # The new holder may retrieve the error.
         if key in self.eager.unread:
             self.eager.passed_on(key)
+        if key in self.attempts:
+            self._accept(key, is_shared=True)
         if key in self.units or not isinstance(key, int):
             return
         result = self.results.get(key)
@@ -437,6 +439,12 @@ class ReferenceCounter:
             self.outbox.call(messages.Share(self.id_of(key), None, [], True), then=awaited)
             return
         self._publish(key, result, first=True, then=counted)
+
+    def _accept(self, key: RefKey, *, is_shared: bool = False) -> None:
+        """Tell the node which attempt of a stored result counts. Idempotent."""
+        if (attempt := self.attempts.get(key)) is not None:
+            done = [partial(self.attempts.pop, key)] if is_shared else []
+            self.outbox.call(messages.Accept(self.id_of(key), attempt, is_shared), then=done)
 
     def move_to_store(self, key: RefKey) -> bytes:
         """Move a value into shared memory if possible, and return its outcome.
@@ -454,8 +462,6 @@ class ReferenceCounter:
 
     def share_medium(self, key: RefKey) -> bytes:
         """Have the node store a medium value, and return the outcome for an argument record."""
-        if key in self._repeated_medium:
-            return self.results[key]  # The node may have the value of another execution.
         self.share(key)
         return outcome.AT_NODE
 
@@ -469,13 +475,16 @@ class ReferenceCounter:
             return False
         if isinstance(key, bytes):
             return node_of(key) == self.node
-        return key not in self.unpublished and task_number_of(key) > self._last_repeated_task
+        return key not in self.unpublished
 
     def arrived(self, number: int, result: bytes) -> None:
         """Record the outcome of one of this process's objects. Idempotent."""
         tag = result[0]
         if tag == outcome.STORED or tag == outcome.REMOTE:
             self.registered.add(number)
+            result, attempt = split_attempt(result)
+            if attempt:
+                self.attempts[number] = attempt
         elif tag == outcome.WITH_REFS:
             self.registered.add(number)
             _contained, result = outcome.split_refs(result)
@@ -485,19 +494,17 @@ class ReferenceCounter:
             self.unhandled_errors.record(number, result)
         if number in self.orphaned:
             if tag not in _REGISTERED:
-                self._record_repeat(number, result)
                 self.discard_result(number)
+            self._record_repeat(number)
             self.orphaned.discard(number)
-        # Borrowers may have read the value that an earlier attempt stored. The node keeps the first
-        # value, so the owner of a shared result reads it there too.
-        reads_at_node = number in self.units and outcome.is_medium(result)
-        self.results[number] = outcome.REMOTE_OUTCOME if reads_at_node else result
+        self.results[number] = result
         self.record_arrivals((number,))
         if number in self.unpublished:
             if tag != outcome.STORED and tag != outcome.REMOTE:
                 published = partial(self.unpublished.discard, number)
                 self._publish(number, result, first=False, then=published)
             else:
+                self._accept(number, is_shared=True)
                 self.unpublished.discard(number)
         if number in self.dropped_pending:
             atomically(
@@ -511,20 +518,21 @@ class ReferenceCounter:
 
     def duplicate_arrived(self, number: int, result: bytes) -> None:
         """Release the outcome of a repeated execution, unless the first result is still held."""
-        if result[0] in _REGISTERED and number not in self.registered:
-            self._record_repeat(number, self.results.get(number, b""))
-            self.unwanted.append(self.id_of(number))
+        if result[0] in _REGISTERED:
+            self._record_repeat(number)
+            if number not in self.registered:
+                self.unwanted.append(self.id_of(number))
 
-    def _record_repeat(self, number: int, kept: bytes) -> None:
+    def _record_repeat(self, number: int) -> None:
         """Record that the node may have another value than the one that this process keeps."""
         self._last_repeated_task = max(self._last_repeated_task, task_number_of(number))
-        if outcome.is_medium(kept):
-            held = filter(self.results.__contains__, self._repeated_medium)
-            self._repeated_medium = {*held, number}
+        self._accept(number)  # A drain waits for the choice.
 
     def result_orphaned(self, number: int, *, is_awaited: bool) -> None:
-        """Release a result that a dead worker never reported, or wait for the task's retry."""
-        self._record_repeat(number, self.results.get(number, b""))
+        """Handle a result that a dead worker has stored. Release it unless a retry may claim it."""
+        self._record_repeat(number)
+        if number in self.registered:
+            return
         if is_awaited:
             self.orphaned.add(number)
         else:
@@ -555,6 +563,7 @@ class ReferenceCounter:
                 return False
         pending_purpose = self.locating.get(key)
         if pending_purpose is None or purpose < pending_purpose:
+            self._accept(key)
             self._last_ticket = ticket = self._last_ticket + 1
             if pending_purpose is None:
                 self._tickets[key] = ticket
@@ -596,6 +605,7 @@ class ReferenceCounter:
             assert key not in self.results, f"{key!r} is dropped but has an outcome"
             assert not self.is_shared(key), f"{key!r} is dropped but still shared"
         assert self.adopted <= self.units.keys(), "an adopted object has no unit"
+        assert self.attempts.keys() <= self.registered, "a released result has an attempt id"
         assert self.registered <= self.results.keys(), "a registered result has no outcome"
         for key, result in self.results.items():
             assert result[0] != outcome.WITH_REFS, f"the references in {key!r} were not unwrapped"

@@ -32,7 +32,7 @@ from zray.protocol.rows import ActorStatus, CrashedCalls
 from .actor_submitter import ActorSubmitter
 from .batches import TaskBatch
 from .dependency_resolver import DependencyResolver, Origin, RefArgs, WaitingCall
-from .generators import Streams
+from .generators import Stream, Streams
 from .outbox import Outbox
 from .reference_counter import ReferenceCounter, RefKey
 from .routes import DEAD, ActorRoute
@@ -486,8 +486,9 @@ class Session:
         references = self.references
         for object_id in message.objects:
             key = references.ref_key_of(object_id)
-            if isinstance(key, int) and key not in references.registered:
-                references.result_orphaned(key, is_awaited=self._is_awaited(key))
+            if isinstance(key, int):
+                is_awaited = key not in references.registered and self._is_awaited(key)
+                references.result_orphaned(key, is_awaited=is_awaited)
 
     def _is_awaited(self, number: int) -> bool:
         """Return whether an outcome for this object may still arrive, possibly from a retry."""
@@ -560,10 +561,27 @@ class Session:
 
     def _on_yielded(self, sender: bytes, payloads: list[bytes], message: messages.Yielded) -> None:
         result = payloads[0] if payloads else message.outcome
+        if self.streams.has_diverged(message, is_end=not result):
+            self._fail_diverged(self.streams.open[message.number])
+        if not result:
+            return
         if not sender.startswith(self._node_prefix):
             number = return_number(message.number, message.index + 1)
             self._record_remote_result(sender, number, result)
-        self.streams.on_yielded(sender, message.number, message.index, result)
+        self.streams.on_yielded(sender, message, result)
+
+    def _fail_diverged(self, stream: Stream) -> None:
+        """End a stream after the items that have arrived, because its retry has yielded others."""
+        if (batch := self.tasks.batch_of(stream.number)) is not None:
+            error = self.error_outcome(
+                "object",
+                f"task {batch.name_of(stream.number)} is not deterministic: its retry has not"
+                f" repeated the {stream.arrived} items that its first attempt had yielded, so the"
+                " rest of that stream is lost. Pass the task a seed, or give it any_attempt=True"
+                " if its items do not depend on each other",
+            )
+            self.tasks.fail_item(batch, stream.number - batch.first, error)
+        stream.is_broken = True
 
     _HANDLERS: ClassVar[dict[type[messages.ToClient], Callable[..., None]]] = {
         messages.Results: _on_results,

@@ -61,7 +61,7 @@ def test_a_node_without_a_possible_successor_does_not_wait(world: World) -> None
 @pytest.mark.reaches("brokers.objects.ownership_transfer._ROWS_MAX", 2)
 @pytest.mark.reaches("brokers.objects.ownership_transfer._BYTES_MAX", 10)
 def test_a_long_report_is_sent_in_parts_and_only_the_last_says_so(world: World) -> None:
-    rows = [(OBJECT, True, 0, value) for value in (None, None, bytes(11), None)]
+    rows = [(OBJECT, True, 0, value, b"") for value in (None, None, bytes(11), None)]
     world.takeovers._ownership.report_to_successor.return_value = rows
     world.takeovers._send_report(HEIR, [OTHER])
     parts = [astuple(message)[1:] for _node, message in world.sent]

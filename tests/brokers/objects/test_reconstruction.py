@@ -351,10 +351,3 @@ def test_a_dropped_input_is_reconstructed_although_a_worker_still_views_it(world
     assert world.take_runs() == [1]
     world.run(1)
     assert world.take_runs() == [2]
-
-
-def test_a_node_that_stores_a_result_again_reports_the_size_of_the_first(world: World) -> None:
-    owner = process_id(FAR, b"ownr")
-    for offset, nbytes in ((0, MB), (MB, 2 * MB)):
-        world.objects.register(WORKER, object_id(owner, 1), offset, nbytes, [], owner)
-    assert [command.nbytes for command in world.objects.commands] == [MB, MB]

@@ -7,7 +7,6 @@ from zray.protocol.codec import Decoder
 from zray.protocol.limits import EAGER_BYTES_MAX
 from zray.session.eager_results import EagerResults
 from zray.session.outbox import Outbox
-from zray.session.reference_counter import ReferenceCounter
 
 SIZE = 100_000
 VALUE = bytes([outcome.BLOB]) * SIZE
@@ -88,28 +87,6 @@ def test_a_caller_replaces_a_lost_grant():
     caller.call("read")
     caller.credit.clear()
     assert [caller.call("read") for _ in range(11)] == [False] * 10 + [True]
-
-
-def test_only_results_that_a_node_has_from_another_execution_are_copied_into_calls():
-    references = ReferenceCounter(b"nodeproc", b"node" + bytes(4), {}, Outbox())
-    references.result_orphaned(2, is_awaited=True)
-    for number in (1, 2, 3, 4):
-        references.arrived(number, VALUE)
-    references.result_orphaned(3, is_awaited=False)
-    references.duplicate_arrived(4, outcome.REMOTE_OUTCOME)
-    assert [references.piggyback_value(number, 1) for number in (1, 2)] == [None, VALUE]
-    assert [*map(references.share_medium, (1, 2, 3, 4))] == [outcome.AT_NODE, *[VALUE] * 3]
-
-
-def test_the_owner_of_a_result_that_was_shared_while_pending_reads_the_value_of_its_borrowers():
-    references = ReferenceCounter(b"nodeproc", b"node" + bytes(4), {}, Outbox())
-    first_attempt = outcome.stored(0, SIZE)
-    references.share(1)
-    references.arrived(1, VALUE)
-    references.locate(1)
-    references.on_located(references.id_of(1), first_attempt, 1)
-    assert references.results[1] == first_attempt
-    references.check()
 
 
 @pytest.mark.reaches("session.eager_results._UNREAD_MAX", 2)
