@@ -11,10 +11,13 @@ import os
 from zray.errors import RuntimeEnvSetupError, SerializationError
 from zray.protocol.version import PYTHON
 
+from .runtime_env.module_overlay import DATA_ADVICE, overlay
+
 LOAD_ERRORS = (SerializationError, RuntimeEnvSetupError)
 _MODULE_ADVICE = (
     "Install the module there, or name it in runtime_env (pip, py_modules or working_dir). By"
-    " default, only the Python files below the script's folder are sent"
+    " default, only the modules that the driver has imported, their packages and the Python files"
+    " below the script's folder are sent"
 )
 
 
@@ -25,11 +28,18 @@ def _describe(node: bytes) -> str:
 def add_node(error: BaseException, node: bytes) -> None:
     """Add the node, and the remedy for a missing module, to the message of a load failure."""
     text = f"{_describe(node)} cannot load it, nor can another node that may run it: {error}"
-    error.args = (
-        f"{text}. {_MODULE_ADVICE}" if isinstance(error.__cause__, ImportError) else text,
-    )
+    advice = _advice_for(error.__cause__)
+    error.args = (f"{text}. {advice}" if advice else text,)
 
 
-def missing_module_note(node: bytes) -> str:
-    """Return the note for a ModuleNotFoundError that running code has raised."""
-    return f"The import failed on {_describe(node)}. {_MODULE_ADVICE}."
+def add_note(error: BaseException, node: bytes) -> None:
+    """Add the remedy to an error that running code has raised for a missing module or file."""
+    if advice := _advice_for(error):
+        failed = "The import failed" if isinstance(error, ImportError) else "The file is missing"
+        error.add_note(f"{failed} on {_describe(node)}. {advice}.")
+
+
+def _advice_for(error: BaseException | None) -> str:
+    if isinstance(error, FileNotFoundError) and overlay.is_away:
+        return DATA_ADVICE
+    return _MODULE_ADVICE if isinstance(error, ImportError) else ""

@@ -35,7 +35,7 @@ from zray.serialization.exceptions import encode_exception
 from zray.serialization.plain_values import encode_for_gateway
 from zray.session.reference_counter import RefKey
 
-from .load_failures import missing_module_note
+from . import load_failures
 from .result_checksums import checksum_of
 from .work_queue import TaskRange
 
@@ -43,6 +43,7 @@ _loads = pickle.loads
 _dumps = pickle.dumps
 _PICKLE, _STORED = outcome.PICKLE, outcome.STORED
 _IN_MEMORY = (outcome.STORED, outcome.REMOTE)
+_MISSING = (ModuleNotFoundError, FileNotFoundError)
 _AHEAD_BYTES_MAX = knobs.waits(4 << 20, tiny=256)
 """The size of the later calls' arguments that are requested together. The calls request the
 rest."""
@@ -535,8 +536,8 @@ class ValueIO:
         self.on_error(error, where)
         if isinstance(error, ValueError) and "read-only" in str(error):
             error.add_note(_READ_ONLY_HINT)
-        elif type(error) is ModuleNotFoundError and self.runtime.connection.welcome["in_cluster"]:
-            error.add_note(missing_module_note(self.runtime.connection.node))
+        elif type(error) in _MISSING and self.runtime.connection.welcome["in_cluster"]:
+            load_failures.add_note(error, self.runtime.connection.node)
         return outcome.error(
             encode_exception(
                 error, where=where, pid=os.getpid(), node_id=self.runtime.connection.node.hex()

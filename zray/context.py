@@ -26,6 +26,7 @@ from zray.protocol.runtime_env import (
     ENVIRONMENT_VARIABLE,
     GPU_VARIABLE,
     LOGGING,
+    MODULES,
     PRELOAD_PATH,
     PY_EXECUTABLE_CWD,
     parts_of,
@@ -317,6 +318,7 @@ class RuntimeContext:
         env_vars.pop(ENVIRONMENT_VARIABLE, None)
         env_vars.pop(GPU_VARIABLE, None)
         parts.pop(LOGGING, None)
+        parts.pop(MODULES, None)
         parts.pop(PRELOAD_PATH, None)
         parts.pop(PY_EXECUTABLE_CWD, None)
         return {"env_vars": env_vars, **parts} if env_vars else parts

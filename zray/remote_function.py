@@ -220,7 +220,8 @@ class RemoteFunction(CalledWithOptions):
         self._args_min, self._args_max = positional(function)
         self._runtime: CoreWorker | None = None
         self._group: list[Any] | None = None
-        """The placement group that the job had captured when _prepare() ran."""
+        self._revision = 0
+        """The job's captured placement group, and its revision, when _prepare() ran."""
         self._task: tuple[TaskClass, tuple[Any, ...], ClosureFamily | None] | None = None
         """The task class, and the closure values and family as in _Export."""
         self._valid_call_patterns: set[tuple[object, ...]] = set()
@@ -308,12 +309,12 @@ class RemoteFunction(CalledWithOptions):
         if kwargs:
             call_pattern = (len(args), *kwargs)
             if call_pattern not in self._valid_call_patterns:
-                signature_of(self._function).bind(*args, **kwargs)
+                self._check_arguments(args, kwargs)
                 # **kwargs allows any number of names.
                 if len(self._valid_call_patterns) < _VARIANTS_MAX:
                     self._valid_call_patterns.add(call_pattern)
         elif not self._args_min <= len(args) <= self._args_max:
-            signature_of(self._function).bind(*args)
+            self._check_arguments(args, kwargs)
         runtime, returns = global_state.runtime_if_ready(), self._returns
         try:
             if runtime is not None and runtime.lock._is_owned():
@@ -322,8 +323,10 @@ class RemoteFunction(CalledWithOptions):
                 runtime is None
                 or runtime is not self._runtime
                 or runtime.job.captured_group is not self._group
+                or runtime.job.revision != self._revision
             ):
                 runtime = self._prepare()
+                returns = self._returns
             assert self._task is not None
             task_class, values, _family = self._task
             call_args = values + args if values else args
@@ -348,6 +351,16 @@ class RemoteFunction(CalledWithOptions):
             return ObjectRef(runtime, number)
         return refs_of(runtime, number, returns)
 
+    def _check_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        try:
+            signature_of(self._function).bind(*args, **kwargs)
+        except TypeError:
+            runtime = global_state.runtime_if_ready()
+            if runtime is None or runtime.job.revision == self._revision:
+                raise
+            self._prepare()  # A reload may have changed the signature.
+            signature_of(self._function).bind(*args, **kwargs)
+
     def _submit_deferred(self, encoded: Arguments, name: str) -> Any:
         runtime, task_class = self._without_values()
         deadline = runtime.deadlines.new(self._timeout_s)
@@ -359,7 +372,9 @@ class RemoteFunction(CalledWithOptions):
     def _without_values(self) -> tuple[CoreWorker, TaskClass]:
         """Return a task class that takes the caller's arguments and no closure values."""
         runtime = global_state.runtime()
-        if runtime is not self._runtime or runtime.job.captured_group is not self._group:
+        job = runtime.job
+        is_current = job.captured_group is self._group and job.revision == self._revision
+        if runtime is not self._runtime or not is_current:
             self._prepare()
         assert self._task is not None
         task_class, values, family = self._task
@@ -389,6 +404,7 @@ class RemoteFunction(CalledWithOptions):
             self._check_map(1)
             deadline = runtime.deadlines.new(self._timeout_s)
             return runtime.tasks.submit_map(task_class, items, deadline=deadline)
+        self._without_values()  # It follows a reload.
         self._check_map(1 + len(others))
         if self._unpacking_variant is None:
             self._unpacking_variant = RemoteFunction(_unpacking(self._function), self._options)
@@ -412,6 +428,13 @@ class RemoteFunction(CalledWithOptions):
 
     def _prepare(self) -> CoreWorker:
         runtime = global_state.runtime()
+        revision = runtime.job.revision
+        if (latest_function := runtime.job.reloaded(self._function, self._revision)) is not None:
+            renewed = RemoteFunction(latest_function, self._options)
+            renewed._has_names, renewed._revision = self._has_names, runtime.job.revision
+            renewed._prepare()
+            vars(self).update(vars(renewed))
+            return runtime
         options, code = self._options, self._code.export
         if code is None or code.runtime is not runtime:
             function = self._function
@@ -431,7 +454,7 @@ class RemoteFunction(CalledWithOptions):
             task_class = self._task_class(runtime, code)
             code.latest[:] = *inputs, task_class
         self._task = task_class, code.values, code.family
-        self._runtime, self._group = runtime, group
+        self._runtime, self._group, self._revision = runtime, group, revision
         return runtime
 
     def _task_class(self, runtime: CoreWorker, code: _Export) -> TaskClass:

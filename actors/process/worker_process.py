@@ -19,7 +19,7 @@ from zray.errors import RuntimeEnvSetupError
 from zray.host.descendants import tag_descendants
 from zray.net.retry import start_thread
 from zray.protocol.limits import DIRECT_BACKLOG_BYTES_MAX
-from zray.protocol.runtime_env import ScriptModules
+from zray.protocol.runtime_env import MODULES, ScriptModules, merge_runtime_env
 from zray.protocol.units import CPU
 from zray.serialization import functions, module_sources, sys_path
 from zray.store.started_calls import StartedCallsWriter
@@ -153,7 +153,9 @@ class WorkerProcess(ExecutionContext):
         return functions.load(data)
 
     def use_modules(self, modules: ScriptModules) -> None:
-        self._runtime_env.script_modules.set_upgrade(modules)
+        self._runtime_env.script_modules.set_later(modules)
+        job = self.runtime.job
+        job.env_vars = merge_runtime_env(job.env_vars, {MODULES: modules})  # For its tasks.
 
     def join_job(self, job: dict[str, Any]) -> None:
         """Adopt the working directory, sys.path and namespace of the job's driver."""

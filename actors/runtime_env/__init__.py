@@ -8,8 +8,8 @@ Files (P = pure state machine, S = does I/O):
     early_files.py       S  downloads archives before a worker has connected
     file_cache.py        S  unpacks each archive once per node, and evicts unused ones
     setup_output.py      P  truncates the output of a failed setup command
-    script_copies.py     S  fetches the modules of a script that runs on another machine
-    module_overlay.py    S  imports a script's modules from their copy on another machine
+    script_copies.py     S  fetches the snapshots of a job's modules
+    module_overlay.py    S  imports a job's modules from those snapshots
     preload.py           S  imports the modules of `preload`, and drops stale ones
     fork_safety.py       S  detects imports that prevent a fork, and reseeds generators after one
     getenv_watch.py      S  detects that native code or a subprocess has read a variable

@@ -32,11 +32,13 @@ from zray.protocol.runtime_env import (
     GPU_VARIABLE,
     HOOK,
     LOGGING,
+    MODULES,
     PRELOAD,
     PRELOAD_OPTIONAL_VARIABLE,
     PRELOAD_PATH,
     PY_EXECUTABLE,
     PY_EXECUTABLE_CWD,
+    ScriptModules,
     expand_variables,
     parts_of,
     setup_timeout_s,
@@ -123,6 +125,8 @@ class ActiveRuntimeEnv:
         self._preload_path: dict[str, Any] = parts.get(PRELOAD_PATH, {"cwd": None, "path": []})
         self.script_modules = ScriptCopies(directory)
         self.script_modules.set_job(self._preload_path.get("script_modules"))
+        if MODULES in parts:
+            self.script_modules.set_later(ScriptModules(*parts[MODULES]))
         self.preloaded: PreloadedModules | None = None
         """The modules that this worker's template has imported."""
         if self.archives:
@@ -174,7 +178,8 @@ class ActiveRuntimeEnv:
 
     def mount_modules(self, fetch: Callable[[bytes], bytes]) -> None:
         """Make the script's modules importable after enter(). Raises as ScriptCopies.fetch()."""
-        if self.script_modules.mount(fetch) and self.preloaded is not None:
+        own = [*self._modules, *map(os.path.abspath, self._python_path), *self._package_path]
+        if self.script_modules.mount(fetch, own) and self.preloaded is not None:
             self.preloaded.drop_stale()
 
     def enter_preload_path(self) -> None:

@@ -75,7 +75,8 @@ class PreloadedModules:
         """
         importlib.invalidate_caches()
         shadowed = {name for name, path in self._origins.items() if _is_shadowed(name, path)}
-        if not shadowed and all(_modified_ns(path) == at for path, at in self._modified_ns.items()):
+        is_touched = any(_modified_ns(path) != at for path, at in self._modified_ns.items())
+        if not (shadowed or is_touched or imported.edited()):  # The job may have a snapshot.
             return
         for name in list(sys.modules):
             if name in self._own or name.partition(".")[0] in shadowed:

@@ -1,26 +1,34 @@
-"""Fetches the modules below a script's folder into the node's file cache, and mounts them.
-
-A worker on the driver's own machine imports from the folder itself, and fetches nothing.
-"""
+"""Fetches the snapshots of a job's modules into the node's file cache, and mounts them."""
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from zray.errors import RuntimeEnvSetupError, ZrayError
-from zray.host.paths import folder_identity, from_portable
-from zray.protocol.runtime_env import ScriptModules, files_name
+from zray.host.paths import folder_identity, from_portable, modified_at
+from zray.protocol.log_lines import EDITED_IMPORT_PREFIX
+from zray.protocol.runtime_env import (
+    MANIFEST,
+    SNAPSHOT_ROOT,
+    ModuleManifest,
+    ScriptModules,
+    files_name,
+)
 from zray.serialization import sys_path
+from zray.serialization.module_sources import Source, imported
 
 from . import file_cache
+from .module_overlay import Layer, overlay
 
 Fetch = Callable[[bytes], bytes]
 """Returns an entry of the function table."""
 
 
 class ScriptCopies:
-    """The script modules of one worker: those of its job, and those of its actors' upgrades.
+    """The snapshots of one worker: its job's first one, and one from a reload or an upgrade.
 
     Args:
         directory: the node's directory.
@@ -29,64 +37,87 @@ class ScriptCopies:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._job: list[ScriptModules] = []
-        self._upgrades: list[ScriptModules] = []
+        self._later: list[ScriptModules] = []
         self._locks: dict[str, int] = {}
-        self._mounted: dict[str, str] = {}
+        self._mounted: list[ScriptModules] = []
         self._is_current = True
 
-    def set_job(self, row: Sequence[str] | None) -> None:
+    def set_job(self, row: Sequence[Any] | None) -> None:
         """Take the ScriptModules from a job's details, which have also replaced sys.path."""
         self._job = [] if row is None else [ScriptModules(*row)]
         self._is_current = False
 
-    def set_upgrade(self, modules: ScriptModules) -> None:
-        """Prefer an upgrade's modules to the job's. All actors of a worker have the same ones."""
-        if self._upgrades != [modules]:
-            self._upgrades, self._is_current = [modules], False
+    def set_later(self, modules: ScriptModules) -> None:
+        """Prefer these modules to the job's. All actors of a worker have the same ones."""
+        if self._later != [modules]:
+            self._later, self._is_current = [modules], False
+
+    def _snapshots(self) -> list[ScriptModules]:
+        """Return the latest snapshot of each folder, the latest first."""
+        latest = {each.folder: each for each in (*self._job, *self._later) if each.is_snapshot}
+        return [*reversed(latest.values())]
 
     def _path(self, modules: ScriptModules) -> str:
-        folder = from_portable(modules.folder)
-        if modules.identity and folder_identity(folder) == modules.identity:
-            return folder
         name = files_name(file_cache.SCRIPT_PREFIX + modules.code_id.hex(), "")
         return file_cache.cache_path(self._directory, name)
 
     def are_unpacked(self) -> bool:
-        return all(os.path.isdir(self._path(each)) for each in self._job)
+        return all(os.path.isdir(self._path(each)) for each in self._snapshots() if each.digest)
 
-    def fetch(self, fetch: Fetch) -> dict[str, str]:
-        """Unpack what this machine lacks, and return the directory to import from for each folder.
+    def fetch(self, fetch: Fetch) -> None:
+        """Unpack the snapshots that this node lacks.
 
         Raises:
             RuntimeEnvSetupError: an archive is lost, or the disk is full.
         """
-        latest = {from_portable(each.folder): each for each in (*self._job, *self._upgrades)}
-        return {folder: self._acquire(each, fetch) for folder, each in latest.items()}
+        for modules in self._snapshots():
+            if modules.digest and (path := self._path(modules)) not in self._locks:
+                self._locks[path] = _acquire(path, modules, fetch)
 
-    def _acquire(self, modules: ScriptModules, fetch: Fetch) -> str:
-        path = self._path(modules)
-        if path != from_portable(modules.folder) and path not in self._locks:
-            try:
-                self._locks[path] = file_cache.acquire(path, lambda: [fetch(modules.code_id)])
-            except (OSError, ZrayError) as error:
-                raise RuntimeEnvSetupError(
-                    f"the modules in {modules.folder} could not be fetched to this node: {error}",
-                    option="send_modules",
-                ) from None
-        return path
+    def mount(self, fetch: Fetch, preferred: Sequence[str]) -> bool:
+        """Bring the import system up to date. Return whether it now finds other files.
 
-    def mount(self, fetch: Fetch) -> bool:
-        """Bring the import system up to date. Return whether it now finds other files."""
+        Args:
+            preferred: the directories of the runtime_env.
+        """
         if self._is_current:
             return False
-        paths = {folder: folder for folder in self._mounted} | self.fetch(fetch)
-        self._is_current = True
-        if not self._mounted and all(folder == path for folder, path in paths.items()):
+        self.fetch(fetch)
+        snapshots, self._is_current = self._snapshots(), True
+        if not snapshots:
+            imported.on_load = self._report_edit
             return False
-        from . import module_overlay
-
-        for folder, path in paths.items():
-            module_overlay.mount(folder, path)
+        overlay.mount([*map(self._layer_of, snapshots)], preferred)
         sys_path.record_initial()  # The copies' paths mean nothing to other workers.
-        has_changed, self._mounted = paths != self._mounted, paths
+        has_changed, self._mounted = snapshots != self._mounted, snapshots
         return has_changed
+
+    def _layer_of(self, modules: ScriptModules) -> Layer:
+        folder = from_portable(modules.folder)
+        is_home = bool(modules.identity) and folder_identity(folder or os.sep) == modules.identity
+        layer = Layer(folder, os.sep, "", ModuleManifest({}, {}, {}, {}), is_home, modules.since)
+        if not modules.digest:
+            return layer
+        copy = os.path.join(self._path(modules), "")
+        try:
+            with open(copy + MANIFEST, "rb") as file:
+                manifest = ModuleManifest(**json.load(file))
+        except FileNotFoundError:  # An archive of release 0.3 has only the script's folder.
+            return layer._replace(root=os.path.join(folder, ""), copy=copy)
+        return layer._replace(copy=os.path.join(copy, SNAPSHOT_ROOT, ""), manifest=manifest)
+
+    def _report_edit(self, source: Source) -> None:
+        """Tell the driver of a job without snapshots that it may run another text of a module."""
+        if any(0 < each.since < modified_at(source.path) for each in self._job):
+            os.write(2, f"{EDITED_IMPORT_PREFIX}{source.name}\n".encode(errors="replace"))
+
+
+def _acquire(path: str, modules: ScriptModules, fetch: Fetch) -> int:
+    try:
+        return file_cache.acquire(path, lambda: [fetch(modules.code_id)])
+    except (OSError, ZrayError) as error:
+        raise RuntimeEnvSetupError(
+            f"the modules of the program in {modules.folder or 'no folder'} could not be fetched to"
+            f" this node: {error}",
+            option="send_modules",
+        ) from None

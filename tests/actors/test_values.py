@@ -197,7 +197,7 @@ def test_the_lineage_of_a_large_result_names_its_own_task_in_a_batch(
 ) -> None:
     """Regression: the node retried the batch's first task for any lost result."""
     runtime.welcome = {"in_cluster": True}
-    runtime.objects.write_result = lambda *_result: PLACE
+    runtime.objects.write_result = lambda *_result, push: PLACE
     task_class = LoadedTaskClass(TaskSpec(b"f", "f", {}, 1, 3, None, 0), 4)
     values.work = TaskRange(OWNER, task_class, 10, 3, 0, 3, 0, packb(CALLS[:3]), [], direct=True)
     values.make_outcome(bytes(100_000), OWNER, 12)

@@ -137,7 +137,8 @@ class ActorClass(CalledWithOptions):
         self._actor_spec: ActorSpec
         self._runtime: CoreWorker | None = None
         self._group: list[Any] | None = None
-        """The placement group that the job had captured when _prepare() ran."""
+        self._revision = 0
+        """The job's captured placement group, and its revision, when _prepare() ran."""
         self.__doc__ = cls.__doc__
         self.__name__ = cls.__name__
         self.__qualname__ = cls.__qualname__
@@ -227,6 +228,7 @@ class ActorClass(CalledWithOptions):
             runtime is None
             or runtime is not self._runtime
             or runtime.job.captured_group is not self._group
+            or runtime.job.revision != self._revision
         ):
             runtime = self._prepare()
         options = self._options
@@ -330,7 +332,9 @@ class ActorClass(CalledWithOptions):
 
     def _prepare(self) -> CoreWorker:
         runtime = global_state.runtime()
-        options = self._options
+        options, revision = self._options, runtime.job.revision
+        if (cls := runtime.job.reloaded(self._cls, self._revision)) is not None:
+            vars(self).update(_cls=cls, __wrapped__=cls, _facts=ClassInfo(cls), _variants={})
         options.check_durable()
         # A shared actor runs in a worker with other actors, so it has no placement of its own.
         where = None if options.isolation == "shared" else placement_of(options, runtime)
@@ -360,6 +364,7 @@ class ActorClass(CalledWithOptions):
             restarts = RestartSpec(policy.max_restarts, policy.window, *policy.backoff, classes)
             self._actor_spec = replace(self._actor_spec, restart_policy=restarts)
         self._runtime, self._group = runtime, runtime.job.captured_group
+        self._revision = revision
         return runtime
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -374,7 +379,7 @@ class ActorClass(CalledWithOptions):
 _OWN_FIELDS = frozenset(
     (
         *("_cls", "_options", "_facts", "_variants", "_actor_spec", "_runtime", "_group"),
-        *("__doc__", "__name__", "__qualname__", "__module__", "__wrapped__"),
+        *("__doc__", "__name__", "__qualname__", "__module__", "__wrapped__", "_revision"),
     )
 )
 

@@ -9,7 +9,6 @@ from typing import Any
 
 from zray import errors
 from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
-from zray.client import global_state
 from zray.options.table import ActorOptions
 from zray.options.timeout import FOREVER_S, seconds
 from zray.protocol import knobs
@@ -57,10 +56,10 @@ def prepare_upgrade(
     class_id, captured = runtime.functions.export(script_catalog.attach(cls))
     spec = UpgradeSpec(class_id, cls.__name__, methods, os.urandom(8))
     spec = spec._replace(is_async=info.asynchronous, drain_timeout_s=drain_timeout_s)
-    options = global_state.session_options
-    if options is not None and (packed := options.pack_modules(runtime.connection.directory)):
-        runtime.functions.put(packed.modules.code_id, packed.data)
-        spec = spec._replace(script_modules=packed.modules)
+    modules, in_cluster = runtime.job.modules, runtime.connection.welcome["in_cluster"]
+    # With send_modules=False, the actor keeps the snapshot that it has.
+    if modules is not None and ((record := modules.for_upgrade()).is_snapshot or not in_cluster):
+        spec = spec._replace(script_modules=record)
     return spec, captured
 
 

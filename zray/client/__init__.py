@@ -48,7 +48,9 @@ Used by those parts, or built on them:
     placement_groups.py    resolves the placement group of a submission
     runtime_env.py         turns a runtime_env into environment variables
     runtime_env_upload.py  uploads its directories, modules and requirements
-    script_modules.py      packs the modules below the script's folder
+    script_modules.py      keeps a job's workers on the driver's version of the user's modules
+    module_snapshot.py     packs those modules
+    own_modules.py         finds them among the imported ones, and inspects the code that they run
     job_state.py           the settings of the job that a process submits for
     task_context.py        the task or call that a thread is running
     driver_logs.py         prints the output of workers in the driver

@@ -251,6 +251,8 @@ class CoreWorker:
 
     def _close(self, node_ends: bool) -> None:
         connection = self.connection
+        if self.job.modules is not None:
+            self.job.modules.stop()
         if not connection.closed and connection.node_died is None:
             self.deferred.finish()
             self.metrics.send()

@@ -9,14 +9,20 @@ from functools import partial
 from typing import Any
 
 from zray.client.console import write_lines
+from zray.client.job_state import JobState
 from zray.client.progress import bars
 from zray.protocol import messages
-from zray.protocol.log_lines import PROGRESS_PREFIX, SLOW_IMPORT_PREFIX
+from zray.protocol.log_lines import (
+    EDITED_IMPORT_PREFIX,
+    MODULE_WARNING_PREFIX,
+    PROGRESS_PREFIX,
+    SLOW_IMPORT_PREFIX,
+)
 
 
-def control_handlers() -> dict[type[messages.Control], Callable[[Any], None]]:
+def control_handlers(job: JobState) -> dict[type[messages.Control], Callable[[Any], None]]:
     """Return a driver's handlers for the control channel."""
-    return {messages.Log: partial(_print_lines, _PreloadAdvice())}
+    return {messages.Log: partial(_print_lines, _PreloadAdvice(), job, set())}
 
 
 class _PreloadAdvice:
@@ -40,7 +46,9 @@ class _PreloadAdvice:
         return [("zray", True, text)]
 
 
-def _print_lines(advice: _PreloadAdvice, message: messages.Log) -> None:
+def _print_lines(
+    advice: _PreloadAdvice, job: JobState, warned: set[str], message: messages.Log
+) -> None:
     rows: list[tuple[str, bool, str]] = []
     for label, is_err, text in message.lines:
         if text.startswith(PROGRESS_PREFIX):
@@ -49,7 +57,14 @@ def _print_lines(advice: _PreloadAdvice, message: messages.Log) -> None:
             text, _prefix, report = text.partition(SLOW_IMPORT_PREFIX)
             rows += [(label, is_err, text)] if text else []
             rows += advice.on_slow_import(report)
-        else:
+        elif EDITED_IMPORT_PREFIX in text:
+            text, _prefix, module = text.partition(EDITED_IMPORT_PREFIX)
+            rows += [(label, is_err, text)] if text else []
+            if job.modules is not None:
+                job.modules.on_edited_import(module)
+        elif text not in warned:
+            if text.startswith(MODULE_WARNING_PREFIX):
+                warned.add(text)
             rows.append((label, is_err, text))
     for is_stderr in (False, True):
         lines = [f"({label}) {text}" for label, is_err, text in rows if is_err == is_stderr]

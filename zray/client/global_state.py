@@ -21,7 +21,7 @@ from zray.protocol.version import VERSION
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
-    from zray.client.script_modules import PackedModules
+    from zray.client.script_modules import JobModules
     from zray.client.task_context import Execution
     from zray.launch.config import Resolved
     from zray.launch.nodes import OwnNode
@@ -219,7 +219,7 @@ def connect(
     from zray.client.debug_state import install
 
     install(core_worker)
-    core_worker.connection.control_handlers.update(driver_logs.control_handlers())
+    core_worker.connection.control_handlers.update(driver_logs.control_handlers(core_worker.job))
     if has_thread:
         core_worker.start()
     return core_worker
@@ -247,8 +247,8 @@ class _SessionOptions(NamedTuple):
         if job is not None and self.has_thread:
             namespace = namespace or default_namespace(job.job_id)
         details: dict[str, Any] = {} if job is None else {"parent_job": job.job_id}
-        if (packed := self.pack_modules(directory)) is not None:
-            details["script_modules"] = packed.modules
+        if (modules := self.modules_for(directory)) is not None:
+            details["script_modules"] = modules.record
         with preflight.explain_os_errors():
             core_worker = connect(
                 directory,
@@ -259,22 +259,20 @@ class _SessionOptions(NamedTuple):
                 details=details,
                 has_thread=self.has_thread,
             )
-        if packed is not None:
-            core_worker.job.script_modules = packed.modules
-            core_worker.functions.put_with_next(packed.modules.code_id, packed.data)
+        if modules is not None:
+            modules.start(core_worker)
         return core_worker
 
-    def pack_modules(self, directory: str) -> PackedModules | None:
-        """Pack the script's modules, if the node in `directory` may run code on other machines."""
+    def modules_for(self, directory: str) -> JobModules | None:
+        """Return the job's modules, unless the node in `directory` is a gateway, without code."""
+        from zray.client.script_modules import JobModules
         from zray.host.node_directory import read_report
 
         report = read_report(directory)
-        is_needed = report.get("address") and report.get("role") != "gateway"
-        if not (is_needed and self.settings.values.get("send_modules", True)):
+        if report.get("role") == "gateway":
             return None
-        from zray.client.script_modules import pack
-
-        return pack(self.job_env)
+        is_sent = bool(report.get("address")) and self.settings.values.get("send_modules", True)
+        return JobModules(self.job_env, takes_snapshots=is_sent)
 
 
 def _detached_job(directory: str | None) -> JobContext | None:
@@ -385,7 +383,8 @@ def init(
         labels: the embedded node's labels, as a mapping from name to value.
         keys: the key directory for zray://, or "none" for no keys. The default is ~/.zray/cluster.
         preload: modules that each node imports once for all workers (docs/how-to/preload.md).
-        send_modules: whether other machines get the script's own modules. The default is true.
+        send_modules: whether the workers of a cluster get a snapshot of your modules.
+            The default is true.
         _temp_dir: the parent of the node's directory. Keep it short: it holds Unix sockets.
         others: logging_config and job_config; lineage_bytes and lineage_copies for an embedded
             node; driver_host, driver_port, driver_bulk_port and driver_advertise, by which nodes

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from .own_modules import latest_version
+
+if TYPE_CHECKING:
+    from .script_modules import JobModules
 
 
 class JobState:
@@ -15,11 +20,28 @@ class JobState:
         """The runtime_env that submitted tasks and actors inherit, as environment variables."""
         self.uploads: dict[Any, tuple[str, list[Any]]] = {}
         """The uploaded directories and modules of runtime_envs, by their contents."""
-        self.script_modules: Sequence[str] | None = None
-        """The row of ScriptModules that the driver has sent, if any."""
+        self.script_modules: Sequence[Any] | None = None
+        """The row of the ScriptModules with which the job has started, if any."""
+        self.modules: JobModules | None = None
+        """A driver's modules."""
+        self.revision = 0
+        """It changes when the driver may have imported or reloaded a module."""
         self.captured_group: list[Any] | None = None
         """The placement group, in its wire form, that the running task or actor submits to."""
         self.failed = False
         """Whether the program is known to end with an error."""
         self.is_exiting = False
         """The interpreter is exiting. After sys.exit(), only its exit status shows a failure."""
+
+    def reloaded(self, definition: Any, revision: int) -> Any:
+        """Bring `env_vars` up to date with the driver's modules.
+
+        Returns:
+            The present version of a function or class whose module was reloaded after that
+            revision, and None for any other.
+        """
+        if self.modules is None:
+            return None
+        self.modules.refresh()
+        is_reloaded = self.modules.reloads.get(definition.__module__, 0) > revision
+        return latest_version(definition) if is_reloaded else None

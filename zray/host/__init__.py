@@ -15,7 +15,7 @@ paths.py              Names that are not UTF-8, the limit of socket paths, the p
 requirements.py       Rewrites pip requirements so that they mean the same on every node.
 accelerators.py       Detects a node's devices by the vendor table.
 resources.py          Detects the CPUs, memory and GPUs that this process may use.
-script_folder.py      Finds the running script's folder, and the source files below it.
+script_folder.py      Finds the running script's folder, and the source files of the user's modules.
 seed_addresses.py     Caches the addresses of a cluster's voters.
 slurm_allocation.py   Reads the resources that Slurm has allocated to the current job.
 state_directory.py    The persistent directory of a node that has no --dir.

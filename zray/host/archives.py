@@ -11,7 +11,7 @@ import os
 import re
 import stat
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import IO, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
@@ -59,9 +59,12 @@ class IgnoreRules(NamedTuple):
     patterns: tuple[_Patterns, ...]
 
     @classmethod
-    def of(cls, directory: str, excludes: Iterable[str]) -> IgnoreRules:
+    def of(
+        cls, directory: str, excludes: Iterable[str], *, has_defaults: bool = True
+    ) -> IgnoreRules:
         """Return the default patterns and `excludes`, which are relative to `directory`."""
-        lines = (*_ALWAYS_EXCLUDED, *(re.sub(r"^(!?)\./", r"\1", each) for each in excludes))
+        defaults = _ALWAYS_EXCLUDED if has_defaults else ()
+        lines = (*defaults, *(re.sub(r"^(!?)\./", r"\1", each) for each in excludes))
         return cls((_Patterns("excludes", os.path.join(directory, ""), IgnorePatterns(lines)),))
 
     def inside(self, directory: str) -> IgnoreRules:
@@ -74,6 +77,9 @@ class IgnoreRules(NamedTuple):
                     lines = file.read().removeprefix(codecs.BOM_UTF8).split(b"\n")
                 patterns += (_Patterns(source, directory, IgnorePatterns(map(os.fsdecode, lines))),)
         return IgnoreRules(patterns)
+
+    def without_git(self) -> IgnoreRules:
+        return IgnoreRules(tuple(each for each in self.patterns if each.source != ".gitignore"))
 
     def ignores(self, path: str, *, is_directory: bool) -> bool:
         """Return whether any source excludes a path. Within a source the innermost file decides."""
@@ -177,11 +183,7 @@ def pack(contents: Iterable[ArchiveEntry], file: IO[bytes]) -> None:
     """Write a zip file, uncompressed because compressing would take longer than sending."""
     with zipfile.ZipFile(file, "w") as archive:
         for content in contents:
-            entry = zipfile.ZipInfo(content.name, _EPOCH)
-            if not content.name.isascii():
-                entry = zipfile.ZipInfo(quote(os.fsencode(content.name)), _EPOCH)
-                entry.comment = _QUOTED
-            entry.external_attr = content.mode << 16
+            entry = _zip_entry(content.name, content.mode)
             if content.name.endswith("/"):
                 archive.writestr(entry, b"")
                 continue
@@ -189,6 +191,22 @@ def pack(contents: Iterable[ArchiveEntry], file: IO[bytes]) -> None:
             with open(content.path, "rb") as source, archive.open(entry, "w") as target:
                 while data := source.read(_COPY_BYTES):
                     target.write(data)
+
+
+def pack_contents(files: Mapping[str, bytes], file: IO[bytes]) -> None:
+    """Do as pack() does, for the contents of files by their names."""
+    with zipfile.ZipFile(file, "w") as archive:
+        for name in sorted(files):
+            archive.writestr(_zip_entry(name, 0o644), files[name])
+
+
+def _zip_entry(name: str, mode: int) -> zipfile.ZipInfo:
+    entry = zipfile.ZipInfo(name, _EPOCH)
+    if not name.isascii():
+        entry = zipfile.ZipInfo(quote(os.fsencode(name)), _EPOCH)
+        entry.comment = _QUOTED
+    entry.external_attr = mode << 16
+    return entry
 
 
 def _entries(archive: zipfile.ZipFile) -> list[zipfile.ZipInfo]:

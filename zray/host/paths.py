@@ -86,3 +86,20 @@ def folder_identity(path: str) -> str:
             return f"{file.read().strip()}:{status.st_dev}:{status.st_ino}"
     except OSError:
         return ""
+
+
+def modified_at(path: str) -> float:
+    """Return the time of a file's last change, or 0 if it is missing."""
+    try:
+        return os.stat(path).st_mtime
+    except OSError:
+        return 0.0
+
+
+def file_checksum(path: str) -> str:
+    import hashlib
+
+    from xxhash import xxh3_64
+
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, xxh3_64).hexdigest()

@@ -1,7 +1,8 @@
-"""Finds the folder of the running script, and the Python source files below it.
+"""Finds the folder of the running script, and the source files of the user's modules.
 
-The folder may be a home directory with millions of files. The search is therefore best-first and
-has a budget: it begins with what the program has imported, and with the packages on sys.path.
+The files that the program has imported always count, unless the user has excluded them from zray.
+A search adds the rest of their packages, and the files below the script's folder. That folder may
+be a home directory with millions of files, so the search is best-first and has a budget.
 """
 
 from __future__ import annotations
@@ -11,19 +12,15 @@ import heapq
 import os
 import stat
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from pathlib import PurePath
 from typing import NamedTuple
 
 from zray.protocol import knobs
-from zray.protocol.limits import (
-    SCRIPT_MODULES_BYTES_MAX,
-    SCRIPT_MODULES_FILES_MAX,
-    SCRIPT_SEARCH_ENTRIES_MAX,
-)
+from zray.protocol.limits import SCRIPT_SEARCH_ENTRIES_MAX
 
-from .archives import ArchiveEntry, IgnoreRules
+from .archives import IgnoreRules
 
 _INSTALLED = frozenset(("site-packages", "dist-packages"))
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
@@ -35,14 +32,20 @@ _OTHER_ENTRIES_MAX = knobs.raises(1000)
 data set. Other machines cannot import further modules, unless the driver has imported them."""
 _DIRECTORY_COST = 10
 """A directory takes about as long to inspect as this many entries take to list."""
+_EXCLUDED = "a .rayignore or `excludes` names it"
+_IGNORED = "an ignore rule names it"
+_PRIVATE = "only its owner may read it"
 
 
 class Sources(NamedTuple):
-    """The source files that a search has found."""
+    """The result of a search. All paths are absolute."""
 
-    entries: list[ArchiveEntry]
-    omitted: list[str]
-    """The names of those that exceed the limits, the most important first."""
+    files: dict[str, int]
+    """The size of each source file, the most important first."""
+    omitted: dict[str, str]
+    """The reason for each source file or package that must not be sent."""
+    partly_read: list[str]
+    """The directories that have Python files, and more entries than the search has read."""
 
 
 class _Directory(NamedTuple):
@@ -82,68 +85,124 @@ def find() -> str | None:
     return None
 
 
-def list_sources(folder: str, *, excludes: Iterable[str] = (), working_dir: str = "") -> Sources:
-    """Return the source files below a folder that no ignore rule excludes.
+def list_sources(
+    folder: str, modules: Mapping[str, str], *, excludes: Iterable[str] = (), working_dir: str = ""
+) -> Sources:
+    """Return the source files of the user's modules.
 
     Args:
+        folder: the script's folder, or "".
+        modules: the file of each imported module.
         excludes: gitignore patterns. They are relative to `working_dir` if that contains the
             folder, and otherwise to the folder.
+        working_dir: a directory that workers get anyway.
     """
-    search = _Search(folder)
-    search.run(_inherited_rules(folder, excludes, working_dir))
-    sources, nbytes = Sources([], []), 0
-    for _priority, entry in sorted(search.found):
-        fits = nbytes + entry.nbytes <= SCRIPT_MODULES_BYTES_MAX
-        if fits and len(sources.entries) < SCRIPT_MODULES_FILES_MAX:
-            sources.entries.append(entry)
-            nbytes += entry.nbytes
-        else:
-            if fits:
-                knobs.reached("SCRIPT_MODULES_FILES_MAX")
-            else:
-                knobs.reached("SCRIPT_MODULES_BYTES_MAX")
-            sources.omitted.append(entry.name)
-    sources.entries.sort()
-    return sources
+    base = working_dir if working_dir and _contains(working_dir, folder) else folder
+    search = _Search(base, tuple(excludes), modules.values())
+    for path in sorted(modules.values()):
+        if path.endswith(".py"):
+            search.add_imported(path)
+    packages = {
+        os.path.dirname(path)
+        for name, path in modules.items()
+        if "." in name or path.endswith("/__init__.py")
+    }
+    roots = [folder] if folder and os.path.realpath(folder) != working_dir else []
+    search.run([*roots, *sorted(each for each in packages if not _contains(working_dir, each))])
+    files = {path: size for _priority, path, size in sorted(search.found.values())}
+    return Sources(files, search.omitted, search.partly_read)
 
 
-def _inherited_rules(folder: str, excludes: Iterable[str], working_dir: str) -> IgnoreRules:
-    """Return the rules of the folder's parents, up to its git repository or the working_dir."""
-    chain = [folder, *map(str, PurePath(folder).parents)]
-    base = working_dir if working_dir in chain else folder
-    repository = next((each for each in chain if os.path.exists(f"{each}/.git")), folder)
-    rules = IgnoreRules.of(base, excludes)
-    for parent in reversed(chain[1 : 1 + max(chain.index(base), chain.index(repository))]):
-        rules = rules.inside(parent)
-    return rules
+def _contains(directory: str, path: str) -> bool:
+    return bool(directory) and PurePath(path).is_relative_to(directory)
+
+
+class _File(NamedTuple):
+    priority: int
+    path: str
+    nbytes: int
 
 
 class _Search:
-    def __init__(self, folder: str) -> None:
-        self._folder, self._prefix = folder, os.path.join(folder, "")
+    """A best-first search.
+
+    Args:
+        base: the directory to which `excludes` are relative.
+        imported: the files of the imported modules.
+    """
+
+    def __init__(self, base: str, excludes: tuple[str, ...], imported: Iterable[str]) -> None:
+        self._base, self._excludes = base, excludes
         self._budget = SCRIPT_SEARCH_ENTRIES_MAX
         self._queue: list[_Directory] = []
-        self.found: list[tuple[int, ArchiveEntry]] = []
+        self._visited: set[str] = set()
+        self._explicit_rules: dict[str, IgnoreRules | None] = {}
+        self.found: dict[str, _File] = {}
+        self.omitted: dict[str, str] = {}
+        self.partly_read: list[str] = []
         self._used: dict[str, set[str]] = {}
         """By directory, the names that lead to an imported module or to an entry of sys.path."""
-        for each in (*sys.path, *_imported_files()):
-            path = os.path.abspath(each)
-            while path.startswith(self._prefix) and path != folder:
+        for each in (*sys.path, *imported):
+            path, name = os.path.split(os.path.abspath(each))
+            while name and name not in self._used.setdefault(path, set()):
+                self._used[path].add(name)
                 path, name = os.path.split(path)
-                self._used.setdefault(path, set()).add(name)
 
-    def run(self, rules: IgnoreRules) -> None:
-        self._queue.append(_Directory(_IMPORTED, 0, self._folder, rules, ()))
+    def _chain(self, directory: str, *, has_defaults: bool) -> tuple[IgnoreRules, list[str]]:
+        """Return the rules of `excludes`, and the directories whose ignore files apply.
+
+        The list leads from the git repository, or from the base, to the directory itself.
+        """
+        chain = [directory, *map(str, PurePath(directory).parents)]
+        base, excludes = (self._base, self._excludes) if self._base in chain else (directory, ())
+        markers = (each for each in chain if os.path.exists(f"{each}/.git"))
+        top = max(chain.index(base), chain.index(next(markers, directory)))
+        return IgnoreRules.of(base, excludes, has_defaults=has_defaults), chain[top::-1]
+
+    def add_imported(self, path: str) -> None:
+        """Add the file of an imported module. git ignores many that a program needs."""
+        directory = os.path.dirname(path)
+        if directory not in self._explicit_rules:
+            self._explicit_rules[directory] = self._rules_without_git(directory)
+        rules = self._explicit_rules[directory]
+        if rules is None or rules.ignores(path, is_directory=False):
+            self.omitted[path] = _EXCLUDED
+        else:
+            self.found[path] = _File(_IMPORTED, path, os.stat(path).st_size)
+
+    def _rules_without_git(self, directory: str) -> IgnoreRules | None:
+        """Return the user's rules for zray in a directory, or None if they exclude it."""
+        rules, chain = self._chain(directory, has_defaults=False)
+        for each in chain:
+            if not _contains(each, self._base or directory) and rules.ignores(
+                each, is_directory=True
+            ):
+                return None
+            rules = rules.inside(each).without_git()
+        return rules
+
+    def run(self, roots: Iterable[str]) -> None:
+        for root in roots:
+            rules, chain = self._chain(root, has_defaults=True)
+            for parent in chain[:-1]:
+                rules = rules.inside(parent)
+            heapq.heappush(self._queue, _Directory(_IMPORTED, 0, root, rules, ()))
         while self._queue and (self._budget > 0 or self._queue[0].priority == _IMPORTED):
             # The program cannot import from a directory that is unreadable or has just vanished.
             with contextlib.suppress(OSError):
                 self._visit(heapq.heappop(self._queue))
         if self._queue:
             knobs.reached("SCRIPT_SEARCH_ENTRIES_MAX")
+        for each in self._queue:
+            if each.priority == _IMPORTABLE:
+                self.omitted[each.path] = "the script's folder has too many entries to search"
 
     def _visit(self, directory: _Directory) -> None:
         path, status = directory.path, os.stat(directory.path)
         inode = status.st_dev, status.st_ino
+        if path in self._visited:
+            return
+        self._visited.add(path)
         self._budget -= _DIRECTORY_COST
         is_environment = any(os.path.exists(f"{path}/{each}") for each in _ENVIRONMENT_MARKERS)
         if inode in directory.ancestors or path == _ZRAY or (is_environment and directory.depth):
@@ -162,6 +221,8 @@ class _Search:
             knobs.reached("_OTHER_ENTRIES_MAX")
         elif is_cut:
             knobs.reached("SCRIPT_SEARCH_ENTRIES_MAX")
+        if is_cut and any(each.name.endswith(".py") for each in entries):
+            self.partly_read.append(path)
         self._budget -= len(entries)
         for entry in entries:
             if entry.name in used or entry.name.startswith("."):
@@ -171,27 +232,23 @@ class _Search:
 
     def _add(self, parent: _Directory, name: str, priority: int) -> None:
         path = os.path.join(parent.path, name)
-        if name in _INSTALLED or not os.access(path, os.R_OK):
+        is_known = path in self.found or path in self.omitted
+        if is_known or name in _INSTALLED or not os.access(path, os.R_OK):
             return
         status = os.stat(path)
         is_directory = stat.S_ISDIR(status.st_mode)
         is_source = stat.S_ISREG(status.st_mode) and name.endswith(".py")
-        if not (is_directory or is_source) or parent.rules.ignores(path, is_directory=is_directory):
+        if not (is_directory or is_source):
             return
-        if is_source:
-            relative = path.removeprefix(self._prefix)
-            entry = ArchiveEntry(relative, path, 0o644, status.st_size, status.st_mtime_ns)
-            self.found.append((priority, entry))
-            return
-        if priority == _IMPORTABLE and not os.path.exists(f"{path}/__init__.py"):
-            priority = _OTHER
-        child = parent._replace(priority=priority, depth=parent.depth + 1, path=path)
-        heapq.heappush(self._queue, child)
-
-
-def _imported_files() -> list[str]:
-    files = []
-    for module in list(sys.modules.values()):
-        with contextlib.suppress(AttributeError):  # getattr() would load a lazy module.
-            files.append(object.__getattribute__(module, "__file__"))
-    return [each for each in files if isinstance(each, str) and "-packages/" not in each]
+        is_module = is_source or os.path.exists(f"{path}/__init__.py")
+        if parent.rules.ignores(path, is_directory=is_directory):
+            if is_module:
+                self.omitted[path] = _IGNORED
+        elif is_source and not status.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+            self.omitted[path] = _PRIVATE
+        elif is_source:
+            self.found[path] = _File(max(priority, _IMPORTABLE), path, status.st_size)
+        else:
+            priority = _OTHER if priority == _IMPORTABLE and not is_module else priority
+            child = parent._replace(priority=priority, depth=parent.depth + 1, path=path)
+            heapq.heappush(self._queue, child)

@@ -66,9 +66,15 @@ PATCHES = (
     ),
     Patch(
         ("importlib.machinery.SourceFileLoader.get_code",),
-        _ALL,
-        "The worker keeps the source of your modules, with which an actor replays its calls after"
-        " an edit, or goes on after a failed upgrade.",
+        "every worker, and the driver",
+        "The worker imports your modules from the job's snapshot. It keeps their source, with which"
+        " an actor replays its calls after an edit, or goes on after a failed upgrade. The driver"
+        " notices a reload.",
+    ),
+    Patch(
+        ("multiprocessing.spawn.get_preparation_data",),
+        "every worker in a cluster",
+        "The children of multiprocessing import your modules from the job's snapshot.",
     ),
     Patch(
         ("sys.exit",),

@@ -225,7 +225,7 @@ SETTINGS: dict[str, Setting] = {
         _module_names, "driver", "modules that a node imports once for all workers, such as torch"
     ),
     "send_modules": Setting(
-        _boolean, "driver", "send the modules below the script's folder to other machines"
+        _boolean, "driver", "send a snapshot of the program's modules to a cluster's workers"
     ),
     "driver_host": Setting(text, "driver", "IP address at which the nodes reach a remote driver"),
     "driver_port": Setting(_port, "driver", "TCP port of a remote driver; 0: any free port"),

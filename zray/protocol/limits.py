@@ -160,14 +160,14 @@ ENVIRONMENT_FILES_BYTES_MAX = knobs.raises(500 * 1024 * 1024)
 """The maximum size of one directory or module of a runtime_env."""
 
 SCRIPT_MODULES_BYTES_MAX = knobs.raises(8 * 1024 * 1024)
-"""The total size of the source files below a script's folder that are sent to other machines.
-A warning names the rest, whose import fails there."""
+"""The total size of the source files in the snapshot of a job's modules. A warning names the rest,
+which each machine looks for among its own files."""
 
 SCRIPT_MODULES_FILES_MAX = knobs.raises(2_000)
-"""The number of source files below a script's folder that are sent to other machines."""
+"""The number of source files in the snapshot of a job's modules."""
 
 SCRIPT_SEARCH_ENTRIES_MAX = knobs.raises(20_000)
-"""The search for the source files below a script's folder ends after this many entries."""
+"""The search for the source files that a driver has not imported ends after this many entries."""
 
 ENVIRONMENT_KEEP_S = knobs.rebuilds(5.0)
 """A node keeps the files of a runtime_env for this long after their last use."""

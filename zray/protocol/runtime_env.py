@@ -33,24 +33,51 @@ PRELOAD = "preload"
 """The key of the modules that a template process imports before it forks the workers."""
 PRELOAD_PATH = "preload_path"
 """The key of the directory and sys.path with which the template imports them."""
+MODULES = "modules"
+"""The key of the ScriptModules that replace the job's first ones, after a reload or an upgrade."""
+MANIFEST, SNAPSHOT_ROOT = ".manifest.json", "root"
+"""The names, in a snapshot's archive, of its ModuleManifest and of the driver's root directory."""
 PRELOAD_OPTIONAL_VARIABLE = "ZRAY_WAITS_BRIEFLY"
 """The variable that marks workers for tasks that do not seem to need those modules."""
 _REFERENCE = re.compile(r"\$\{(?P<name>\w+)\}")
 
 
 class ScriptModules(NamedTuple):
-    """The source files below a script's folder. Jobs' details have it as "script_modules"."""
+    """The version of the user's modules that work runs (zray/client/script_modules.py)."""
 
     folder: str
+    """The script's folder. It is "", like the digest, if workers import the files themselves."""
     identity: str
-    """The result of folder_identity(). A worker that has this very folder needs no copy."""
+    """The folder_identity() by which a worker recognizes the driver's machine. Without a snapshot,
+    it only tells the reloads apart."""
     digest: str
-    """The hash of the archive in hex."""
+    """The hash of the snapshot's archive in hex, or "" if there is nothing to send."""
+    since: float = 0.0
+    """The time at which the job has started."""
+
+    @property
+    def is_snapshot(self) -> bool:
+        return bool(self.folder or self.digest)
 
     @property
     def code_id(self) -> bytes:
         """The archive's key in the function table."""
         return bytes.fromhex(self.digest)
+
+
+class ModuleManifest(NamedTuple):
+    """The description of a snapshot, in its archive. All paths are the driver's."""
+
+    modules: dict[str, str]
+    """The file of each module that the driver has imported."""
+    omitted: dict[str, str]
+    """The reason for each file or package that was left out."""
+    binaries: dict[str, str]
+    """The checksum of each imported module that has no source, such as an extension module."""
+    data_files: dict[str, list[str]]
+    """By a module's file, the entries beside it that it seems to look for."""
+    format: int = 2
+    """Format 1, of release 0.3, has no manifest, and paths relative to the script's folder."""
 
 
 class LocalFiles(NamedTuple):

@@ -1,4 +1,4 @@
-"""Records the source of the user's modules as a worker imports them, and imports stored source.
+"""Records the source of the user's modules as a process imports them, and imports stored source.
 
 A journal has the source that has run its calls. A comparison with the current files detects a
 change of code, and the stored source can replay those calls. Two texts are the same code if their
@@ -14,13 +14,15 @@ from __future__ import annotations
 import ast
 import hashlib
 import importlib.util
+import io
+import linecache
 import os
 import site
 import sys
 import sysconfig
 import warnings
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -111,6 +113,10 @@ class ModuleSources:
         """The modules that this process has imported, and the stored ones that it must keep."""
         self.changes = 0
         """The number of updates of `known`."""
+        self.copy_of: Callable[[str], str | None] = lambda _path: None
+        """Returns the file in the job's snapshot whose text replaces that of a file, if any."""
+        self.on_load: Callable[[Source], None] | None = None
+        """Called for each of the user's modules that this process is about to run."""
         self._pinned: dict[str, Source] = {}
         self._packages: set[str] = set()
         self._is_journaled = False
@@ -128,12 +134,21 @@ class ModuleSources:
         if (source := self._pinned.pop(name, None)) is not None:
             self._add(source)
             return loader.source_to_code(source.text, path)
-        if package == "zray" or (is_installed(path) and package not in self._packages):
+        copy = self.copy_of(path)
+        is_foreign = copy is None and is_installed(path) and package not in self._packages
+        if package == "zray" or is_foreign:
             return _get_code(loader, module)
-        self._add(source := Source(name, path, loader.get_data(path)))
-        if _is_newer_than_bytecode(path):
-            return loader.source_to_code(source.text, path)
-        return _get_code(loader, module)
+        self._add(source := Source(name, path, loader.get_data(copy or path)))
+        if copy is not None and source != _read_file(name, path, path):
+            _show_in_tracebacks(source)
+            code: CodeType | None = loader.source_to_code(source.text, path)
+        elif _is_newer_than_bytecode(path):
+            code = loader.source_to_code(source.text, path)
+        else:
+            code = _get_code(loader, module)
+        if self.on_load is not None:
+            self.on_load(source)
+        return code
 
     def _add(self, source: Source) -> None:
         earlier, self.known[source.name] = self.known.get(source.name, source), source
@@ -230,11 +245,22 @@ def _name_of(module: str, path: str) -> str:
 
 
 def _read(name: str, path: str) -> Source | None:
+    """Return the text that an import of this path would get."""
+    return _read_file(name, path, (path and imported.copy_of(path)) or path)
+
+
+def _read_file(name: str, path: str, text_path: str) -> Source | None:
     try:
-        with open(path, "rb") as file:
+        with open(text_path, "rb") as file:
             return Source(name, path, file.read())
     except OSError:
         return None
+
+
+def _show_in_tracebacks(source: Source) -> None:
+    """Give linecache a text that differs from its file. It keeps an entry that has no time."""
+    lines = io.StringIO(importlib.util.decode_source(source.text)).readlines()
+    linecache.cache[source.path] = len(source.text), None, lines, source.path
 
 
 def _find(name: str) -> ModuleSpec | None:
