@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from zray.errors import RuntimeEnvSetupError, ZrayError
@@ -85,7 +86,7 @@ class ScriptCopies:
         self.fetch(fetch)
         snapshots, self._is_current = self._snapshots(), True
         if not snapshots:
-            imported.on_load = self._report_edit
+            imported.on_load = partial(self._report_edit, tuple(preferred))
             return False
         overlay.mount([*map(self._layer_of, snapshots)], preferred)
         sys_path.record_initial()  # The copies' paths mean nothing to other workers.
@@ -106,10 +107,12 @@ class ScriptCopies:
             return layer._replace(root=os.path.join(folder, ""), copy=copy)
         return layer._replace(copy=os.path.join(copy, SNAPSHOT_ROOT, ""), manifest=manifest)
 
-    def _report_edit(self, source: Source) -> None:
+    def _report_edit(self, preferred: tuple[str, ...], source: Source) -> None:
         """Tell the driver of a job without snapshots that it may run another text of a module."""
-        if any(0 < each.since < modified_at(source.path) for each in self._job):
-            os.write(2, f"{EDITED_IMPORT_PREFIX}{source.name}\n".encode(errors="replace"))
+        is_newer = any(0 < each.since < modified_at(source.path) for each in self._job)
+        if is_newer and not source.path.startswith(preferred):
+            line = f"{EDITED_IMPORT_PREFIX}{source.checksum} {source.name}\n"
+            os.write(2, line.encode(errors="replace"))
 
 
 def _acquire(path: str, modules: ScriptModules, fetch: Fetch) -> int:

@@ -133,7 +133,7 @@ class TaskLineage:
     __slots__ = (
         *("missing_inputs", "batch", "active_inputs", "item", "pinned_inputs"),
         *("reconstructible_inputs", "outputs", "state", "task", "ref_count", "past_results"),
-        "returns",
+        *("returns", "refusal"),
     )
 
     def __init__(self, task: ObjectId, batch: LineageBatch, item: int) -> None:
@@ -153,6 +153,8 @@ class TaskLineage:
         self.state = _IDLE
         self.returns = 0
         """The number of results that the running task has been asked for."""
+        self.refusal = ""
+        """The reason why the last run, or that of an input's task, did not match the first."""
         self.active_inputs: list[ObjectId] = []
         """The inputs that are referenced until the task has run again."""
         self.missing_inputs: set[ObjectId] = set()
@@ -422,12 +424,15 @@ class Reconstruction:
                 continue  # The task no longer waits for this input.
             lineage.missing_inputs.discard(object_id)
             if result[0] == outcome.ERROR:
-                self._fail(lineage, self.lost_error(_INPUT_LOST + object_id.hex()))
+                producer = self.tasks.get(task_of(object_id))
+                reason = f": {producer.refusal}" if producer and producer.refusal else ""
+                self._fail(lineage, self.lost_error(_INPUT_LOST + object_id.hex() + reason))
+                lineage.refusal = producer.refusal if producer else ""
             elif not lineage.missing_inputs:
                 self._start(lineage)
 
     def _start(self, lineage: TaskLineage) -> None:
-        lineage.state = _RUNNING
+        lineage.state, lineage.refusal = _RUNNING, ""
         self.running[lineage.task] = lineage
         self._ready.append(lineage)
         self._schedule()
@@ -527,8 +532,8 @@ class Reconstruction:
             if (
                 attempts.discard_rebuilt(object_id, entry) or result[0] != outcome.ERROR
             ) and lineage:
-                name = lineage.batch.task_class.spec.name
-                result = self.lost_error(_NOT_DETERMINISTIC.format(name))
+                lineage.refusal = _NOT_DETERMINISTIC.format(lineage.batch.task_class.spec.name)
+                result = self.lost_error(lineage.refusal)
             self._fail_waiters(object_id, entry, result)
         else:
             if lineage is not None and differs:

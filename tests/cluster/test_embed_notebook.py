@@ -9,12 +9,10 @@ from typing import Any
 import pytest
 
 import zray
+from tests.cluster.kernels import CELL_S, kernel
 from tests.house.sources import ROOT
 from tests.waiting import wait_until
 from zray.errors import ActorNotFoundError
-
-pytest.importorskip("ipykernel")
-CELL_S = 20
 
 BEGIN = """
 import asyncio, os, threading
@@ -40,35 +38,9 @@ embedded.serve("prices", Prices())
 
 
 @pytest.fixture
-def cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], str]]:
-    """Start a kernel, and yield a function that runs a cell and returns its value as text."""
-    from jupyter_client.manager import KernelManager
-
-    for name in ("JUPYTER_RUNTIME_DIR", "IPYTHONDIR", "JUPYTER_CONFIG_DIR"):
-        monkeypatch.setenv(name, str(tmp_path))
-    manager = KernelManager(transport="ipc", ip=str(tmp_path / "k"))
-    manager.start_kernel(cwd=str(ROOT))
-    client = manager.blocking_client()
-    client.start_channels()
-
-    def run(code: str) -> str:
-        shown: list[str] = []
-
-        def take(message: dict[str, Any]) -> None:
-            if message["msg_type"] == "execute_result":
-                shown.append(message["content"]["data"]["text/plain"])
-
-        reply = client.execute_interactive(code, timeout=CELL_S, output_hook=take)
-        assert reply["content"]["status"] == "ok", reply["content"]
-        return "".join(shown)
-
-    try:
-        client.wait_for_ready(timeout=CELL_S)
+def cell(tmp_path: Path) -> Iterator[Callable[[str], str]]:
+    with kernel(tmp_path, ROOT) as run:
         yield run
-    finally:
-        client.stop_channels()
-        manager.shutdown_kernel(now=True)
-        manager.cleanup_resources()
 
 
 def test_a_notebook_makes_and_receives_calls(node: Any, cell: Callable[[str], str]):

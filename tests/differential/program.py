@@ -172,6 +172,37 @@ def delegate(value, task, depth):
     return zray.get(inner), describe(zray.get(stored)), describe(value)
 
 
+def draw(seed, size, count, crash_marker=None):
+    """Yield the parts of one random draw. Without a seed, each attempt makes another draw."""
+    identity = random.Random(seed).getrandbits(60)
+    for index in range(count):
+        yield np.full(size // 8 + 1, identity + index)
+        if crash_marker and index == count // 2 and not os.path.exists(crash_marker):
+            open(crash_marker, "w").close()
+            yield from [Crash()] * bool(CONFIG["address"])
+
+
+class Crash:
+    """Ends its worker after the results before it were stored."""
+
+    def __reduce__(self):
+        zray.cluster_resources()  # The request sends their registrations.
+        os._exit(1)
+
+
+def draws_of(refs):
+    """Return the draw that each part belongs to, or None for one that cannot be rebuilt."""
+    draws = []
+    for index, ref in enumerate(refs):
+        try:
+            draws.append(int(zray.get(ref)[0]) - index)
+        except zray.exceptions.ObjectLostError as error:
+            if "task draw is not deterministic" not in str(error):
+                raise
+            draws.append(None)
+    return draws
+
+
 def fork(function):
     pid = os.fork()
     if pid == 0:
@@ -227,6 +258,7 @@ TASKS = {
     for each in (*OPERATIONS.values(), write_in_child, cache, into_scratch, make_closure, resolve)
 }
 VERSIONS, DELEGATE = zray.remote(versions), zray.remote(lambda *args: delegate(*args))
+DRAW, DRAWS_OF = zray.remote(draw), zray.remote(draws_of)
 KEEPER, ASYNC_KEEPER = zray.remote(Keeper), zray.remote(AsyncKeeper)
 ACTORS = {
     "plain": (KEEPER, {}),
@@ -428,6 +460,58 @@ def counted_generators(step):
     step.collect(f"{count} returns", generator.remote(step.value(shape="aliased"), count))
 
 
+def start_draws(step, *, crashes=False, **placement):
+    """Submit seeded and random tasks, with several returns or as streams."""
+    started = []
+    for index in range(8):
+        seed = step.rng.getrandbits(32) if index % 2 else None
+        size, count = step.rng.choice((8, 80 * KIB, 80 * KIB, 300 * KIB)), step.rng.randint(2, 5)
+        marker = f"{CONFIG['folder']}/{step.name} {index}" if crashes else None
+        options = {"num_returns": count} if index % 4 < 2 else {}
+        task = DRAW.options(**options, **placement or step.placement())
+        started.append((seed, list(task.remote(seed, size, count, marker))))
+    return started
+
+
+def check_draws(step, seed, *readings):
+    """A seeded task gives its draw. A random one gives one draw, or errors for some parts."""
+    draws = {each for reading in readings for each in reading}
+    step.observe(f"seed {seed}", sorted(draws, key=str) if seed else len(draws - {None}) <= 1)
+
+
+def random_tasks(step):
+    """Crash each task after some of its results, which borrowers are waiting for."""
+    started = start_draws(step, crashes=True)
+    borrowed = [DRAWS_OF.options(**step.placement()).remote(refs) for _seed, refs in started]
+    for (seed, refs), other in zip(started, borrowed, strict=True):
+        check_draws(step, seed, draws_of(refs), zray.get(other))
+
+
+def lost_nodes(step):
+    """Read some results of each task, lose their node, and read all."""
+    started = start_draws(step, **ask_for_spare_node("add"))
+    zray.wait(
+        every := [each for _seed, refs in started for each in refs],
+        num_returns=len(every),
+        fetch_local=False,
+    )
+    before = [draws_of(refs[: step.rng.randrange(3)]) for _seed, refs in started]
+    ask_for_spare_node("kill")
+    ask_for_spare_node("add")
+    for (seed, refs), earlier in zip(started, before, strict=True):
+        borrowed = DRAWS_OF.options(**step.placement()).remote(refs)
+        check_draws(step, seed, earlier, draws_of(refs), zray.get(borrowed))
+    ask_for_spare_node("kill")
+
+
+def ask_for_spare_node(command):
+    """Have the runner add or kill a node, and return the placement on it. Only a cluster can."""
+    if CONFIG["runner_fd"] is not None:
+        os.write(CONFIG["runner_fd"], f"{command}\n".encode())
+        os.read(CONFIG["runner_fd"], 1)
+    return {"resources": {"spare": 0.01}} if CONFIG["runner_fd"] is not None else {"num_cpus": 1}
+
+
 def references(step):
     ref = step.put(step.value(step.rng.choice((100, 3 * KIB, 20 * KIB, 70 * KIB))))
     task = step.task(read_then_write)
@@ -591,7 +675,7 @@ STEPS = {
             *(tasks, kept_arguments, reused_output, references, nested_calls, threads, forks),
             *(maps, map_reused_output, map_reused_input, map_shared_parts, map_closures),
             *(streaming_generators, counted_generators, full_store, held_values),
-            *(changing_classes, written_classes, sentinels),
+            *(changing_classes, written_classes, sentinels, random_tasks, lost_nodes),
         )
     },
 }

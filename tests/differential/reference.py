@@ -31,6 +31,10 @@ def get(refs):
     return refs.load() if isinstance(refs, Ref) else [ref.load() for ref in refs]
 
 
+def wait(refs, **_options):
+    return refs, []
+
+
 def kill(actor, *, no_restart):
     """Do nothing: programs restart only actors that recover their state."""
     assert not no_restart

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -74,12 +75,12 @@ def run(case):
 def _run_on_zray(case, expected):
     if case.is_embedded:
         return _compare(case, "local", expected)  # The driver's leak check covers its node.
-    with (_standalone_node if case.nodes == 1 else _cluster)(case) as directories:
+    with (_standalone_node if case.nodes == 1 else _cluster)(case) as (directories, cluster):
         # A node opens some files and starts some processes on first use, and keeps them.
         fill_store(directories[0], case.nodes, case.store_bytes)
         wait_until(lambda: all(map(_is_idle, directories)), _RETURN_S, what="idle nodes")
         baseline = {each: _usage(each) for each in directories}
-        return _compare(case, directories[0], expected) + _leaks(baseline)
+        return _compare(case, directories[0], expected, cluster) + _leaks(baseline)
 
 
 @contextmanager
@@ -94,7 +95,7 @@ def _standalone_node(case):
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as node:
             try:
                 node.stdout.readline()  # The report comes when the node is ready, or has failed.
-                yield [directory]
+                yield [directory], None
             finally:
                 node.send_signal(signal.SIGINT)
                 node.communicate()
@@ -113,26 +114,50 @@ def _cluster(case):
             _RETURN_S,
             what="the standby GCS",
         )
-        yield [node.directory for node in cluster.nodes]
+        yield [node.directory for node in cluster.nodes], cluster
 
 
-def _compare(case, address, expected):
-    actual, crash = _run_program(case, address)
+def _compare(case, address, expected, cluster=None):
+    actual, crash = _run_program(case, address, cluster)
     return [*differences(expected, actual), *([crash] if crash else [])]
 
 
-def _run_program(case, address):
+def _serve_spare_nodes(connection, cluster):
+    """Add and kill nodes for a program, until it has exited."""
+    for command in connection.makefile():
+        if command == "add\n":
+            spare = cluster.add_node(resources={"spare": 1})
+        else:
+            cluster.kill_node(spare)
+        connection.send(b"!")
+
+
+def _run_program(case, address, cluster=None):
     """Return the observations of each finished step, and the report of a crash or ""."""
     paths = [str(HERE.parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
-    with tempfile.NamedTemporaryFile("r") as trace, tempfile.TemporaryFile("w+") as output:
+    ours, theirs = socket.socketpair()
+    with (
+        ours,
+        tempfile.TemporaryDirectory() as folder,
+        tempfile.NamedTemporaryFile("r") as trace,
+        tempfile.TemporaryFile("w+") as output,
+    ):
         config = asdict(case) | {"store_bytes": case.store_bytes, "timeout_s": TIMEOUT_S}
-        config |= {"cpus": case.cpus, "address": address, "trace": trace.name}
-        status = subprocess.call(
-            [sys.executable, "-P", HERE / "program.py", json.dumps(config)],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-            stdout=output,
-            stderr=output,
-        )
+        config |= {"cpus": case.cpus, "address": address, "trace": trace.name, "folder": folder}
+        config["runner_fd"] = cluster and theirs.fileno()
+        with theirs:
+            program = subprocess.Popen(
+                [sys.executable, "-P", HERE / "program.py", json.dumps(config)],
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+                stdout=output,
+                stderr=output,
+                pass_fds=[theirs.fileno()] if cluster else [],
+            )
+        try:
+            _serve_spare_nodes(ours, cluster)
+            status = program.wait()
+        finally:
+            program.kill()
         steps = dict(map(json.loads, trace))
         output.seek(0)
         printed = output.read()[-_OUTPUT_MAX:]

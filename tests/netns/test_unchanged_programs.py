@@ -54,9 +54,9 @@ def network(namespaces, run_folder):
         head, worker = hosts.add("head"), hosts.add("worker")
         laptop = hosts.add("laptop", behind_nat=True)
         for host, names in ((head, ["common"]), (worker, ["rare"]), (laptop, ["common", "rare"])):
-            host.env["PYTHONPATH"] = f"{HOME}/library"
+            host.env["PYTHONPATH"] = f"{HOME}/site-packages"
             for name in names:
-                host.write(f"{HOME}/library/{name}.py", LIBRARY)
+                host.write(f"{HOME}/site-packages/{name}.py", LIBRARY)
         head.start_head()
         worker.join(head)
         laptop.connect(head)
@@ -102,7 +102,10 @@ def test_other_machines_import_the_current_modules_of_a_script(machines):
     head.write("app/main.py", script(program))
     for value in ("first", "edited"):
         head.write("app/model.py", f"VALUE = {value!r}")
-        assert head.run("python", "-m", "app.main") == f"{value} worker {PROJECT}"
+        lines = head.run("python", "-m", "app.main").splitlines()
+        assert [each for each in lines if "zray: the module" not in each] == [
+            f"{value} worker {PROJECT}"
+        ]
 
 
 def test_modules_work_beside_preload_and_a_working_dir_and_can_be_switched_off(machines):
@@ -159,6 +162,80 @@ def test_a_detached_job_in_a_subfolder_has_its_modules_everywhere(machines):
     head.write("scripts/model.py", LIBRARY)
     head.write("scripts/job.py", script("import model\nget(on('worker', model.host).remote())"))
     head.run("zray-node wait $(zray-node run --detach scripts/job.py)")
+
+
+def test_all_machines_run_the_drivers_version_of_a_package_elsewhere(machines):
+    head, worker, _laptop = machines
+    package = {
+        "__init__.py": "",
+        "rates.py": "RATE = 1\nTABLE = open(__file__[:-8] + 'table').read()",
+        "lazy.py": "RATE = 1",
+    }
+    for name, text in package.items():
+        head.write(f"src/shop/{name}", text)
+        worker.write(f"old/shop/{name}", text.replace("1", "0"))
+    for host, place in ((head, "src"), (worker, "old")):
+        host.write(f"{place}/shop/table", host.name)
+    worker.path(f"{HOME}/site-packages/shop").symlink_to(f"{PROJECT}/old/shop")
+    head.write("tools/mapped.py", "RATE = 1")
+    program = """
+        import importlib.util, multiprocessing, pathlib
+        class Finder:  # An editable install has no entry in sys.path.
+            def find_spec(name, *_):
+                place = {"shop": "src/shop/__init__.py", "mapped": "tools/mapped.py"}.get(name)
+                place = place and os.path.abspath(place)
+                return place and importlib.util.spec_from_file_location(name, place)
+        sys.meta_path.append(Finder)
+        import shop.rates
+        zray.init()
+        for name in ("rates.py", "lazy.py"):
+            pathlib.Path("src/shop", name).write_text("RATE = 100")
+        def read():
+            from shop import lazy, rates
+            return lazy.RATE, rates.RATE, rates.TABLE
+        def read_here_and_in_a_child():
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                return {read(), pool.apply(read)}
+        if __name__ == "__main__":
+            for name in ("head", "worker"):
+                assert get(on(name, read_here_and_in_a_child).remote()) == {(1, 1, name)}
+            import mapped
+            assert get(on("worker", lambda: (mapped.RATE, *read())).remote()) == (1, 1, 1, "worker")
+    """
+    head.write("scripts/train.py", script(program))
+    try:
+        assert head.run("python", "scripts/train.py") == ""
+    finally:
+        worker.path(f"{HOME}/site-packages/shop").unlink()
+
+
+def test_a_module_or_a_data_file_that_a_machine_does_not_get_is_named(machines):
+    head, worker, _laptop = machines
+    head.write("private.py", "VALUE = 1")
+    head.path("private.py").chmod(0o600)
+    head.write("tables/__init__.py", "def read():\n    open(__file__ + '.csv')")
+    head.write("plugins/__init__.py", "import glob\nALL = glob.glob(__file__[:-11] + '*.json')")
+    head.write("plugins/one.json", "")
+    worker.write("removed.py", "")
+    program = """
+        import tables
+        zray.init()
+        def optional():
+            import plugins, removed
+            try:
+                import private
+            except ImportError:
+                return 0
+        get([on("worker", optional, max_calls=1).remote() for _ in range(2)])
+        assert get(on("head", lambda: __import__("private").VALUE).remote()) == 1
+        with pytest.raises(FileNotFoundError, match="(?s)worker.*working_dir"):
+            get(on("worker", tables.read).remote())
+    """
+    plugins, removed, private = head.python(script(program)).wait().splitlines()
+    assert "module plugins on worker does not find one.json" in plugins
+    assert "module removed on worker is read from this machine's own" in removed
+    assert "module private on worker is missing" in private
+    assert "only its owner may read it" in private
 
 
 # -- load failures ---------------------------------------------------------------------------------
@@ -233,9 +310,9 @@ def test_leased_tasks_leave_a_node_that_cannot_load_them(machines):
 
 def test_a_late_node_gets_the_modules_and_with_another_python_only_its_own_work(network, machines):
     head, late = machines[0], network.add("late")
-    late.env["PYTHONPATH"] = f"{HOME}/library"
+    late.env["PYTHONPATH"] = f"{HOME}/site-packages"
     pretence = "from zray.protocol import version; version.PYTHON = '3.99'"
-    late.write(f"{HOME}/library/sitecustomize.py", pretence)
+    late.write(f"{HOME}/site-packages/sitecustomize.py", pretence)
     head.write("model.py", LIBRARY)
     program = """
         import model

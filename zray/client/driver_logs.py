@@ -58,10 +58,10 @@ def _print_lines(
             rows += [(label, is_err, text)] if text else []
             rows += advice.on_slow_import(report)
         elif EDITED_IMPORT_PREFIX in text:
-            text, _prefix, module = text.partition(EDITED_IMPORT_PREFIX)
+            text, _prefix, report = text.partition(EDITED_IMPORT_PREFIX)
             rows += [(label, is_err, text)] if text else []
             if job.modules is not None:
-                job.modules.on_edited_import(module)
+                job.modules.on_edited_import(report)
         elif text not in warned:
             if text.startswith(MODULE_WARNING_PREFIX):
                 warned.add(text)

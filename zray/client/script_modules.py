@@ -60,6 +60,8 @@ class JobModules:
         self._earlier = set(sys.modules)
         self._texts: dict[str, bytes] = {}
         """By path, the snapshot's sources, and those that the driver has imported since."""
+        self._checksums: dict[str, set[str]] = {}
+        """By module, those of all its texts that the driver has run since it has connected."""
         self.reloads: dict[str, int] = {}
         """The revision in which each module was last reloaded."""
         self._revision = self._published = self._last_reload = 0
@@ -97,6 +99,7 @@ class JobModules:
         """Record an import. The next submission acts on it, because more imports usually follow."""
         path, revision = os.path.abspath(source.path), next(_revisions)
         before, self._texts[path] = self._texts.get(path), source.text
+        self._checksums.setdefault(source.name, set()).add(source.checksum)
         if source.name in self._earlier if before is None else before != source.text:
             self.reloads[source.name] = self._last_reload = revision
         self._revision = self._runtime.job.revision = revision
@@ -166,16 +169,12 @@ class JobModules:
 
     # -- warnings --------------------------------------------------------------------------------
 
-    def on_edited_import(self, name: str) -> None:
-        """Handle a worker's report that it has imported a file that is newer than the job."""
-        path = own_modules.own_modules("").get(name) if name in sys.modules else None
-        if path is None or name in own_modules.autoreloaded(self._since):
-            return
-        if not Source(name, path, _read(path)).is_same_code(self._source_of(name, path)):
+    def on_edited_import(self, report: str) -> None:
+        """Handle a worker's "CHECKSUM MODULE" for an imported file that is newer than the job."""
+        checksum, _space, name = report.partition(" ")
+        is_imported = name in self._earlier or name in self._checksums
+        if is_imported and checksum not in self._checksums.get(name, ()):
             self._warn_of_edit(name)
-
-    def _source_of(self, name: str, path: str) -> Source | None:
-        return Source(name, path, self._texts[path]) if path in self._texts else None
 
     def _warn_of_edit(self, name: str) -> None:
         self._warn(

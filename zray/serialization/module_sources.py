@@ -65,6 +65,10 @@ class Source:
             tree = self.text
         return hashlib.blake2b(tree, digest_size=16).digest()
 
+    @property
+    def checksum(self) -> str:
+        return str(zlib.crc32(self.text))
+
     def is_same_code(self, other: Source | None) -> bool:
         return other is not None and (
             self.text == other.text or self.fingerprint == other.fingerprint

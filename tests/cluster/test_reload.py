@@ -1,0 +1,136 @@
+"""New tasks and actors run the modules that the driver has reloaded, in a script or a notebook."""
+
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from tests.cluster.kernels import kernel
+from zray.testing import Cluster
+
+MODULE = """
+import zray
+def fee({parameters}):
+    return {value}
+@zray.remote
+def decorated():
+    return {value}
+class Shop:
+    def fee(self):
+        return fee()
+    def nested(self):
+        return zray.get(zray.remote(lambda: __import__("pricing").fee()).remote())
+"""
+BEGIN = f"""
+import importlib, os, pathlib, time, zray
+def write(value, parameters=""):
+    pathlib.Path("pricing.py").write_text({MODULE!r}.format(value=value, parameters=parameters))
+def get(refs):
+    return zray.get(refs, timeout=20)
+write(1)
+"""
+
+
+@pytest.fixture(params=["local", pytest.param("cluster", marks=pytest.mark.slow)])
+def address(request, own_nodes):
+    if request.param == "local":
+        yield "local"
+        return
+    with Cluster() as cluster:
+        cluster.add_node(num_cpus=2)
+        yield cluster.address
+
+
+def run(folder, address, program):
+    source = BEGIN + f"ADDRESS = {address!r}\n" + textwrap.dedent(program)
+    (folder / "main.py").write_text(source)
+    command = [sys.executable, "main.py"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=50)
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+@pytest.mark.parametrize(
+    "runtime_env", [{}, pytest.param({"working_dir": "."}, marks=pytest.mark.slow)]
+)
+def test_new_work_follows_a_reload_and_a_running_actor_does_not(tmp_path, address, runtime_env):
+    program = f"""
+        import pricing
+        from pricing import decorated
+        zray.init(ADDRESS, runtime_env={runtime_env!r})
+        fee, Shop = zray.remote(pricing.fee), zray.remote(num_cpus=0)(pricing.Shop)
+        script = zray.remote(lambda _item=0: pricing.fee())
+        old = Shop.remote()
+        def fees():
+            new = Shop.remote()
+            refs = [fee.remote(), decorated.remote(), script.remote(), *script.map([0])]
+            return set(get([*refs, new.fee.remote(), new.nested.remote()]))
+        assert fees() == {{get(old.fee.remote())}} == {{1}}
+        for value in (2, 3):  # The file keeps its size, and its time in seconds.
+            write(value)
+            importlib.reload(pricing)
+            assert fees() == {{value}}
+        assert get(old.fee.remote()) == 1
+        write("4 * 1", "extra=0")
+        importlib.reload(pricing)
+        assert get(fee.remote(extra=1)) == 4
+        assert "modules" not in zray.get_runtime_context().runtime_env
+    """
+    assert not run(tmp_path, address, program)
+
+
+def test_an_upgrade_moves_an_actor_and_its_tasks_to_the_reloaded_code(tmp_path, address):
+    program = """
+        import pricing
+        zray.init(ADDRESS)
+        shop = zray.remote(num_cpus=0)(pricing.Shop).remote()
+        assert get(shop.nested.remote()) == 1
+        write(2)
+        importlib.reload(pricing)
+        zray.upgrade(shop, pricing.Shop)
+        assert get([shop.fee.remote(), shop.nested.remote()]) == [2, 2]
+    """
+    assert not run(tmp_path, address, program)
+
+
+def test_an_edit_without_a_reload_changes_nothing_or_is_named(tmp_path, address):
+    program = """
+        import pricing
+        zray.init(ADDRESS)
+        write(2)
+        os.utime("pricing.py", (time.time() + 1,) * 2)
+        fee = zray.remote(max_calls=1)(pricing.fee)
+        fees = {get(fee.remote()) for _ in range(3)}
+        assert fees == {2 if ADDRESS == "local" else 1}
+    """
+    warnings = run(tmp_path, address, program).count("the module pricing was edited")
+    assert warnings == (address == "local")
+
+
+def test_a_job_that_reloads_nothing_keeps_its_workers(tmp_path, address):
+    program = """
+        zray.init(ADDRESS)
+        pid = zray.remote(num_cpus=zray.cluster_resources()["CPU"])(os.getpid)
+        before = get(pid.remote())
+        import pricing
+        assert get(pid.remote()) == before
+    """
+    assert not run(tmp_path, address, program)
+
+
+@pytest.mark.slow
+def test_new_work_follows_autoreload_in_a_kernel(tmp_path, address):
+    with kernel(tmp_path, tmp_path) as cell:
+        cell("%load_ext autoreload\n%autoreload 2\n" + BEGIN + f"zray.init({address!r})")
+        cell("import pricing\nfrom pricing import decorated\nShop = zray.remote(pricing.Shop)")
+        cell("task = zray.remote(lambda: pricing.fee())\nShop = Shop.options(num_cpus=0)")
+        fees = "get([task.remote(), decorated.remote(), Shop.remote().fee.remote()])"
+        assert cell(fees) == "[1, 1, 1]"
+        cell("write(2)")
+        assert cell(fees) == "[2, 2, 2]"
+        # IPython patches a plain function in place, and imports nothing.
+        cell("path = pathlib.Path('pricing.py')")
+        cell("path.write_text(path.read_text().replace('2', '3', 1))")
+        assert cell(fees) == "[3, 2, 3]"
+        cell("zray.shutdown()")
