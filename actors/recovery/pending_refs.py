@@ -32,6 +32,7 @@ from zray.protocol.ids import (
 )
 from zray.protocol.method_names import WATCH_KEY, idempotency_bytes_of, key_of, name_of
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.runtime_env import MODULES, ScriptModules, merge_runtime_env, parts_of
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef, restore
 from zray.serialization.exceptions import decode_exception
@@ -241,6 +242,8 @@ class PendingSubmissions:
         """Submit a task of an earlier run, whose job, nodes and object ids are gone."""
         assert row.task is not None
         variables = {k: v for k, v in row.task.env_vars.items() if k != OWNER_VARIABLE}
+        if MODULES in parts_of(variables):  # The snapshot of that run may be gone too.
+            variables = merge_runtime_env(variables, {MODULES: ScriptModules("", "", "")})
         variables |= {k: v for k, v in self._runtime.job.env_vars.items() if k.startswith("ZRAY_")}
         task = row.task._replace(where=None, env_vars=variables)
         with self._runtime.lock:

@@ -91,3 +91,27 @@ def test_a_stream_ends_with_an_error_if_its_retry_differs(tmp_path, retry, size,
 def test_a_stream_continues_after_a_retry(tmp_path, retry, any_attempt):
     task = zray.remote(any_attempt=any_attempt)(stream)
     assert read_all(task.remote(tmp_path / "ran", [1, 2], retry, LARGE)) == [1, 2, 3]
+
+
+def test_a_borrower_never_reads_a_result_that_its_actor_has_not_committed(tmp_path):
+    @zray.remote(recovery="state", max_restarts=1, max_task_retries=1, num_cpus=0)
+    class Sampler:
+        def sample(self):
+            self.last = np.random.default_rng(os.getpid()).random(LARGE)
+            self.crash = CrashOnce(tmp_path)
+            return self.last
+
+        def state(self):
+            return self.last
+
+    @zray.remote(num_cpus=0)
+    class Borrower:
+        def read(self, refs):
+            wait_until((tmp_path / "crashed").exists)
+            zray.wait(refs, timeout=0.2)
+            (tmp_path / "asked").touch()
+            return zray.get(refs[0])
+
+    sampler = Sampler.remote()
+    borrowed = zray.get(Borrower.remote().read.remote([sampler.sample.remote()]), timeout=20)
+    assert np.array_equal(borrowed, zray.get(sampler.state.remote(), timeout=20))

@@ -12,6 +12,7 @@ from tests.mutants.simulated import SIMULATED
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.toolkit import TOOLKIT
 from tests.mutants.values import VALUES
+from tests.mutants.versions import VERSIONS
 
 _LOG = "tests/brokers/storage/test_wal.py::"
 _POWER = "tests/brokers/storage/test_wal_power_loss.py"
@@ -267,4 +268,5 @@ FAULTS = (
     *SUBMISSION,
     *TOOLKIT,
     *VALUES,
+    *VERSIONS,
 )

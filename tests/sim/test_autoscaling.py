@@ -3,10 +3,11 @@
 import pytest
 
 from tests.sim.autoscaling import DELAY_S, LOADS, Simulation, arrivals, oracle
+from tests.tiers import sweep
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("load", LOADS)
+@pytest.mark.parametrize("load", sweep(LOADS, in_ci=2))
 def test_the_policy_stays_close_to_an_oracle_and_does_not_flap(load):
     tasks = arrivals(load, 1)
     ours, best = Simulation(tasks, 1).run(), oracle(tasks)

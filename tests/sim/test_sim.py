@@ -48,7 +48,7 @@ def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> No
         simulate(number)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_seeds_reach_every_path_of_the_lease_policy_and_the_resolver() -> None:
     missing = set(RARE_PATHS)
     for seed in range(SEEDS):

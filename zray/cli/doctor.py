@@ -44,6 +44,7 @@ _PACKAGES = {
     "psutil": (6, 0),
     "typer": (0, 16),
     "rich": (13, 9),
+    "xxhash": (3, 5),
 }
 _DESCRIPTORS_MIN = 4096
 _PROCESSES_MIN = 1024

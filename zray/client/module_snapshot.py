@@ -1,7 +1,7 @@
-"""Packs a snapshot of the user's modules: those that the driver has imported, the rest of their
-packages, and the Python files below the script's folder.
+"""Packs a snapshot of the user's modules.
 
-The archive has each file under its absolute path, and a ModuleManifest.
+It has those that the driver has imported, the rest of their packages, and the Python files below
+the script's folder. The archive has each file under its absolute path, and a ModuleManifest.
 """
 
 from __future__ import annotations

@@ -804,7 +804,8 @@ class StoredAt(PeerMessage, tag=126):
 class Accept(PeerMessage, tag=kind_of(messages.Accept)):
     """From the owner node, the attempt whose value counts; it is empty for an inline outcome.
 
-    To the owner node, the attempt that a restarted actor has found in its journal.
+    To the owner node, the attempt that a restarted actor has found in its journal. The flag has no
+    effect on a link.
     """
 
     senders = _ALL

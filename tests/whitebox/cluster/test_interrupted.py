@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from tests.whitebox.cluster.interrupting import calling_everywhere, interrupted_at, places_of
 from zray.client import global_state
@@ -132,9 +133,15 @@ def submitted(echo: Any) -> list[Any]:
     return [each.remote(number) for each in (same, echo.same) for number in range(3)]
 
 
+MANY_LINES = ("pass-many", "get-many", "call-many", "slab")
+"""These take as long as all others together."""
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", CALLS)
+@pytest.mark.parametrize(
+    "name", sweep(sorted(CALLS, key=MANY_LINES.__contains__), in_ci=len(CALLS) - len(MANY_LINES))
+)
 def test_an_interrupt_at_any_line_of_a_call_loses_nothing(echo, name):
     def call() -> Any:
         return CALLS[name](echo)

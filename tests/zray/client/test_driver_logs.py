@@ -7,12 +7,13 @@ import sys
 
 from zray.client.console import write_lines
 from zray.client.driver_logs import control_handlers
+from zray.client.job_state import JobState
 from zray.protocol import messages
 
 
 def test_lines_go_to_the_stream_they_were_printed_to(capsys):
     lines = [("f 7", False, "one"), ("f 7", True, "two"), ("g 8", False, "three")]
-    control_handlers()[messages.Log](messages.Log(lines))
+    control_handlers(JobState())[messages.Log](messages.Log(lines))
     assert capsys.readouterr() == ("(f 7) one\n(g 8) three\n", "(f 7) two\n")
 
 

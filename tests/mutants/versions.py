@@ -1,0 +1,75 @@
+"""Faults that mix two versions of a program's code, or two attempts of a task."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_MODEL = "tests/brokers/objects/test_attempts.py"
+_LOST = "tests/multinode/test_attempts.py -k "
+_HOSTS = "tests/netns/test_unchanged_programs.py -k "
+
+VERSIONS = (
+    Fault(
+        "attempts: a borrower reads a value before its owner has it",
+        "brokers/objects/attempts.py",
+        "return entry.awaits_owner or entry.is_contested",
+        "return entry.is_contested",
+        "tests/cluster/test_attempts.py -k borrower",
+    ),
+    Fault(
+        "attempts: a node sends a contested value",
+        "brokers/objects/attempts.py",
+        "entry.is_contested = bool(value.attempt and entry.set_aside)",
+        "entry.is_contested = False",
+        _MODEL,
+    ),
+    Fault(
+        "attempts: a stream continues with the items of another attempt",
+        "zray/session/generators.py",
+        "and item.before != stream.checksum",
+        "and False",
+        "tests/differential/test_differential.py -k seed1-nodes1",
+    ),
+    Fault(
+        "attempts: a reconstruction replaces one of several results",
+        "brokers/objects/reconstruction.py",
+        "        if len(results) == 1:\n",
+        "        if results:\n",
+        "tests/differential/test_differential.py -k seed1-nodes3",
+    ),
+    Fault(
+        "attempts: a checksum covers the ids in a pickle",
+        "actors/result_checksums.py",
+        "if encoded.refs or any(map(inband.__contains__, _UNSTABLE_NAMES)):",
+        "if False:",
+        _LOST + "without_an_alarm",
+    ),
+    Fault(
+        "attempts: a successor gets no checksums",
+        "brokers/handlers/process_rpc.py",
+        "if rpc.is_shared and entry is not None and checksum_in(entry.attempt):",
+        "if False:",
+        _LOST + "successor",
+    ),
+    Fault(
+        "versions: a worker reads the live file",
+        "actors/runtime_env/module_overlay.py",
+        "        imported.copy_of = self._in_copy\n",
+        "",
+        _HOSTS + "package_elsewhere",
+    ),
+    Fault(
+        "versions: a child of multiprocessing reads the live file",
+        "actors/runtime_env/module_overlay.py",
+        'return data | {"zray": _MountInChild(self._layers, self._preferred)}',
+        "return data",
+        _HOSTS + "package_elsewhere",
+    ),
+    Fault(
+        "versions: a patch by autoreload goes unnoticed",
+        "zray/client/script_modules.py",
+        "own_modules.autoreloaded(self._since).items():",
+        "():",
+        "tests/cluster/test_reload.py -k kernel",
+    ),
+)
