@@ -1,90 +1,120 @@
 """Checksums of tasks' results, which show whether another attempt has produced the same value.
 
-Equal values of a deterministic task have equal pickles, because all workers of a cluster share
-their hash seed. The checksum is therefore a hash of the encoded bytes, which costs less than one
-copy of them. Some parts are the exception: code that is pickled by value, the references that the
-task has created, and torch's storages. Their pickles contain ids that differ between workers, so a
-value with such a part is pickled a second time without those ids.
-
-recovery/checksums.py serves journals instead. Its format is stored, and it skips the objects of
-libraries, such as a DataFrame, which must count here.
+A reference that the task has created has another id in each attempt. It stands for its value
+instead, or for the function and the arguments of its task.
 """
 
 from __future__ import annotations
 
-import pickle
-import sys
-from functools import cache, partial
-from types import CellType, FunctionType
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
+from zray.client.core_worker import CoreWorker
+from zray.errors import ZrayError
+from zray.protocol import knobs, outcome
 from zray.protocol.fields import COUNT_BOUND
-from zray.protocol.ids import ProcessId, owner_of
+from zray.protocol.ids import task_number_of
+from zray.refs import ObjectRef
 from zray.serialization import blob, reducers
-from zray.serialization.snapshots import is_by_reference
+from zray.serialization.content_hash import content_hash
 
-_UNSTABLE_NAMES = (b"cloudpickle", b".class_cache", b".closures", b"torch.storage")
-"""The modules that a pickle names if it has by-value code or a storage."""
+_USUAL_SIZES = (1 << 20, 1 << 28)
+"""The sizes of the pickle and of the blob that are assumed without an encoding."""
+_REFS_MAX = knobs.raises(100_000)
+"""The references of one task whose checksums are kept. If a result contains an older one that is
+still pending, that result counts as different in each attempt."""
 
 
-def checksum_of(value: Any, encoded: blob.Encoded, worker: ProcessId) -> int:
-    """Return the checksum of a result and its encoding. It is never zero."""
-    inband, buffers = encoded.inband, encoded.buffers
-    hashed = xxh3_64()
-    if encoded.refs or any(map(inband.__contains__, _UNSTABLE_NAMES)):
+class ResultChecksums:
+    """Computes the checksums of one worker."""
+
+    def __init__(self, runtime: CoreWorker) -> None:
+        self._runtime = runtime
+        self._of_refs: dict[int, int] | None = None
+        """By task number, the checksums of the running task's references, if those count."""
+
+    def begin(self) -> None:
+        """Count the references that a task with several results creates, until end().
+
+        A task with one result does without that cost, because its result is replaced anyway.
+        """
+        self._of_refs, self._runtime.hooks.on_task = {}, self._on_task
+
+    def end(self) -> None:
+        self._of_refs = self._runtime.hooks.on_task = None
+
+    def _on_task(self, number: int, call: Any) -> None:
+        if (checksum := self._hash(call, *_USUAL_SIZES)) is not None:
+            self._remember(number, checksum)
+
+    def _remember(self, number: int, checksum: int) -> None:
+        if (known := self._of_refs) is not None:
+            known[number] = checksum
+            if len(known) > _REFS_MAX:
+                knobs.reached("_REFS_MAX")
+                self._of_refs = dict([*known.items()][len(known) // 2 :])
+
+    def of_result(self, value: Any, encoded: blob.Encoded) -> int:
+        """Return the checksum of a result and its encoding. It is never zero."""
+        checksum = None
         if type(value) is blob.EncodedSnapshot:  # Its generator may have changed it since.
+            checksum = self._of_snapshot(encoded)
+        elif type(value) not in blob.PLAIN:
+            checksum = self._hash(value, len(encoded.inband), encoded.nbytes)
+        if checksum is None:
+            hashed = xxh3_64(encoded.inband)
+            for buffer in encoded.buffers:
+                hashed.update(buffer)
+            checksum = hashed.intdigest()
+        return checksum % COUNT_BOUND or 1
+
+    def _of_snapshot(self, encoded: blob.Encoded) -> int | None:
+        try:
             value = blob.decode(blob.to_bytes(encoded))
-        pickler = partial(_stable_pickler(), worker)
-        inband = reducers.dump_by_value(value, lambda each: hashed.update(each.raw()), pickler)
-    else:
-        for buffer in buffers:
-            hashed.update(buffer)
-    hashed.update(inband)
-    return hashed.intdigest() % COUNT_BOUND or 1
+        except ZrayError:  # Only its reader may have what it needs.
+            return None
+        return self._hash(value, len(encoded.inband), encoded.nbytes)
+
+    def _hash(self, value: Any, inband_bytes: int, nbytes: int) -> int | None:
+        try:
+            return content_hash(value, self._of_handle, inband_bytes, nbytes)
+        except Exception:
+            # A reducer has failed at its second call. Each caller's substitute can only give a
+            # false alarm, which is better than failing the task now.
+            return None
+
+    def _of_handle(self, handle: Any) -> Any:
+        if type(handle) is ObjectRef:
+            return self._of_ref(handle)
+        refs: list[ObjectRef[Any]] = []
+        reducers.reducers_of_refs[type(handle)](handle, refs)
+        actors = [each.id for each in refs if type(each.key) is not int]
+        return actors, getattr(handle, "__dict__", {}).get("_key")
+
+    def _of_ref(self, ref: ObjectRef[Any]) -> Any:
+        number, runtime = ref.key, self._runtime
+        if type(number) is not int:
+            return ref.id
+        if self._of_refs is None:
+            return None
+        task = task_number_of(number)
+        if task not in self._of_refs:
+            result = runtime.results.get(number)
+            is_readable = result is not None and result[0] != outcome.ERROR and number == task
+            value = self._value_hash(number, result) if result and is_readable else None
+            if value is None:
+                return ref.id  # Nothing shows that another attempt will get the same.
+            self._remember(task, value)
+        return self._of_refs[task], number - task
+
+    def _value_hash(self, number: int, result: bytes) -> int | None:
+        try:
+            return self._hash(self._runtime.objects.value(number, result), *_USUAL_SIZES)
+        except ZrayError:
+            return None
 
 
 def extended(prefix: int, item: int) -> int:
     """Return the checksum of a stream's items, given that of the earlier ones and of the last."""
     return xxh3_64_intdigest(item.to_bytes(8), prefix) % COUNT_BOUND or 1
-
-
-@cache
-def _stable_pickler() -> Any:
-    base: Any = reducers.by_value_pickler()
-
-    class StablePickler(base):  # type: ignore[misc]
-        """Writes a pickle that is only hashed, and that cannot be loaded."""
-
-        def __init__(self, worker: ProcessId, *arguments: Any, **options: Any) -> None:
-            super().__init__(*arguments, **options)
-            self._worker = worker
-
-        def reducer_override(self, value: Any) -> Any:
-            parts = _stable_parts(value, self._worker)
-            if parts is None:
-                return super().reducer_override(value)
-            return list, (), None, iter(parts)  # Unlike arguments, items may form a cycle.
-
-    return StablePickler
-
-
-def _stable_parts(value: Any, worker: ProcessId) -> list[Any] | None:
-    """Return what counts of an object whose pickle differs between workers, or else None."""
-    kind: Any = type(value)
-    if kind is FunctionType and not is_by_reference(value):
-        cells = [each for each in value.__closure__ or () if each != CellType()]
-        captured = [each.cell_contents for each in cells]
-        return [value.__qualname__, value.__defaults__, value.__kwdefaults__, *captured]
-    if issubclass(kind, type):
-        return None if is_by_reference(value) else [value.__qualname__]
-    if kind in reducers.reducers_of_refs:
-        refs: list[Any] = []
-        reducers.reducers_of_refs[kind](value, refs)
-        return [each.id for each in refs if owner_of(each.id) != worker]
-    if kind.__module__ == "torch.storage":
-        torch: Any = sys.modules["torch"]
-        flat = torch.empty(0, dtype=torch.uint8).set_(value.untyped().cpu())
-        return [pickle.PickleBuffer(flat.clone().numpy())]
-    return None

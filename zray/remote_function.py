@@ -347,6 +347,8 @@ class RemoteFunction(CalledWithOptions):
             return refused(error, returns)
         if runtime.hooks.worker is not None:
             runtime.hooks.worker.on_submitted(number)
+            if runtime.hooks.on_task is not None:
+                runtime.hooks.on_task(number, (self._function, args, kwargs))
         if returns == 1:
             return ObjectRef(runtime, number)
         return refs_of(runtime, number, returns)

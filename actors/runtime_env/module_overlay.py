@@ -31,7 +31,7 @@ from zray.serialization.module_sources import imported, is_installed
 DATA_ADVICE = (
     'Only Python files are sent by default: send others with runtime_env={"working_dir": ...}'
 )
-_MODULE_ADVICE = "Import it in the driver, or name it in py_modules"
+_MODULE_ADVICE = "Name it in py_modules, or import it in the driver if only tasks do so"
 _LOADERS = (
     (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
     (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),

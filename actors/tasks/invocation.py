@@ -119,6 +119,17 @@ class TaskInvoker:
 
     def run_many(self, running: Execution, task_class: LoadedTaskClass, data: bytes) -> list[bytes]:
         """Run a task with zero, several or streaming returns."""
+        in_cluster = self.context.runtime.connection.welcome["in_cluster"]
+        if task_class.is_compared and (task_class.returns == STREAMING or in_cluster):
+            self.values.checksums.begin()
+        try:
+            return self._run_many(running, task_class, data)
+        finally:
+            self.values.checksums.end()
+
+    def _run_many(
+        self, running: Execution, task_class: LoadedTaskClass, data: bytes
+    ) -> list[bytes]:
         returns = task_class.returns
         client, number = running.submitter, running.number
         self._yielded, running.deadline = [], None

@@ -108,6 +108,23 @@ def test_an_edit_without_a_reload_changes_nothing_or_is_named(tmp_path, address)
     assert warnings == (address == "local")
 
 
+def test_a_restart_after_a_reload_keeps_the_old_code_or_is_named(tmp_path, address):
+    program = """
+        import pricing
+        zray.init(ADDRESS)
+        options = {"num_cpus": 0, "max_restarts": 1, "max_task_retries": 1}
+        shop = zray.remote(**options)(pricing.Shop).remote()
+        assert get(shop.fee.remote()) == 1
+        write(2)
+        os.utime("pricing.py", (time.time() + 1,) * 2)
+        importlib.reload(pricing)
+        zray.kill(shop, no_restart=False)
+        assert get(shop.fee.remote()) == (2 if ADDRESS == "local" else 1)
+    """
+    is_named = "the module pricing was reloaded" in run(tmp_path, address, program)
+    assert is_named == (address == "local")
+
+
 def test_a_job_that_reloads_nothing_keeps_its_workers(tmp_path, address):
     program = """
         zray.init(ADDRESS)
@@ -123,6 +140,11 @@ def test_a_job_that_reloads_nothing_keeps_its_workers(tmp_path, address):
 def test_new_work_follows_autoreload_in_a_kernel(tmp_path, address):
     with kernel(tmp_path, tmp_path) as cell:
         cell("%load_ext autoreload\n%autoreload 2\n" + BEGIN + f"zray.init({address!r})")
+        cell("task = zray.remote(lambda: __import__('pricing').fee())")
+        assert cell("get(task.remote())") == "1"
+        cell("write(0)\nimport pricing")  # This is no reload, but a worker has the earlier text.
+        assert cell("get(task.remote())") == "0"
+        cell("write(1)")
         cell("import pricing\nfrom pricing import decorated\nShop = zray.remote(pricing.Shop)")
         cell("task = zray.remote(lambda: pricing.fee())\nShop = Shop.options(num_cpus=0)")
         fees = "get([task.remote(), decorated.remote(), Shop.remote().fee.remote()])"

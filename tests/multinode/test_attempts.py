@@ -51,6 +51,11 @@ def frames():
     return [pd.DataFrame({"row": each}) for each in halves()]
 
 
+def with_inner_refs(make_ref):
+    seed = np.random.default_rng().random()
+    return seed, (np.zeros(SIZE), make_ref(seed))
+
+
 def with_total():
     rewards = rollout()
     return rewards, rewards.sum()
@@ -74,6 +79,9 @@ def test_random_results_are_replaced_only_if_nothing_is_mixed(cluster):
         allowed = split.options(any_attempt=True).remote()
         tables = zray.remote(num_returns=2, **FAR)(frames).remote()
         rewards, _total = zray.remote(num_returns=2, **FAR)(with_total).remote()
+        inner = zray.remote(num_returns=2, **FAR)(with_inner_refs)
+        inners = [inner.remote(each) for each in (zray.put, lambda x: zray.remote(abs).remote(x))]
+        get([seed for seed, _large in inners])
         items = list(zray.remote(**FAR)(walk).remote())
         single = zray.remote(**FAR)(rollout)
         seen = [single.remote() for _ in range(2)]
@@ -91,7 +99,7 @@ def test_random_results_are_replaced_only_if_nothing_is_mixed(cluster):
         replace(cluster, far)
 
         lost = {"halves": read[1], "frames": tables[1], "with_total": rewards, "walk": items[2]}
-        for name, ref in lost.items():
+        for name, ref in (*lost.items(), *(("with_inner_refs", each[1]) for each in inners)):
             with pytest.raises(ObjectLostError, match=f"task {name} is not deterministic"):
                 get(ref)
         with pytest.raises(ObjectLostError, match="task halves is not deterministic"):
@@ -106,17 +114,12 @@ def test_random_results_are_replaced_only_if_nothing_is_mixed(cluster):
 
 def steady_values():
     """Return tasks whose values are equal in each attempt, although their pickles may not be."""
-    calls = collections.Counter()
 
     @dataclasses.dataclass
     class Step:
         observation: object
 
-        def count(self):
-            calls["step"] += 1
-
     def local_class():
-        Step(None).count()
         return collections.namedtuple("Pair", "left right")(1, 2), Step(np.arange(3))
 
     def model():
@@ -130,7 +133,7 @@ def steady_values():
         local_class,
         lambda: lambda: SIZE,
         lambda: [zray.put(1)],
-        lambda: os.environ.get("HOME"),
+        lambda: [zray.remote(abs).remote(-1)],
     ]
     return [*makers, model] if importlib.util.find_spec("torch") else makers
 

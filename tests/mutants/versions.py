@@ -40,8 +40,8 @@ VERSIONS = (
     Fault(
         "attempts: a checksum covers the ids in a pickle",
         "actors/result_checksums.py",
-        "if encoded.refs or any(map(inband.__contains__, _UNSTABLE_NAMES)):",
-        "if False:",
+        "elif type(value) not in blob.PLAIN:",
+        "elif False:",
         _LOST + "without_an_alarm",
     ),
     Fault(

@@ -270,6 +270,8 @@ class Hooks(Struct):
     """Syncs the journals of durable actors before any message leaves."""
     before_rpcs: Callable[[], None] | None = None
     """Waits for a backup's cut before RPCs leave, because they may publish a large result."""
+    on_task: Callable[[int, Any], None] | None = None
+    """Takes the number of each submitted task, and its function and arguments."""
     before_wait: Callable[[], None] | None = None
     check_interrupt: Callable[[], None] | None = None
     """Raises in the thread of a task that has been cancelled."""

@@ -154,5 +154,5 @@ def _data_files(directory: str, text: bytes) -> list[str]:
 
     with os.scandir(directory) as entries:
         names = sorted(each.name for each in islice(entries, _DATA_ENTRIES))
-    data = (each for each in names if not each.endswith((".py", "__pycache__")))
+    data = (each for each in names if each != "__pycache__")
     return [each for each in data if is_named(each) or is_named(os.path.splitext(each)[1])]

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import ast
-import contextlib
 import os
 import sys
 import time
 import warnings
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from types import CodeType, FunctionType
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 from zray.host.paths import modified_at
 from zray.serialization.module_sources import is_installed, is_library
 
+_LITERALS = (bool, int, float, str, bytes, tuple, list, dict, set)
 _BESIDE_ZRAY = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
@@ -105,12 +105,23 @@ def runs_text(name: str, text: bytes) -> bool:
             compiled = set(_nested_code(compile(tree, path, "exec", dont_inherit=True)))
     except (SyntaxError, ValueError, RecursionError):
         return False
-    members = [*attributes.values()]
-    members += [each for cls in members if type(cls) is type for each in vars(cls).values()]
-    codes = (each.__code__ for each in members if type(each) is FunctionType)
+    codes = (each.__code__ for each in _functions(attributes, name))
     if any(code.co_filename == path and code not in compiled for code in codes):
         return False
-    return all(attributes.get(each, value) == value for each, value in _constants(tree, attributes))
+    return _has_constants(tree, attributes)
+
+
+def _functions(attributes: dict[str, Any], module: str) -> Iterator[FunctionType]:
+    """Yield the functions among some attributes, behind their decorators, and in their classes."""
+    members = [*attributes.values()]
+    for cls in [each for each in members if isinstance(each, type) and each.__module__ == module]:
+        members += vars(cls).values()
+    for each in members:
+        is_method = type(each) in (staticmethod, classmethod, property)
+        inner = (getattr(each, "__func__", None) or each.fget) if is_method else None
+        for candidate in (each, inner, _attributes_of(each).get("__wrapped__")):
+            if type(candidate) is FunctionType:
+                yield candidate
 
 
 def _nested_code(code: CodeType) -> Iterator[CodeType]:
@@ -120,20 +131,32 @@ def _nested_code(code: CodeType) -> Iterator[CodeType]:
             yield from _nested_code(each)
 
 
-def _constants(tree: ast.Module, attributes: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the globals to which a module assigns a number or a string, and nothing else."""
-    nodes = [*ast.walk(tree)]
+def _has_constants(scope: ast.Module | ast.ClassDef, attributes: Mapping[str, Any]) -> bool:
+    """Return whether the names that a module or class binds once have their literal values."""
+    nodes = [*ast.walk(scope)]
     if any(isinstance(each, ast.alias) and each.name == "*" for each in nodes):
-        return
+        return True
     stores = Counter(
         each.id for each in nodes if isinstance(each, ast.Name) and type(each.ctx) is ast.Store
     )
-    for statement in tree.body:
+    for statement in scope.body:
         match statement:
-            case ast.Assign([ast.Name(name)], value) if stores[name] == 1:
-                with contextlib.suppress(ValueError, TypeError):
-                    if type(attributes.get(name)) in (bool, int, float, str):
-                        yield name, ast.literal_eval(value)
+            case ast.ClassDef(name) if isinstance(cls := attributes.get(name), type):
+                if not _has_constants(statement, vars(cls)):
+                    return False
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
+                if value and stores[name] == 1 and _differs(attributes.get(name), value):
+                    return False
+    return True
+
+
+def _differs(actual: Any, node: ast.expr) -> bool:
+    try:
+        literal = ast.literal_eval(node)
+        is_cache = literal in ([], {}, None)  # The program fills it.
+        return not is_cache and type(actual) in _LITERALS and actual != literal
+    except (ValueError, TypeError, RuntimeError):  # It is no literal, or it contains an array.
+        return False
 
 
 def latest_version(definition: Any) -> Any:

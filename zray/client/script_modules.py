@@ -60,8 +60,8 @@ class JobModules:
         self._earlier = set(sys.modules)
         self._texts: dict[str, bytes] = {}
         """By path, the snapshot's sources, and those that the driver has imported since."""
-        self._checksums: dict[str, set[str]] = {}
-        """By module, those of all its texts that the driver has run since it has connected."""
+        self._checksums: dict[str, list[tuple[int, str]]] = {}
+        """By module, the revision and the checksum of each import since the driver connected."""
         self.reloads: dict[str, int] = {}
         """The revision in which each module was last reloaded."""
         self._revision = self._published = self._last_reload = 0
@@ -99,10 +99,19 @@ class JobModules:
         """Record an import. The next submission acts on it, because more imports usually follow."""
         path, revision = os.path.abspath(source.path), next(_revisions)
         before, self._texts[path] = self._texts.get(path), source.text
-        self._checksums.setdefault(source.name, set()).add(source.checksum)
-        if source.name in self._earlier if before is None else before != source.text:
+        if before != source.text or source.name not in self._checksums:
+            self._checksums.setdefault(source.name, []).append((revision, source.checksum))
+        if self._is_new(source, before):
             self.reloads[source.name] = self._last_reload = revision
         self._revision = self._runtime.job.revision = revision
+
+    def _is_new(self, source: Source, before: bytes | None) -> bool:
+        """Return whether workers may have another text of a module that the driver imports."""
+        if before is not None:
+            return before != source.text
+        # In a notebook, a task may have imported the file before the user has edited it.
+        is_edited = own_modules.ipython() is not None and modified_at(source.path) > self._since
+        return source.name in self._earlier or is_edited
 
     def refresh(self) -> None:
         """Give new work the modules that the driver runs now. Raises as the constructor does."""
@@ -170,11 +179,20 @@ class JobModules:
     # -- warnings --------------------------------------------------------------------------------
 
     def on_edited_import(self, report: str) -> None:
-        """Handle a worker's "CHECKSUM MODULE" for an imported file that is newer than the job."""
-        checksum, _space, name = report.partition(" ")
-        is_imported = name in self._earlier or name in self._checksums
-        if is_imported and checksum not in self._checksums.get(name, ()):
+        """Handle a worker's "REVISION CHECKSUM MODULE" for a file that is newer than the job."""
+        revision, checksum, name = report.split(" ", 2)
+        imports = self._checksums.get(name, [])
+        if not imports and name not in self._earlier:
+            return
+        if not imports or checksum not in (each for _revision, each in imports):
             self._warn_of_edit(name)
+            return
+        since = min(each for each, its_checksum in imports if its_checksum == checksum)
+        if int(revision) < since <= self.reloads.get(name, 0):
+            self._warn(
+                f"the module {name} was reloaded, so a new worker runs its new text even for work"
+                " from before the reload. Upgrade the earlier actors, or create them again"
+            )
 
     def _warn_of_edit(self, name: str) -> None:
         self._warn(
@@ -183,8 +201,8 @@ class JobModules:
         )
 
     def _warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
+        if (cause := text.partition(", so ")[0]) not in self._warned:
+            self._warned.add(cause)
             _log.warning("zray: %s", text)
 
 

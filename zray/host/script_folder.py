@@ -55,6 +55,8 @@ class _Directory(NamedTuple):
     rules: IgnoreRules
     ancestors: tuple[tuple[int, int], ...]
     """The devices and inodes of its parents, to detect symlink cycles."""
+    is_private: bool = False
+    """Whether only the owner may enter it. The script's folder and its parents do not count."""
 
 
 def find() -> str | None:
@@ -108,13 +110,21 @@ def list_sources(
         if "." in name or path.endswith("/__init__.py")
     }
     roots = [folder] if folder and os.path.realpath(folder) != working_dir else []
-    search.run([*roots, *sorted(each for each in packages if not _contains(working_dir, each))])
+    search.run(
+        folder, [*roots, *sorted(each for each in packages if not _contains(working_dir, each))]
+    )
     files = {path: size for _priority, path, size in sorted(search.found.values())}
     return Sources(files, search.omitted, search.partly_read)
 
 
 def _contains(directory: str, path: str) -> bool:
     return bool(directory) and PurePath(path).is_relative_to(directory)
+
+
+def _is_private(path: str) -> bool:
+    mode = os.stat(path).st_mode
+    others = stat.S_IXGRP | stat.S_IXOTH if stat.S_ISDIR(mode) else stat.S_IRGRP | stat.S_IROTH
+    return not mode & others
 
 
 class _File(NamedTuple):
@@ -181,12 +191,14 @@ class _Search:
             rules = rules.inside(each).without_git()
         return rules
 
-    def run(self, roots: Iterable[str]) -> None:
+    def run(self, folder: str, roots: Iterable[str]) -> None:
         for root in roots:
             rules, chain = self._chain(root, has_defaults=True)
             for parent in chain[:-1]:
                 rules = rules.inside(parent)
-            heapq.heappush(self._queue, _Directory(_IMPORTED, 0, root, rules, ()))
+            below = (each for each in chain if _contains(self._base, each) or each == root)
+            is_private = any(_is_private(each) for each in below if not _contains(each, folder))
+            heapq.heappush(self._queue, _Directory(_IMPORTED, 0, root, rules, (), is_private))
         while self._queue and (self._budget > 0 or self._queue[0].priority == _IMPORTED):
             # The program cannot import from a directory that is unreadable or has just vanished.
             with contextlib.suppress(OSError):
@@ -244,11 +256,14 @@ class _Search:
         if parent.rules.ignores(path, is_directory=is_directory):
             if is_module:
                 self.omitted[path] = _IGNORED
-        elif is_source and not status.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+        elif is_source and (parent.is_private or _is_private(path)):
             self.omitted[path] = _PRIVATE
         elif is_source:
             self.found[path] = _File(max(priority, _IMPORTABLE), path, status.st_size)
         else:
             priority = _OTHER if priority == _IMPORTABLE and not is_module else priority
-            child = parent._replace(priority=priority, depth=parent.depth + 1, path=path)
+            is_private = parent.is_private or _is_private(path)
+            child = parent._replace(
+                priority=priority, depth=parent.depth + 1, path=path, is_private=is_private
+            )
             heapq.heappush(self._queue, child)

@@ -14,7 +14,8 @@ PROGRESS_PREFIX = f"{CONTROL_PREFIX}progress "
 SLOW_IMPORT_PREFIX = f"{CONTROL_PREFIX}slow-import "
 """The data is the name of a module whose import has taken more than a second."""
 EDITED_IMPORT_PREFIX = f"{CONTROL_PREFIX}edited-import "
-"""The data is the checksum and the name of an imported module whose file is newer than the job."""
+"""The data is the worker's revision, and the checksum and the name of an imported module whose
+file is newer than the job."""
 MODULE_WARNING_PREFIX = "zray: the module "
 """The start of a warning that many workers may print. The driver shows it once."""
 

@@ -11,6 +11,7 @@ Values:
     definitions.py        type variables, cached properties and weak dictionaries
     safe_codec.py         a codec without pickle, for clients that may not send code
     plain_values.py       results for a gateway, without the application's classes
+    content_hash.py       hashes a value's content, alike in every process
     routing_keys.py       the keys of KeyedActors and groups, as the same bytes in every process
 
 Code that is pickled by value:

@@ -12,7 +12,7 @@ WORKER = """
 import sys
 from pathlib import Path
 from zray.actors.runtime_env.script_copies import ScriptCopies
-copies = ScriptCopies(".")
+copies = ScriptCopies(str(Path.cwd()))
 copies.set_job(["/gone/project", "another machine", "00" * 16])
 copies.mount(lambda _code_id: Path("archive").read_bytes(), [])
 import shop.rates

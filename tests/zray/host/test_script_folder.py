@@ -83,8 +83,17 @@ def test_an_ignored_or_private_file_is_sent_only_if_it_is_imported(tmp_path):
     write(tmp_path, "ignored.py", "private.py", "made/code.py", ".hidden/tool.py")
     write(tmp_path, ".gitignore", text="ignored.py\nmade/")
     (tmp_path / "private.py").chmod(0o600)
+    write(tmp_path, "locked/inner/code.py")
+    (tmp_path / "locked").chmod(0o700)
     assert names(tmp_path) == []
-    imported = [".hidden/tool.py", "ignored.py", "made/code.py", "private.py"]
+    write(tmp_path, "locked/inner/other.py")
+    imported = [
+        ".hidden/tool.py",
+        "ignored.py",
+        "locked/inner/code.py",
+        "made/code.py",
+        "private.py",
+    ]
     assert names(tmp_path, *imported) == imported
 
 
@@ -159,11 +168,25 @@ def test_a_module_beyond_the_search_is_named(project):
     assert f"{project}/plugins has too many entries" in sent()[1]
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "is_named"), [("", "", False), ("= 1", "= 5", True), ("+ 2", "+ 6", True)]
-)
-def test_an_edit_between_the_import_and_the_snapshot_is_named(project, caplog, old, new, is_named):
-    text = "RATE = 1\nLIMIT = 1 + 1\nclass Shop:\n    def fee(self):\n        return RATE + 2\n"
+EARLY = """
+import functools
+RATE, CACHE = 1, {}
+LIMIT: int = 2
+CONFIG = {"lr": 3}
+class Shop:
+    size = 4
+    @staticmethod
+    def fee():
+        return RATE + 5
+@functools.cache
+def table():
+    return 6
+"""
+
+
+@pytest.mark.parametrize("old", ["", *"23456"])
+def test_an_edit_between_the_import_and_the_snapshot_is_named(project, caplog, old):
+    text, new, is_named = EARLY, old and "9", bool(old)
     write(project, "early.py", text=text)
     importlib.import_module("early")
     write(project, "early.py", text=text.replace(old, new, 1))
