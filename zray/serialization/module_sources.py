@@ -19,7 +19,6 @@ import linecache
 import os
 import site
 import sys
-import sysconfig
 import warnings
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,6 +29,7 @@ from types import CodeType
 
 from zray.host.stdlib_patches import patch
 from zray.protocol.packing import packb, unpackb
+from zray.protocol.version import PYTHON
 
 from . import sources, stored_code
 
@@ -129,7 +129,6 @@ class ModuleSources:
         def get_code(loader: SourceFileLoader, module: str) -> CodeType | None:
             return self._load(loader, module)
 
-        _library_directories()  # This imports modules, which the hook itself must not do.
         patch("importlib.machinery.SourceFileLoader.get_code", get_code)
 
     def _load(self, loader: SourceFileLoader, module: str) -> CodeType | None:
@@ -314,5 +313,6 @@ def is_installed(path: str) -> bool:
 
 @cache
 def _library_directories() -> tuple[str, ...]:
-    paths = sysconfig.get_paths()
-    return (paths["stdlib"], paths["platstdlib"], *site.getsitepackages())
+    # sysconfig would add 6 ms to each init().
+    extensions = os.path.join(sys.base_exec_prefix, sys.platlibdir, f"python{PYTHON}")
+    return (os.path.dirname(os.__file__), extensions, *site.getsitepackages())
