@@ -145,9 +145,9 @@ class Overlay:
     # -- modules by name -------------------------------------------------------------------------
 
     def find_spec(
-        self, name: str, path: Sequence[str] | None = None, _target: object = None
+        self, name: str, path: Sequence[str] | None = None, target: Any = None
     ) -> ModuleSpec | None:
-        spec = self._find_elsewhere(name, path)
+        spec = self._find_elsewhere(name, path, target)
         origin = spec.origin or "" if spec is not None and spec.has_location else ""
         if origin.startswith(self._preferred):
             return spec
@@ -163,9 +163,13 @@ class Overlay:
             self._check_own_file(name, origin, sys.path if path is None else path)
         return spec
 
-    def _find_elsewhere(self, name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    def _find_elsewhere(
+        self, name: str, path: Sequence[str] | None, target: Any = None
+    ) -> ModuleSpec | None:
         finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (each.find_spec(name, path) for each in finders if hasattr(each, "find_spec"))
+        specs = (
+            each.find_spec(name, path, target) for each in finders if hasattr(each, "find_spec")
+        )
         return next(filter(None, specs), None)
 
     def _prefers_snapshot(self, origin: str, package_path: Sequence[str] | None) -> bool:

@@ -111,7 +111,7 @@ class ScriptCopies:
         """Tell the driver of a job without snapshots that it may run another text of a module."""
         is_newer = any(0 < each.since < modified_at(source.path) for each in self._job)
         if is_newer and not source.path.startswith(preferred):
-            revision = next((each.identity for each in self._later), "") or "0"
+            revision = next((each.revision for each in self._later), 0)
             line = f"{EDITED_IMPORT_PREFIX}{revision} {source.checksum} {source.name}\n"
             os.write(2, line.encode(errors="replace"))
 

@@ -120,7 +120,8 @@ class TaskInvoker:
     def run_many(self, running: Execution, task_class: LoadedTaskClass, data: bytes) -> list[bytes]:
         """Run a task with zero, several or streaming returns."""
         in_cluster = self.context.runtime.connection.welcome["in_cluster"]
-        if task_class.is_compared and (task_class.returns == STREAMING or in_cluster):
+        returns = task_class.returns
+        if task_class.is_compared and (returns == STREAMING or (returns > 1 and in_cluster)):
             self.values.checksums.begin()
         try:
             return self._run_many(running, task_class, data)

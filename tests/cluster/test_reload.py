@@ -102,7 +102,11 @@ def test_an_edit_without_a_reload_changes_nothing_or_is_named(tmp_path, address)
         os.utime("pricing.py", (time.time() + 1,) * 2)
         fee = zray.remote(max_calls=1)(pricing.fee)
         fees = {get(fee.remote()) for _ in range(3)}
-        assert fees == {2 if ADDRESS == "local" else 1}
+        def in_child():
+            import multiprocessing
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                return pool.apply(pricing.fee)
+        assert fees == {get(zray.remote(in_child).remote())} == {2 if ADDRESS == "local" else 1}
     """
     warnings = run(tmp_path, address, program).count("the module pricing was edited")
     assert warnings == (address == "local")

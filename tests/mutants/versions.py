@@ -6,7 +6,7 @@ from tests.mutants.fault import Fault
 
 _MODEL = "tests/brokers/objects/test_attempts.py"
 _LOST = "tests/multinode/test_attempts.py -k "
-_HOSTS = "tests/netns/test_unchanged_programs.py -k "
+_RELOAD = "tests/cluster/test_reload.py -k "
 
 VERSIONS = (
     Fault(
@@ -56,20 +56,20 @@ VERSIONS = (
         "actors/runtime_env/module_overlay.py",
         "        imported.copy_of = self._in_copy\n",
         "",
-        _HOSTS + "package_elsewhere",
+        _RELOAD + "without_a_reload",
     ),
     Fault(
         "versions: a child of multiprocessing reads the live file",
         "actors/runtime_env/module_overlay.py",
         'return data | {"zray": _MountInChild(self._layers, self._preferred)}',
         "return data",
-        _HOSTS + "package_elsewhere",
+        _RELOAD + "without_a_reload",
     ),
     Fault(
         "versions: a patch by autoreload goes unnoticed",
         "zray/client/script_modules.py",
         "own_modules.autoreloaded(self._since).items():",
         "():",
-        "tests/cluster/test_reload.py -k kernel",
+        _RELOAD + "kernel",
     ),
 )

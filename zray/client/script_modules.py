@@ -20,6 +20,7 @@ import contextlib
 import itertools
 import logging
 import os
+import re
 import sys
 import threading
 import time
@@ -123,7 +124,7 @@ class JobModules:
                     self._on_load(Source(name, path, text))
             revision, is_reloaded = self._revision, self._last_reload > self._published
             if self._snapshot is None and is_reloaded:
-                self._publish(self.record._replace(identity=str(revision)), is_reloaded=True)
+                self._publish(self._record_of(None), is_reloaded=True)
             elif self._snapshot is not None and (is_reloaded or self._snapshot.lacks_modules()):
                 if is_reloaded:  # The files that only tasks import have probably changed too.
                     files = own_modules.own_modules(self._snapshot.folder).values()
@@ -168,7 +169,8 @@ class JobModules:
         return snapshot
 
     def _record_of(self, snapshot: Snapshot | None) -> ScriptModules:
-        return ScriptModules(*(snapshot.record if snapshot else ("", "", "")), self._since)
+        files = snapshot.record if snapshot else ("", "", "")
+        return ScriptModules(*files, self._since, self._last_reload)
 
     def _upload(self, snapshot: Snapshot) -> ScriptModules:
         record = self._record_of(snapshot)
@@ -180,7 +182,9 @@ class JobModules:
 
     def on_edited_import(self, report: str) -> None:
         """Handle a worker's "REVISION CHECKSUM MODULE" for a file that is newer than the job."""
-        revision, checksum, name = report.split(" ", 2)
+        if (fields := re.fullmatch(r"(\d+) (\d+) (.+)", report)) is None:
+            return  # A thread of the worker has printed into the line.
+        revision, checksum, name = fields.groups()
         imports = self._checksums.get(name, [])
         if not imports and name not in self._earlier:
             return

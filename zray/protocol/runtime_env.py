@@ -48,12 +48,13 @@ class ScriptModules(NamedTuple):
     folder: str
     """The script's folder. It is "", like the digest, if workers import the files themselves."""
     identity: str
-    """The folder_identity() by which a worker recognizes the driver's machine. Without a snapshot,
-    it only tells the reloads apart."""
+    """The folder_identity() by which a worker recognizes the driver's machine."""
     digest: str
     """The hash of the snapshot's archive in hex, or "" if there is nothing to send."""
     since: float = 0.0
     """The time at which the job has started."""
+    revision: int = 0
+    """It grows with each reload in the driver."""
 
     @property
     def is_snapshot(self) -> bool:

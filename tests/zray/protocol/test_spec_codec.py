@@ -32,7 +32,7 @@ from zray.protocol.specs import (
 
 ACTOR = b"a" * 16
 METHODS = {"add": [1, 3, "io", "amount", 2.5]}
-MODULES = ["/folder", "identity", "digest", 5.0]
+MODULES = ["/folder", "identity", "digest", 5.0, 2]
 UPGRADE = [b"class", "New", METHODS, b"request", MODULES, True, 9.0]
 STORED = {
     **{"class": "C", "isolation": "shared", "recovery": "state", "async": True, "concurrency": 7},
