@@ -147,6 +147,8 @@ def _has_constants(scope: ast.Module | ast.ClassDef, attributes: Mapping[str, An
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
                 if value and stores[name] == 1 and _differs(attributes.get(name), value):
                     return False
+            case _:
+                pass
     return True
 
 

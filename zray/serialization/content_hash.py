@@ -124,7 +124,7 @@ class _Walk:
                 queue.extend((each, depth + 1) for each in columns if each)
         return hashed.intdigest()
 
-    def _entering(self, level: list[Any], depth: int) -> list[Any]:
+    def _entering(self, level: list[Any], depth: int, /) -> list[Any]:
         if depth > _DEPTH_MAX:
             raise _UnfoldsError
         return level
@@ -210,7 +210,7 @@ class _GraphWalk(_Walk):
         super().__init__(of_handle, members_max, bytes_max)
         self._seen: dict[int, tuple[int, Any]] = {}
 
-    def _entering(self, level: list[Any], _depth: int) -> list[Any]:
+    def _entering(self, level: list[Any], _depth: int, /) -> list[Any]:
         for at, each in enumerate(level):
             kind = type(each)
             if kind in _NUMBERS or (kind in _TEXTS and len(each) < _SHORT_TEXT):
