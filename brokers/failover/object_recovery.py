@@ -55,9 +55,7 @@ def join(cluster: Cluster) -> None:
 
 
 def _on_stored_at(node: Node, peer: bytes, message: peer_messages.StoredAt) -> None:
-    assert node.cluster is not None
     objects, object_id = node.objects, message.object
-    node.cluster.remote_objects.inline.pushed.pop(object_id, None)  # It is an earlier attempt's.
     if message.holder == node.node_id and is_redundant_result(node, object_id, peer):
         if (entry := objects.entries.get(object_id)) is not None:
             objects.commands.append(AnnounceAttempt(peer, object_id, entry.attempt))

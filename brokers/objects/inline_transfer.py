@@ -21,6 +21,7 @@ from typing import NamedTuple
 from zray.net.peer_router import Payload
 from zray.protocol import knobs, peer_messages
 from zray.protocol.arguments import copied_inputs
+from zray.protocol.attempts import AttemptId
 from zray.protocol.ids import NodeId, ObjectId
 from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.outcome import ON_DISK
@@ -40,6 +41,7 @@ _PUSHED_S = 5.0
 
 class _Pushed(NamedTuple):
     source: NodeId
+    attempt: AttemptId
     value: bytes
     expires_at: float
 
@@ -146,7 +148,8 @@ class InlineTransfer:
     def push(self, node: NodeId, object_id: ObjectId) -> None:
         """Send a value to a node that is about to read it, if that is cheap."""
         if payloads := self._value_for(node, object_id, EAGER_BYTES_MAX):
-            self._members.send(node, peer_messages.Push(object_id), payloads)
+            attempt = self._directory.entries[object_id].attempt
+            self._members.send(node, peer_messages.Push(object_id, attempt), payloads)
 
     def push_arguments(self, node: NodeId, calls: Sequence[bytes]) -> None:
         """Push the large values that these tasks take by value. No other task shares those."""
@@ -161,11 +164,11 @@ class InlineTransfer:
                 if not self._directory.is_foreign(object_id):
                     self.push(node, object_id)
 
-    def on_push(self, source: NodeId, object_id: ObjectId, value: Payload, now: float) -> None:
+    def on_push(self, source: NodeId, push: peer_messages.Push, value: Payload, now: float) -> None:
         """Cache a pushed value, unless the cache is full."""
         cached_bytes = sum(len(each.value) for each in self.pushed.values())
         if INLINE_BYTES_MAX < len(value) <= _PUSHED_BYTES_MAX - cached_bytes:
-            self.pushed[object_id] = _Pushed(source, bytes(value), now + _PUSHED_S)
+            self.pushed[push.object] = _Pushed(source, push.attempt, bytes(value), now + _PUSHED_S)
         elif len(value) > INLINE_BYTES_MAX:
             knobs.reached("_PUSHED_BYTES_MAX")
 
@@ -175,9 +178,10 @@ class InlineTransfer:
     def locate_pushed(self, object_id: ObjectId) -> bool:
         """Answer this node's own LOCATE_REMOTE; return False if it must ask the owner node."""
         pushed = self.pushed.get(object_id)
-        if pushed is not None:
-            self._directory.on_locate_reply(object_id, None, len(pushed.value), [pushed.source])
-        return pushed is not None
+        if pushed is None or pushed.attempt:
+            return False
+        self._directory.on_locate_reply(object_id, None, len(pushed.value), [pushed.source])
+        return True
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -191,13 +195,13 @@ class InlineTransfer:
     def take(self, pull: Pull) -> bool:
         """Complete a pull with the received value. Return False if it must use the bulk port."""
         pushed = self.pushed.pop(pull.object, None)
+        entry = self._directory.entries.get(pull.object)
         if self._received is not None and self._received[0] == pull.object:
             value = self._received[1]
-        elif pushed is not None and pushed.source in pull.sources:
+        elif pushed and entry and pushed.attempt == entry.attempt and pushed.source in pull.sources:
             value = pushed.value
         else:
             return False
-        entry = self._directory.entries.get(pull.object)
         if entry is None or entry.pulling is None:
             return True  # This command only raised the priority of a pull that has completed.
         extent = self._store.lease_now(self._node, pull.nbytes)

@@ -300,7 +300,7 @@ class RemoteObjects:
     def on_push(self, peer: NodeId, message: peer_messages.Push, value: Payload) -> None:
         entry = self._directory.entries.get(message.object)
         if self._is_source(peer) and (entry is None or entry.pulling is None):
-            self.inline.on_push(peer, message.object, value, self._loop.now)
+            self.inline.on_push(peer, message, value, self._loop.now)
 
     def on_add_ref_ack(self, peer: NodeId, message: peer_messages.AddRefAck) -> None:
         self.barrier.acknowledged(peer, message.count)

@@ -878,6 +878,8 @@ class Push(PeerMessage, tag=215):
     payload = "the value"
     payloads = (1, 1)
     object: ObjectId
+    attempt: AttemptId = b""
+    """The attempt that stored the value. The owner may accept another."""
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return node_of(self.object) in (*sender, *receiver)

@@ -12,8 +12,9 @@ import pytest
 from tests.brokers.objects.test_store import MB, OTHER, OWN, READER, Memory
 from zray.brokers.objects.inline_transfer import InlineTransfer
 from zray.brokers.objects.types import Pull
+from zray.protocol.attempts import attempt_id
 from zray.protocol.ids import object_id, process_id
-from zray.protocol.peer_messages import Location
+from zray.protocol.peer_messages import Location, Push
 
 
 def along(memory: Memory) -> InlineTransfer:
@@ -93,9 +94,20 @@ def test_the_node_that_stores_an_owned_object_gets_only_one_value_request(tmp_pa
     memory.store.close()
 
 
+@pytest.mark.parametrize("pushed", [1, 2])
+def test_a_pushed_result_is_used_only_if_its_attempt_is_the_accepted_one(tmp_path, pushed):
+    memory = Memory(tmp_path)
+    here, wanted = along(memory), object_id(READER, 1)
+    here.on_push(OTHER, Push(wanted, attempt_id(READER, pushed)), b"w" * MB, 0.0)
+    memory.directory.on_stored_at(OTHER, wanted, MB, READER, (), attempt_id(READER, 2))
+    memory.directory.locate(READER, [wanted])
+    assert here.take(Pull(wanted, MB, (OTHER,), 0)) == (pushed == 2)
+    memory.store.close()
+
+
 @pytest.mark.reaches("brokers.objects.inline_transfer._PUSHED_BYTES_MAX", 150_000)
 def test_a_pushed_value_that_does_not_fit_is_not_cached() -> None:
     inline = InlineTransfer(OWN, Mock(), directory=Mock(), store=Mock())
     for name in (b"first", b"second"):
-        inline.on_push(OTHER, name, bytes(100_000), 0.0)
+        inline.on_push(OTHER, Push(name), bytes(100_000), 0.0)
     assert list(inline.pushed) == [b"first"]

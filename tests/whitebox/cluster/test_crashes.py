@@ -22,12 +22,14 @@ def test_a_large_result_that_is_written_twice_is_correct_and_leaks_no_memory(own
             open(path, "w").close()
             # Register the result with the node, but die before replying to the caller.
             from zray.client import global_state
+            from zray.protocol.attempts import attempt_id
             from zray.protocol.ids import owner_of
             from zray.serialization import blob
 
             identity = bytes.fromhex(zray.get_runtime_context().get_task_id())
+            attempt = attempt_id(global_state.runtime().connection.process, 0)
             global_state.runtime().objects.write_result(
-                blob.encode(array), identity, owner_of(identity), []
+                blob.encode(array), identity, owner_of(identity), [], attempt
             )
             os.kill(os.getpid(), signal.SIGKILL)
         return array

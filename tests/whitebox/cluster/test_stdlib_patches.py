@@ -35,7 +35,8 @@ def test_the_table_lists_exactly_what_a_worker_replaces():
 
     with zray.init("local", num_cpus=1):
         found = zray.get(zray.remote(recovery="replay")(Scanner).remote().scan.remote())
-    listed = {name for each in PATCHES if "worker" in each.where for name in each.names}
+    here = [each for each in PATCHES if "worker" in each.where and "cluster" not in each.where]
+    listed = {name for each in here for name in each.names}
     # A module that is imported later binds a replacement under a name of its own.
     assert not [names for names in found if names.isdisjoint(listed)]
     unscanned = {"__main__.__getattr__", "cloudpickle.cloudpickle._lookup_class_or_track"}
