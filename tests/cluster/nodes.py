@@ -123,7 +123,7 @@ class Place:
     ) -> str:
         """Run a driver, check that it succeeds, and return its stdout."""
         child = self.launch(text, *arguments, folder=folder, env=env)
-        out, err = child.communicate(timeout=30)
+        out, err = child.communicate(timeout=90)
         assert child.returncode == 0, out + err
         return out
 

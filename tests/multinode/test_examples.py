@@ -109,7 +109,7 @@ transformers.GPT2LMHeadModel(config).save_pretrained(sys.argv[1])
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_transformers
 def test_grpo_learns_and_resumes_in_a_cluster_after_a_kill(tmp_path):
     arguments = ("--model", write_tiny_model(tmp_path / "model"), "--target", "0.35")

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.sim
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))
+@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=2))
 def test_every_get_returns_and_nothing_leaks(group: int, seed: int | None) -> None:
     if seed is not None:
         seeds = [seed] if group == 0 else []

@@ -5,7 +5,8 @@ import pytest
 
 import zray
 from tests.cluster.test_nested_refs import make
-from tests.waiting import wait_until
+from zray.client import global_state
+from zray.session import dependency_resolver
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -17,13 +18,12 @@ def read(refs, more=None):
 
 
 @pytest.mark.slow
-def test_most_tasks_find_the_values_of_nested_refs_available_at_their_start():
-    def mostly():
-        done = zray.get([read.remote([make.remote(at), make.remote(-at)]) for at in range(200)])
-        assert [values for _were_here, values, _more in done] == [[at, -at] for at in range(200)]
-        return sum(were_here for were_here, *_rest in done) > 150
-
-    wait_until(mostly, 20)  # The values are late while workers start.
+def test_tasks_find_the_values_of_nested_refs_available_at_their_start(monkeypatch):
+    # On a busy machine, soft dependencies would time out, and later tasks would skip them.
+    monkeypatch.setattr(dependency_resolver, "_SOFT_TICKS", 1_000_000)
+    monkeypatch.setattr(global_state.runtime().session.resolver, "_pause", 0)
+    done = zray.get([read.remote([make.remote(at), make.remote(-at)]) for at in range(200)])
+    assert done == [(True, [at, -at], None) for at in range(200)]
 
 
 @pytest.mark.parametrize("numbers", [10, 5000, 100_000])
