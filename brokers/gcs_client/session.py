@@ -109,7 +109,7 @@ class GcsSession:
             must end its actors before it joins again. With GcsSessionLostError, the GCS has lost
             its files or this process was silent for an hour, and the node must join again. By then
             a new session has begun, all pending requests have failed with the same error, and all
-            watched ranges are being read again.
+            watched ranges are being read again. A node's new requests wait until it has rejoined.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class GcsSession:
         self._now = now
         self._pending: dict[int, _PendingRequest] = {}
         self._held: list[_PendingRequest] | None = None
-        """The requests that wait for the first join, or None if requests do not wait for it."""
+        """The requests that wait for a join, or None if requests do not wait for it."""
         self._held_bytes = 0
         self._queue_bytes = 0
         self._term = b""
@@ -571,6 +571,8 @@ class GcsSession:
     def _restart(self, error: GcsError, done: Done | None = None) -> None:
         """Fail all pending requests, and start a new session."""
         failed = [done, *(request.done for request in self._pending.values())]
+        if self.incarnation:
+            self.hold_until_joined()  # A dead node's retries would otherwise bypass the fence.
         self._open()
         self._ranges.reread_all()
         self.topic_replica.drop_lease()

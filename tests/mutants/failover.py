@@ -10,6 +10,13 @@ _MEMBERS = "tests/brokers/peers/test_membership.py::"
 
 HOMES = (
     Fault(
+        "a fenced node writes through its next session",
+        "brokers/gcs_client/session.py",
+        "            self.hold_until_joined()  #",
+        "            pass  #",
+        "tests/brokers/gcs/test_leader_nodes.py",
+    ),
+    Fault(
         "a new GCS leader ignores the read leases of its predecessor",
         "brokers/gcs/read_leases.py",
         "_Grant(-1, now + TOPIC_READ_LEASE_S)",

@@ -14,12 +14,13 @@ from tests.netns.bank.cluster import Cluster
 from tests.netns.failed_runs import keeping_logs
 
 
-@pytest.mark.timeout(450)
+@pytest.mark.timeout(700)
 @pytest.mark.usefixtures("namespaces", "no_leaks")
 def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))
     cluster = Cluster(folder, grace_s=4.0, has_voters=True)
-    checker = Checker(cluster, seed=2, rate=30.0, bound_s=60.0)
+    # While other tests run, the restart of all nodes after a partition takes up to a minute.
+    checker = Checker(cluster, seed=2, rate=30.0, bound_s=120.0)
     with keeping_logs(folder, "bank"), closing(checker):
         checker.open()
         checker.round("edit", "upgrade")

@@ -7,7 +7,7 @@ import pytest
 from tests.brokers.gcs.gcs_world import Follower, World
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs import leader, load_reports, wire
-from zray.brokers.gcs_client.session import HEARTBEAT_INTERVAL_S
+from zray.brokers.gcs_client.session import HEARTBEAT_INTERVAL_S, REQUEST_TIMEOUT_S
 from zray.errors import GcsFencedError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol.codec import encode
 from zray.protocol.limits import NODE_LEASE_S_MIN
@@ -74,6 +74,24 @@ def test_a_dead_incarnation_is_fenced_and_the_node_can_rejoin(world):
     assert node.session.incarnation == 0
     assert node.join(NODE) == 2
     assert node.ask(gcs_commands.KvPut("n", b"k", b"new life", True)) is True
+
+
+def test_a_fenced_node_cannot_write_through_its_next_session(world):
+    """Otherwise its retry would overwrite what its successor has written."""
+    node, successor = world.client(b"node"), world.client(b"other")
+    node.join(NODE)
+    node.is_connected = False
+    stale = gcs_commands.KvPut("n", b"holders", b"the dead node", True)
+    node.start(stale)
+    world.passes(NODE_LEASE_S_MIN + 0.3)
+    successor.ask(gcs_commands.KvPut("n", b"holders", b"its successor", True))
+    node.is_connected = True
+    world.settle()
+    assert [type(error) for error in node.lost] == [GcsFencedError]
+    retry = node.start(stale)
+    world.passes(REQUEST_TIMEOUT_S + 1)
+    assert successor.ask(gcs_commands.KvGet("n", b"holders")) == b"its successor"
+    assert isinstance(retry[0][1], GcsUnavailableError)
 
 
 def test_a_second_process_of_the_same_node_fences_the_first(world):

@@ -308,7 +308,8 @@ def test_a_timed_out_registration_reserves_no_name(world: World, sides: tuple[Si
     one.client.is_connected = True
     world.takes = lambda _peer: True
     world.passes(5.0)
-    # The node was declared dead meanwhile, which also frees the name.
+    # Both nodes were declared dead meanwhile, which also frees the name.
+    two.client.join(B)
     outcome(two.tables.actor_names(None), two.told)
     world.settle()
     assert [each for each in two.told if isinstance(each, list)] == [[]]
@@ -381,6 +382,7 @@ def test_a_node_republishes_its_actors_and_jobs_after_the_gcs_loses_its_data(
     world.passes(1.0)
     assert len(one.client.lost) == 1
     one.client.join(A)
+    two.client.join(B)
     one.tables.on_joined(world.now)
     world.settle()
     two.find("n")
