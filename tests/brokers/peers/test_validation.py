@@ -116,7 +116,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.LocateRemote: [[_object(OURS)], 0],
     peer_messages.LocateReply: [[[_object(THEIRS), b"\x80", -1, [OTHER]]]],
     peer_messages.Value: [_object(OURS)],
-    peer_messages.Push: [_object(OURS)],
+    peer_messages.Push: [_object(OURS), b""],
     peer_messages.AddRefAck: [3],
     peer_messages.CopyDropped: [[_object(OURS)]],
     peer_messages.AclUpdate: [{"keys": []}],
