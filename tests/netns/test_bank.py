@@ -19,7 +19,7 @@ from tests.netns.failed_runs import keeping_logs
 def test_no_money_is_lost_or_doubled(run_folder: Path) -> None:
     folder = Path(tempfile.mkdtemp(prefix="b", dir=run_folder))
     cluster = Cluster(folder, grace_s=4.0, has_voters=True)
-    # While other tests run, the restart of all nodes after a partition takes up to a minute.
+    # A partition may restart all nodes, which is slow while other tests run.
     checker = Checker(cluster, seed=2, rate=30.0, bound_s=120.0)
     with keeping_logs(folder, "bank"), closing(checker):
         checker.open()

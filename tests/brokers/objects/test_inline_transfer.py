@@ -105,6 +105,14 @@ def test_a_pushed_result_is_used_only_if_its_attempt_is_the_accepted_one(tmp_pat
     memory.store.close()
 
 
+@pytest.mark.parametrize("attempt", [b"", attempt_id(READER, 1)])
+def test_only_the_owner_node_can_locate_a_pushed_value_that_has_an_attempt(attempt):
+    directory = Mock()
+    inline = InlineTransfer(OWN, Mock(), directory=directory, store=Mock())
+    inline.on_push(OTHER, Push(b"result", attempt), bytes(100_000), 0.0)
+    assert inline.locate_pushed(b"result") == directory.on_locate_reply.called == (not attempt)
+
+
 @pytest.mark.reaches("brokers.objects.inline_transfer._PUSHED_BYTES_MAX", 150_000)
 def test_a_pushed_value_that_does_not_fit_is_not_cached() -> None:
     inline = InlineTransfer(OWN, Mock(), directory=Mock(), store=Mock())
