@@ -12,7 +12,7 @@ import glob
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from zray.protocol import knobs
@@ -22,6 +22,7 @@ from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE, parse_files_name
 SCRIPT_PREFIX = "script-"
 """The start of the names of the directories with a script's modules."""
 _LOCK = ".lock"
+_BUILDING = ".building"
 _UNFINISHED = ".new"
 _REMOVED = ".gone"
 
@@ -38,27 +39,44 @@ def acquire(target: str, read: Callable[[], Iterable[Any]]) -> int:
         read: returns the parts of the archive.
     """
     os.makedirs(os.path.dirname(target), exist_ok=True)
-    while True:
-        lock = _open_locked(target + _LOCK, fcntl.LOCK_SH)
-        if os.path.isdir(target):
-            return lock
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        # Another process may have unpacked it or removed the lock file in the meantime.
-        if not os.path.isdir(target) and _is_same_file(lock, target + _LOCK):
-            import tempfile
-
-            from zray.host.archives import unpack
-
-            try:
-                shutil.rmtree(target + _UNFINISHED, ignore_errors=True)
-                with tempfile.TemporaryFile(dir=os.path.dirname(target)) as file:
-                    file.writelines(read())
-                    unpack(file, target + _UNFINISHED)
-                os.rename(target + _UNFINISHED, target)
-            except BaseException:
-                os.close(lock)
-                raise
+    lock = _open_locked(target + _LOCK, fcntl.LOCK_SH)
+    try:
+        if not os.path.isdir(target):
+            with building(target):
+                if not os.path.isdir(target):  # Another process may have unpacked it meanwhile.
+                    _unpack(target, read)
+    except BaseException:
         os.close(lock)
+        raise
+    return lock
+
+
+def _unpack(target: str, read: Callable[[], Iterable[Any]]) -> None:
+    import tempfile
+
+    from zray.host.archives import unpack
+
+    shutil.rmtree(target + _UNFINISHED, ignore_errors=True)
+    with tempfile.TemporaryFile(dir=os.path.dirname(target)) as file:
+        file.writelines(read())
+        unpack(file, target + _UNFINISHED)
+    os.rename(target + _UNFINISHED, target)
+
+
+@contextlib.contextmanager
+def building(target: str) -> Iterator[None]:
+    """Hold the mutex of the processes that build a cached directory.
+
+    The directory's own lock cannot serve: a process that upgrades it would wait for as long as any
+    worker uses the finished directory.
+    """
+    mutex = _open_locked(target + _BUILDING, fcntl.LOCK_EX)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(target + _BUILDING)
+        os.close(mutex)
 
 
 def _open_locked(path: str, operation: int) -> int:
@@ -93,6 +111,8 @@ def remove_unused(cache: str) -> None:
                 lock = _open_locked(path + _LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 with contextlib.suppress(FileNotFoundError):
                     os.rename(path, path + _REMOVED)
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(path + _BUILDING)  # Its holder was killed.
                 os.unlink(path + _LOCK)
                 os.close(lock)
                 shutil.rmtree(path + _REMOVED, ignore_errors=True)

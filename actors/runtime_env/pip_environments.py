@@ -32,6 +32,7 @@ from zray.protocol import knobs
 from zray.protocol.runtime_env import INSTALLERS, LocalFiles, parse_files_name
 
 from .early_files import read_early
+from .file_cache import building
 from .setup_output import tail_of
 
 _PLAIN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]*)(?:==([A-Za-z0-9.+!]+))?")
@@ -79,15 +80,14 @@ class VirtualEnvironment:
         requested_ns = time.time_ns()
         lock = os.open(f"{self._path}.lock", os.O_CREAT | os.O_RDWR, 0o600)
         fcntl.flock(lock, fcntl.LOCK_SH)
-        if not self._is_complete():
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            try:
-                if not self._is_complete():
-                    self._build(requested_ns, limit_s)
-            except BaseException:
-                os.close(lock)
-                raise
-            fcntl.flock(lock, fcntl.LOCK_SH)
+        try:
+            if not self._is_complete():
+                with building(self._path):
+                    if not self._is_complete():
+                        self._build(requested_ns, limit_s)
+        except BaseException:
+            os.close(lock)
+            raise
         os.utime(lock)
         return lock
 

@@ -4,6 +4,7 @@ import fcntl
 import io
 import os
 import resource
+import threading
 import zipfile
 from pathlib import Path
 
@@ -115,3 +116,32 @@ def test_the_evicting_process_inherits_no_descriptor(tmp_path, monkeypatch):
     os.close(high)
     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert os.wait()[1] == 0
+
+
+def test_a_process_that_lost_the_race_to_unpack_does_not_wait_for_the_winner_to_exit(
+    tmp_path, monkeypatch
+):
+    folder, read, held = _folder(tmp_path), Archive(), []
+    is_missing_once = iter([True])
+    is_directory = os.path.isdir
+
+    def let_another_process_win(path):
+        if path == folder and next(is_missing_once, False):
+            winner = threading.Thread(
+                target=lambda: held.append(file_cache.acquire(folder, read)), daemon=True
+            )
+            winner.start()
+            winner.join(20)
+            return False
+        return is_directory(path)
+
+    monkeypatch.setattr(os.path, "isdir", let_another_process_win)
+    loser = threading.Thread(
+        target=lambda: held.append(file_cache.acquire(folder, read)), daemon=True
+    )
+    loser.start()
+    loser.join(10)
+    assert (len(held), read.asked) == (2, 1)
+    assert sorted(os.listdir(os.path.dirname(folder))) == ["one", "one.lock"]
+    for descriptor in held:
+        os.close(descriptor)
