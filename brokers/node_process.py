@@ -298,6 +298,7 @@ def _open_cluster_io(
         keys: the cluster's keys, or None if the cluster is confined to this host.
         key_role: the role of the key that this node presents.
     """
+    from zray.host.resources import detect_cpus
     from zray.net import addresses
     from zray.net.link_routes import Routes
     from zray.net.peer_dealers import LINK_ZERO_COPY_BYTES_MIN, PeerDealers
@@ -307,7 +308,7 @@ def _open_cluster_io(
     from zray.net.relay_sender import RelaySender
     from zray.protocol.link_packets import outbound_only_address
 
-    from .transfer.io_thread import TransferThread
+    from .transfer.io_thread import TransferThread, default_lane_count
 
     host, context = settings["host"], node_sockets.new_context()
     router = PeerRouter(
@@ -318,6 +319,7 @@ def _open_cluster_io(
         advertise=settings.get("advertise"),
         role=key_role,
     )
+    is_encrypted = settings.get("encrypt_objects", True)
     bulk = TransferThread(
         node.store.segment,
         node.node_id + os.urandom(8),  # A new name for each incarnation.
@@ -328,6 +330,8 @@ def _open_cluster_io(
         port=settings.get("bulk_port", 0),
         role=key_role,
         has_links=True,
+        lane_count=settings.get("transfer_lanes") or default_lane_count(detect_cpus()),
+        plain_port=settings.get("plain_port", 0) if keys is not None and not is_encrypted else None,
     )
     own_host = router.address.removeprefix("tcp://").rpartition(":")[0]
     address = router.address

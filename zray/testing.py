@@ -133,6 +133,8 @@ class Cluster:
         labels: dict[str, str] | None = None,
         object_store_memory: int = _STORE_BYTES,
         voter: bool = False,
+        transfer_lanes: int | None = None,
+        encrypt_objects: bool | None = None,
     ) -> TestNode:
         """Start a node, and return when all nodes know each other.
 
@@ -146,6 +148,9 @@ class Cluster:
             object_store_memory: the size of the shared-memory object store in bytes.
             voter: whether the node is a Raft voter of the GCS. With three voters, counting the
                 first node, the cluster survives the loss of any one node.
+            transfer_lanes: the most connections and threads that carry objects to one node.
+            encrypt_objects: with False, a node of a cluster with keys sends large objects in the
+                clear to the nodes that chose it too.
 
         Raises:
             OptionError: a value is invalid.
@@ -159,14 +164,17 @@ class Cluster:
             "labels": labels or {},
             "object_store_memory": object_store_memory,
         }
+        transfers = {"transfer_lanes": transfer_lanes, "encrypt_objects": encrypt_objects}
         # Ignore environment variables and configuration files, so that tests are reproducible.
-        settings = config.resolve(
-            options, environ={}, directory=os.sep, called="Cluster.add_node()"
-        ).node()
+        resolved = config.resolve(
+            options | transfers, environ={}, directory=os.sep, called="Cluster.add_node()"
+        )
+        settings = resolved.node()
         cluster: dict[str, Any] = {
             "head": not self.nodes,
             "join": [f"tcp://{peer.address}" for peer in self.nodes[:1]],
             "voter": voter,
+            **{name: resolved.values[name] for name in transfers if resolved.is_explicit(name)},
         }
         if cluster["head"]:
             cluster["leases"] = {"lease_s": NODE_LEASE_S_MIN}

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -84,7 +84,9 @@ class RemoteObjects:
         self._directory, self._store = directory, node.store
         self._perform = perform
         self.bulk = bulk
-        self.bulk_port = peer_messages.BulkPort(address, bulk.name)
+        self.bulk_port = peer_messages.BulkPort(
+            address, bulk.name, bulk.lane_count, bulk.plain_port
+        )
         self.ownership_transfer = OwnershipTransfer(cluster, perform)
         self.replication = directory.replication
         self.barrier = BorrowBarrier()
@@ -138,7 +140,14 @@ class RemoteObjects:
         A gateway is never a source of objects, because its bytes could be a malicious pickle.
         """
         self.peers[node] = port.name
-        self.bulk.connect(port.name, port.address, key, is_source=role is not Role.GATEWAY)
+        self.bulk.connect(
+            port.name,
+            port.address,
+            key,
+            is_source=role is not Role.GATEWAY,
+            lane_count=port.lanes,
+            plain_port=port.plain_port,
+        )
         if self._dying.pop(node, None) is not None:
             self._directory.process_died(node)
         self._directory.node_joined(node)
@@ -521,6 +530,23 @@ class RemoteObjects:
             for node, peer in self.peers.items()
             if peer in unreachable and self._members.links.is_connected(self._members[node].link)
         }
+
+    def lane_problems(self) -> Iterator[str]:
+        """Yield a sentence for each reason why objects move without their lanes."""
+        if shortage := self.bulk.lane_shortage:
+            yield f"{self._describe(self._node)} moves objects without lanes, because {shortage}"
+        problems, unreachable = self.bulk.lane_problems, self.bulk.unreachable
+        for node, peer in self.peers.items():
+            if peer not in problems or peer in unreachable:
+                continue
+            port = self._members[node].details.bulk
+            advice = f"check the network to {port.address.removeprefix('tcp://')}"
+            if port.plain_port and self.bulk_port.plain_port:
+                advice = f"open its plain port {port.plain_port}, or set --plain-port"
+            yield (
+                f"the lanes from {self._describe(self._node)} to {self._describe(node)}"
+                f" {problems[peer]}, so objects take the slower main connection: {advice}"
+            )
 
     def _describe(self, node: NodeId) -> str:
         member = self._members.get(node)

@@ -214,6 +214,7 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
             yield f"the link to node {member.node.hex()} is down, and messages wait for it"
     if node.role is Role.NODE:
         yield from cluster.remote_objects.closed_ports().values()
+        yield from cluster.remote_objects.lane_problems()
     if node.loop.now - cluster.rejections.no_room_at < _LOSS_SHOWN_S:
         yield "it has refused a peer at its limit of open files: raise the hard limit (ulimit -Hn)"
     for other, row in cluster.membership.living.items():

@@ -337,9 +337,19 @@ def own_node_row(node: Node) -> dict[str, Any]:
         pid=os.getpid(),
         start_time_ms=int(node.started_at * 1000),
         **usage.host_usage(),
-        bulk_address="" if cluster is None else cluster.remote_objects.bulk_port.address,
+        **({} if cluster is None else _transfer_columns(cluster)),
         versions=installed(),
     )
+
+
+def _transfer_columns(cluster: Cluster) -> dict[str, Any]:
+    port = cluster.remote_objects.bulk_port
+    return {
+        "bulk_address": port.address,
+        "transfer_lanes": port.lanes,
+        "encrypt_objects": cluster.keys is not None and not port.plain_port,
+        "plain_port": port.plain_port,
+    }
 
 
 def _is_head(cluster: Cluster | None) -> bool:
@@ -379,6 +389,9 @@ def node_row(node: NodeId, address: str, load: NodeLoad | None, **columns: Any) 
         "clock_ahead_s": 0.0,
         **usage.UNKNOWN,
         "bulk_address": "",
+        "transfer_lanes": 0,
+        "encrypt_objects": False,
+        "plain_port": 0,
         "versions": {},
         **columns,
     }

@@ -8,7 +8,9 @@ Files (P = pure state machine, S = does I/O):
     manager.py       P  The transfer manager, which combines the two sides.
     pull_manager.py  P  The receiving side: admission, choice of sources, and credits.
     push_manager.py  P  The sending side: fair scheduling of chunks among readers.
+    lanes.py         P  The further connections that spread chunks over several cores.
     copies.py        P  Local copies of objects, and their remote readers.
     commands.py      P  The commands that the transfer manager emits.
     io_thread.py     S  The transfer thread and the node's interface to it.
+    writers.py       S  The threads that copy received chunks into shared memory.
 """

@@ -11,6 +11,11 @@ from zray.protocol.transfer_messages import TransferMessage
 Peer = bytes
 """The routing id of a node's bulk socket, which changes when the node restarts."""
 
+Lane = int
+"""The number of an outbound lane (lanes.py), which is never reused."""
+MAIN: Lane = 0
+"""Stands for the main connection."""
+
 
 # -- for the node --------------------------------------------------------------------------------
 
@@ -92,7 +97,23 @@ class SendChunk(Struct):
     offset: int
     nbytes: int
     serial: int
+    lane: Lane = MAIN
+
+
+class OpenLane(Struct):
+    """Connect a lane, to the plain port if it has a ticket, and report when it is connected."""
+
+    peer: Peer
+    lane: Lane
+    ticket: bytes
+
+
+class CloseLane(Struct):
+    """Close a lane. With ``flush``, its queued chunks are still sent."""
+
+    lane: Lane
+    flush: bool
 
 
 NodeCommand = Allocate | FreeExtent | Arrived | Failed | Locate | Unpin | SendOnLink
-Command = NodeCommand | Send | SendChunk
+Command = NodeCommand | Send | SendChunk | OpenLane | CloseLane

@@ -6,13 +6,23 @@ from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Ask
 
-from .commands import Peer
+from .commands import Lane, Peer
 
 
 class Copy:
     """An object in this node's segment, either complete or still being pulled."""
 
-    __slots__ = ("closed", "count", "nbytes", "object", "offset", "present", "readers", "sending")
+    __slots__ = (
+        "closed",
+        "count",
+        "nbytes",
+        "object",
+        "offset",
+        "present",
+        "readers",
+        "sending",
+        "writing",
+    )
 
     def __init__(
         self, object_id: ObjectId, offset: int, nbytes: int, count: int, *, complete: bool
@@ -27,8 +37,10 @@ class Copy:
         """The pulls of other nodes that read this copy."""
         self.sending = 0
         """The number of its chunks that ZeroMQ has not released yet."""
+        self.writing: set[int] = set()
+        """The chunks that are being copied into the extent."""
         self.closed = False
-        """Whether its pull has failed. The extent is freed once no chunk is being sent."""
+        """Whether its pull has failed. The extent is freed once no chunk is sent or written."""
 
 
 class Reader:
@@ -46,6 +58,7 @@ class Reader:
         "priority",
         "queue",
         "refused",
+        "sent_on",
     )
 
     def __init__(self, peer: Peer, request: Ask) -> None:
@@ -63,3 +76,5 @@ class Reader:
         self.gained: list[int] = []
         self.refused: list[int] = []
         self.last_request_at = 0.0
+        self.sent_on: dict[int, Lane] = {}
+        """The lane of each chunk that was sent on one. Such a chunk is resent without a lane."""

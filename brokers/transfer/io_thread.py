@@ -22,21 +22,45 @@ from msgspec import Struct, field
 from zray.errors import InternalError, ObjectStoreFullError, RemoteProtocolError, SecurityError
 from zray.net.curve import ClusterKeys, Role
 from zray.net.poller import READABLE, new_poller
+from zray.net.transfer_ports import Received
 from zray.net.transfer_sockets import TransferSockets
 from zray.net.wakeup_fd import WakeupFd
+from zray.protocol import knobs
 from zray.protocol.codec import encode
 from zray.protocol.ids import ObjectId
 from zray.protocol.purposes import Purpose
-from zray.protocol.transfer_messages import Chunk, decode
+from zray.protocol.transfer_messages import Ask, Chunk, decode
 from zray.store.segment import Segment
 
-from .commands import Arrived, Failed, NodeCommand, Peer, Send, SendChunk, SendOnLink
+from .commands import (
+    MAIN,
+    Arrived,
+    CloseLane,
+    Failed,
+    NodeCommand,
+    OpenLane,
+    Peer,
+    Send,
+    SendChunk,
+    SendOnLink,
+)
+from .lanes import LaneTerms, agree
 from .manager import TICK_S, TransferManager
+from .writers import Write, Writers
 
 _log = logging.getLogger(__name__)
 
 _CLOSE_TIMEOUT_S = 5.0
 _RELEASE_TIMEOUT_S = 1.0
+_LANES_MAX_DEFAULT = knobs.tunes(8)
+"""The largest default of transfer_lanes."""
+_BATCH_MESSAGES = knobs.tunes(8, tiny=1)
+"""The most messages that the thread handles before it sends what they have caused."""
+
+
+def default_lane_count(cpu_count: int) -> int:
+    """Return the default of transfer_lanes, which leaves half of the cores to other work."""
+    return min(max(cpu_count // 2, 1), _LANES_MAX_DEFAULT)
 
 
 class _PullRequest(Struct):
@@ -82,6 +106,8 @@ class TransferThread:
         port: the port to bind, or 0 for any free one.
         role: the role whose key this node presents.
         has_links: whether the caller carries out SendOnLink.
+        lane_count: the setting transfer_lanes.
+        plain_port: the number of the plain port, 0 for any free one, or None to encrypt all chunks.
 
     Raises:
         OSError: the address cannot be bound.
@@ -100,21 +126,36 @@ class TransferThread:
         port: int = 0,
         role: Role = Role.NODE,
         has_links: bool = False,
+        lane_count: int = 1,
+        plain_port: int | None = None,
     ) -> None:
         self.name = name
+        self.lane_count = lane_count
 
         def detour(peer: Peer, header: bytes, chunk: memoryview | None) -> None:
             self._queues.events.append(SendOnLink(peer, header, chunk))
             wake()
 
         link = TransferSockets(
-            name, keys, host=host, port=port, role=role, detour=detour if has_links else None
+            name,
+            keys,
+            host=host,
+            port=port,
+            role=role,
+            detour=detour if has_links else None,
+            lane_count=lane_count,
+            plain_port=plain_port,
         )
         self.endpoint, self.port = link.endpoint, link.port
         """The address that other nodes connect to, with the actual port."""
+        self.plain_port = link.plain_port
         self._queues = _Queues()
         self._requests: dict[ObjectId, _PullRequest] = {}
-        self._loop = _Loop(self._queues, link, TransferManager(name, budget_bytes), segment, wake)
+        transfer = TransferManager(name, budget_bytes, lane_count=lane_count)
+        # Copying a chunk takes less than half as long as receiving it.
+        self._loop = _Loop(
+            self._queues, link, transfer, segment, wake, writer_count=lane_count // 2
+        )
         self._thread = threading.Thread(target=self._loop.run, name="zray-bulk", daemon=True)
         self._thread.start()
 
@@ -125,7 +166,14 @@ class TransferThread:
     # -- peers -----------------------------------------------------------------------------------
 
     def connect(
-        self, peer: Peer, endpoint: str, server_key: bytes = b"", *, is_source: bool = True
+        self,
+        peer: Peer,
+        endpoint: str,
+        server_key: bytes = b"",
+        *,
+        is_source: bool = True,
+        lane_count: int = 1,
+        plain_port: int = 0,
     ) -> None:
         """Connect to a node that has joined, so that it can request chunks and be a source.
 
@@ -133,9 +181,17 @@ class TransferThread:
             peer: its name among bulk peers.
             server_key: its public key (Z85), if the cluster has keys.
             is_source: if False, no chunk is accepted from the node, even a requested one.
+            lane_count: its transfer_lanes.
+            plain_port: its plain port, or 0.
         """
+        plain_port = plain_port if self.plain_port else 0
+        terms = agree(self.lane_count, lane_count, is_plain=bool(plain_port))
         # This must be one job: a chunk that arrived between two jobs would be accepted.
-        self._submit(lambda: self._loop.connect(peer, endpoint, server_key, is_source=is_source))
+        self._submit(
+            lambda: self._loop.connect(
+                peer, endpoint, server_key, is_source=is_source, terms=terms, plain_port=plain_port
+            )
+        )
 
     def tick(self) -> None:
         """Close unauthorized or flooding connections. Call this a few times a second."""
@@ -158,6 +214,16 @@ class TransferThread:
     def unreachable(self) -> dict[Peer, str]:
         """The address of each node whose bulk port accepts no connection from this node."""
         return self._loop.link.unreachable
+
+    @property
+    def lane_problems(self) -> dict[Peer, str]:
+        """What is wrong with the lanes to each node that cannot use them."""
+        return self._loop.lane_problems
+
+    @property
+    def lane_shortage(self) -> str:
+        """The reason why this node cannot use lanes at present, or ""."""
+        return self._loop.link.shortage
 
     # -- pulling ---------------------------------------------------------------------------------
 
@@ -242,7 +308,7 @@ class TransferThread:
         return True
 
     def statistics(self) -> dict[str, Any]:
-        return dict(self._loop.counts) | {"wanted": len(self._requests)}
+        return self._loop.counts | self._loop.link.lane_counts | {"wanted": len(self._requests)}
 
     @property
     def refused_connections(self) -> dict[str, int]:
@@ -268,6 +334,8 @@ class _Loop:
         transfer: TransferManager,
         segment: Segment,
         wake_node: Callable[[], object],
+        *,
+        writer_count: int = 0,
     ) -> None:
         self.queues = queues
         self.link = link
@@ -277,7 +345,15 @@ class _Loop:
         self.now = time.monotonic()
         self.no_sources: set[Peer] = set()
         """The peers from which no chunk is accepted."""
-        self.counts = {"received_bytes": 0, "sent_bytes": 0, "refused_messages": 0}
+        self.counts = {
+            "received_bytes": 0,
+            "sent_bytes": 0,
+            "refused_messages": 0,
+            "plain_sent_bytes": 0,
+        }
+        self.lane_problems: dict[Peer, str] = {}
+        self._plain_lanes: set[int] = set()
+        self._writers = Writers(segment, writer_count, queues.wake_thread)
         self._chunks_in_flight = 0
         self._next_tick = 0.0
 
@@ -289,6 +365,7 @@ class _Loop:
             self.queues.failure = error
             self.wake_node()
         finally:
+            self._writers.stop()
             self.link.close()
             self.queues.discard_detours()
             self._await_releases()
@@ -296,24 +373,22 @@ class _Loop:
     def _serve(self) -> None:
         queues = self.queues
         poller = new_poller()
-        for descriptor in self.link.descriptors:
-            poller.register(descriptor, READABLE)
+        poller.register(self.link.descriptor, READABLE)
         poller.register(queues.wake.fileno(), READABLE)
         try:
-            more = False
             while not queues.closing:
                 self.now = time.monotonic()
                 # The socket descriptors are edge-triggered: they signal again only after the socket
                 # has been drained.
                 connected = self.link.connected
-                more = self._receive()
+                more = all(self._receive() for _ in range(_BATCH_MESSAGES))
                 if self.link.connected is not connected:
                     self.wake_node()
                 self._process_pending()
-                if more:
+                if more or self.link.must_receive:
                     continue
                 queues.sleeping = True
-                if not queues.jobs and not queues.released:
+                if not (queues.jobs or queues.released or self._writers.done):
                     quiet = self.transfer.idle and not self._chunks_in_flight
                     poller.poll(None if quiet else TICK_S)
                     queues.wake.clear()
@@ -329,41 +404,83 @@ class _Loop:
         while queues.released:
             self._chunks_in_flight -= 1
             self.transfer.sent(queues.released.popleft())
+        self._end_writes()
+        for lane in self.link.newly_connected():
+            self.transfer.lanes.connected(lane)
         if self.now >= self._next_tick:
             self._next_tick = self.now + TICK_S
             self.transfer.tick(self.now, self.link.on_link())
+            self.lane_problems = self.transfer.lanes.problems(self.now)
         has_events = False
-        for command in self.transfer.take_commands(self.now):
-            if isinstance(command, Send):
-                self.link.send(command.peer, encode(command.message))
-            elif isinstance(command, SendChunk):
-                self._send_chunk(command)
-            else:
-                queues.events.append(command)
-                has_events = True
+        while commands := self.transfer.take_commands(self.now):
+            for command in commands:
+                if isinstance(command, Send):
+                    self._send(command)
+                elif isinstance(command, SendChunk):
+                    self._send_chunk(command)
+                elif isinstance(command, OpenLane):
+                    self._open_lane(command)
+                elif isinstance(command, CloseLane):
+                    self._plain_lanes.discard(command.lane)
+                    self.link.close_lane(command.lane, flush=command.flush)
+                else:
+                    queues.events.append(command)
+                    has_events = True
         if has_events:
             self.wake_node()
 
+    def _send(self, command: Send) -> None:
+        message = command.message
+        if isinstance(message, Ask) and message.lanes:
+            ticket = self.link.accept_lanes(command.peer)
+            message.lanes, message.ticket = (0, b"") if ticket is None else (message.lanes, ticket)
+        self.link.send(command.peer, encode(message))
+
+    def _open_lane(self, command: OpenLane) -> None:
+        try:
+            is_opened = self.link.open_lane(command.peer, command.lane, command.ticket)
+        except SecurityError:  # This node's key was revoked, which the main port reports.
+            is_opened = False
+        if not is_opened:
+            self.transfer.lanes.retire(command.lane)
+        elif command.ticket:
+            self._plain_lanes.add(command.lane)
+
     # -- jobs from the node ----------------------------------------------------------------------
 
-    def connect(self, peer: Peer, endpoint: str, server_key: bytes, *, is_source: bool) -> None:
+    def connect(
+        self,
+        peer: Peer,
+        endpoint: str,
+        server_key: bytes,
+        *,
+        is_source: bool,
+        terms: LaneTerms,
+        plain_port: int,
+    ) -> None:
         """Connect to a node. If its key has been revoked, the node is about to be lost anyway."""
         if not is_source:
             self.no_sources.add(peer)
+        self.transfer.node_joined(peer, terms)
         try:
-            self.link.connect(peer, endpoint, server_key)
+            self.link.connect(peer, endpoint, server_key, plain_port)
         except SecurityError as error:
             _log.warning(f"no bulk connection to {endpoint}: {error}")
 
     def inject(self, peer: Peer, header: bytes, chunk: bytes | memoryview | None) -> None:
-        self.link.inject(peer, header, chunk)
-        self._receive()
+        """Handle a message that has taken the detour."""
+        known = peer if self.link.knows(peer) else b""
+        self._handle(Received(known, header, [] if chunk is None else [chunk]))
 
     def enforce_limits(self) -> None:
         """Enforce the port's limits and its list of authorized keys."""
         # The node's main port reads the same key directory and reports any error in it.
         with contextlib.suppress(SecurityError):
             self.link.tick()
+        for lane in self.link.outdated_lanes():
+            self.transfer.lanes.retire(lane)
+        if not self.link.has_lane_threads:
+            self._writers.stop()
 
     def pull(
         self,
@@ -393,59 +510,70 @@ class _Loop:
             queues.released.append(serial)
             queues.wake_thread()
 
-        # Use a read-only view of the writable mapping, whose page tables are warm from receiving.
         # No other reference to the view may be kept, because its destruction signals the release.
+        # The I/O threads take the page faults of the read-only mapping, in parallel.
         self._chunks_in_flight += 1
         self.counts["sent_bytes"] += command.nbytes
         header = encode(Chunk(command.pull, command.chunk))
-        view = self.segment.writable(command.offset, command.nbytes).toreadonly()
-        self.link.send_chunk(command.peer, header, view, released)
+        view = self.segment.readable(command.offset, command.nbytes)
+        if self.link.send_chunk(command.peer, header, view, released, command.lane):
+            if command.lane in self._plain_lanes:
+                self.counts["plain_sent_bytes"] += command.nbytes
+        elif command.lane != MAIN:
+            self.transfer.lanes.failed(command.lane, self.now)
 
     def _receive(self) -> bool:
         """Handle one message. Return whether there may be more."""
         received = self.link.receive()
-        if received is None:
-            return False
-        peer, header, has_payload = received
+        if received is not None:
+            self._handle(received)
+        return received is not None
+
+    def _handle(self, received: Received) -> None:
+        peer, header, payloads, is_on_lane = received
         try:
             message = decode(header) if peer else None
         except RemoteProtocolError:
             message = None
-        if isinstance(message, Chunk) and has_payload and peer not in self.no_sources:
-            self._receive_chunk(peer, message)
-            return True
-        if has_payload:
-            self.link.skip()
-        if message is None or has_payload or isinstance(message, Chunk):
+        if isinstance(message, Chunk) and payloads and peer not in self.no_sources:
+            self._receive_chunk(received, message)
+        elif message is None or payloads or is_on_lane or isinstance(message, Chunk):
             # The message is malformed, or its sender is unknown or was declared dead.
             self.counts["refused_messages"] += 1
-            return True
-        is_source = peer not in self.no_sources and self.link.knows(peer)
-        self.transfer.received(peer, message, self.now, is_source=is_source)
-        return True
+        else:
+            is_source = peer not in self.no_sources and self.link.knows(peer)
+            self.transfer.received(peer, message, self.now, is_source=is_source)
 
-    def _receive_chunk(self, peer: Peer, message: Chunk) -> None:
-        destination = self.transfer.destination(message.pull, message.chunk)
+    def _receive_chunk(self, received: Received, message: Chunk) -> None:
+        peer, pull, chunk = received.peer, message.pull, message.chunk
+        if received.is_on_lane and not self.transfer.is_source(peer, pull):
+            return  # A lane serves only the pulls that have asked its node on the main connection.
+        destination = self.transfer.destination(pull, chunk)
         if destination is None:
-            self.link.skip()
-            self.transfer.chunk_received(peer, message.pull, message.chunk, self.now)
+            self.transfer.chunk_received(peer, pull, chunk, self.now)
             return
         offset, nbytes, fresh = destination
-        if fresh:
-            try:
-                self.segment.commit(offset, nbytes)
-            except ObjectStoreFullError as error:
-                self.link.skip()
-                self.transfer.commit_failed(message.pull, str(error))
-                return
-        received_bytes = self.link.receive_into(self.segment.writable(offset, nbytes))
-        if received_bytes != nbytes:
+        sizes = [len(each) for each in received.payloads]
+        if sizes != [nbytes]:
             self.counts["refused_messages"] += 1
-            reason = f"it sent {received_bytes} bytes for a chunk of {nbytes}"
-            self.transfer.bad_chunk(peer, message.pull, reason)
+            reason = f"it sent {sum(sizes)} bytes in {len(sizes)} frames for a chunk of {nbytes}"
+            self.transfer.bad_chunk(peer, pull, reason)
             return
-        self.counts["received_bytes"] += nbytes
-        self.transfer.chunk_received(peer, message.pull, message.chunk, self.now)
+        copy = self.transfer.write_started(pull, chunk)
+        write = Write(peer, pull, chunk, copy, offset, nbytes, fresh, received.payloads[0])
+        self._writers.submit(write, is_parallel=received.is_on_lane)
+        self._end_writes()
+
+    def _end_writes(self) -> None:
+        while (write := self._writers.finished()) is not None:
+            self.transfer.write_ended(write.copy, write.chunk)
+            if write.error is None:
+                self.counts["received_bytes"] += write.nbytes
+                self.transfer.chunk_received(write.peer, write.pull, write.chunk, self.now)
+            elif isinstance(write.error, ObjectStoreFullError):
+                self.transfer.commit_failed(write.pull, str(write.error))
+            else:
+                raise write.error
 
     def _await_releases(self) -> None:
         """Wait until ZeroMQ has released all chunks, because the node unmaps the segment next."""

@@ -12,20 +12,20 @@ A pull goes through these steps:
 2. Admission. Pulls start in order of priority (get, argument, prefetch) within a memory budget. A
    get or an argument preempts prefetches, which start over later.
 3. Allocation. The node provides an extent, and chunks are received directly into it.
-4. Transfer. The puller requests chunks (REQUEST_VOTE) from several sources in parallel.
+4. Transfer. The puller requests chunks (ASK) from several sources in parallel.
 
 Backpressure. Each source has a window of 8 MiB of credit, shared by all pulls. A request uses
 credit, and the chunk's arrival returns it, so a slow receiver or a slow source limits only its own
 traffic. The sender, in turn, hands ZeroMQ at most 4 MiB for each node, and serves the nodes
-round-robin.
+round-robin. Both limits grow with the number of lanes (lanes.py).
 
 Broadcast. As in BitTorrent, a node serves the chunks that it has while it is still pulling, and
 announces new ones (HAVE). Pullers request chunks in different orders, and prefer each other to a
 complete source. The first holder therefore sends the object little more than once.
 
 Invariants. Every pull ends in exactly one Arrived or Failed. Its extent either passes to the node
-with Arrived, or is returned with FreeExtent after ZeroMQ has released it. An extent that the node
-supplies for Locate stays pinned until Unpin. A chunk that has arrived is never written again,
+with Arrived, or is returned with FreeExtent once nothing sends or writes it. An extent that the
+node supplies for Locate stays pinned until Unpin. A chunk that has arrived is never written again,
 because it may be being forwarded.
 
 Failures. If a source dies, refuses or sends a bad chunk, only its outstanding chunks are requested
@@ -44,6 +44,8 @@ from zray.protocol.purposes import Purpose
 from zray.protocol.transfer_messages import Ask, Chunk, Drop, Gone, Have, TransferMessage, chunks_of
 
 from .commands import Command, Peer
+from .copies import Copy
+from .lanes import LaneOffers, LaneTerms, OutboundLanes
 from .pull_manager import WINDOW_BYTES, PullManager
 from .push_manager import PushManager
 
@@ -62,22 +64,37 @@ class TransferManager:
         budget_bytes: the limit on the total size of the objects that are pulled at once. A larger
             object is pulled alone.
         window_bytes: the limit on the outstanding requests to one source.
+        lane_count: this node's transfer_lanes.
     """
 
-    def __init__(self, name: Peer, budget_bytes: int, *, window_bytes: int = WINDOW_BYTES) -> None:
+    def __init__(
+        self,
+        name: Peer,
+        budget_bytes: int,
+        *,
+        window_bytes: int = WINDOW_BYTES,
+        lane_count: int = 1,
+    ) -> None:
         self._commands: list[Command] = []
         self._delivering: set[Peer] = set()
         """The sources of the chunks since the last tick."""
         self._progress_at = 0.0
         """When the last chunk arrived, or when pulling began after a pause."""
         emit = self._commands.append
-        self.pushes = PushManager(emit, self.is_pulling)
-        self.pulls = PullManager(name, budget_bytes, window_bytes, emit=emit, serving=self.pushes)
+        self._terms: dict[Peer, LaneTerms] = {}
+        self.offers = LaneOffers(self._terms, lane_count)
+        self.lanes = OutboundLanes(self._terms, lane_count, emit)
+        self.pushes = PushManager(emit, self.is_pulling, self.lanes)
+        self.pulls = PullManager(
+            name, budget_bytes, window_bytes, emit=emit, serving=self.pushes, offers=self.offers
+        )
 
     @property
     def idle(self) -> bool:
         """Return whether no timeout is pending, so that tick() may be skipped."""
-        return not self.pulls.by_number and not self.pushes.readers
+        return not (
+            self.pulls.by_number or self.pushes.readers or self.offers.offers or self.lanes.routes
+        )
 
     def is_pulling(self, object_id: ObjectId) -> bool:
         """Return whether this object is being pulled or is queued for a pull."""
@@ -134,10 +151,17 @@ class TransferManager:
         """Reply to Locate that the object is not here."""
         self.pushes.absent(object_id, reason)
 
+    def node_joined(self, peer: Peer, terms: LaneTerms) -> None:
+        """Allow lanes to and from a node."""
+        if terms.count_max:
+            self._terms[peer] = terms
+
     def node_died(self, peer: Peer) -> None:
         """Stop pulling from and sending to a node."""
         self.pulls.node_died(peer)
         self.pushes.node_died(peer)
+        self.offers.offers.pop(peer, None)
+        self._terms.pop(peer, None)
 
     # -- calls from the transfer thread ----------------------------------------------------------
 
@@ -161,9 +185,27 @@ class TransferManager:
                     "pass a chunk to destination(), then to chunk_received() or bad_chunk()"
                 )
 
+    def is_source(self, peer: Peer, pull: int) -> bool:
+        """Return whether a pull is in progress, and has sent a request to this node."""
+        found = self.pulls.by_number.get(pull)
+        return found is not None and peer in found.links and found.links[peer].contacted
+
     def destination(self, pull: int, chunk: int) -> tuple[int, int, bool] | None:
         """Return (offset, bytes, fresh) for an incoming chunk, or None to discard it."""
         return self.pulls.destination(pull, chunk)
+
+    def write_started(self, pull: int, chunk: int) -> Copy:
+        """Reserve the place that destination() has returned, until write_ended()."""
+        copy = self.pulls.by_number[pull].copy
+        assert copy is not None
+        copy.writing.add(chunk)
+        return copy
+
+    def write_ended(self, copy: Copy, chunk: int) -> None:
+        """End a reservation. Call chunk_received() or commit_failed() next."""
+        copy.writing.remove(chunk)
+        if copy.closed:
+            self.pushes.release_if_unused(copy)
 
     def chunk_received(self, peer: Peer, pull: int, chunk: int, now: float) -> None:
         """Record that a chunk was written or discarded, as destination() directed."""
@@ -190,11 +232,14 @@ class TransferManager:
         self.pulls.tick(now, slow=self._delivering)
         self._delivering.clear()
         self.pushes.tick(now)
+        self.offers.tick(now)
+        self.lanes.tick(now)
 
     def check(self) -> None:
         """Assert the invariants of both sides."""
         self.pulls.check()
         self.pushes.check()
+        self.lanes.check()
         for pull in self.pulls.by_number.values():
             copy = self.pushes.copies.get(pull.object)
             assert pull.copy is None or copy is not None, "a partial copy is not being served"

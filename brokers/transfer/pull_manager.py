@@ -22,20 +22,22 @@ from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, Drop, chunk_count,
 
 from .commands import Allocate, Arrived, Command, Failed, FreeExtent, Peer, Send
 from .copies import Copy
+from .lanes import LaneOffers
 
 if TYPE_CHECKING:
     from .push_manager import PushManager
 
 WINDOW_BYTES = knobs.waits(8 * CHUNK_BYTES)
 """The limit on outstanding requests to one source: enough to hide a round trip, and little to
-request again if the source dies."""
+request again if the source dies. With many lanes, the limit is half of it for each."""
 
 CREDIT_STEP_BYTES = 2 * CHUNK_BYTES
 """Credit is used only once this much is free, which halves the number of requests."""
 
 SHARED_CHUNKS_MAX = knobs.tunes(2, tiny=1)
 """The limit on outstanding chunks at a complete source while other nodes pull the same object. The
-source would send a chunk twice that two pullers could have exchanged."""
+source would send a chunk twice that two pullers could have exchanged. With more lanes than this,
+the limit is one for each."""
 
 PULLS_MAX = knobs.waits(64, tiny=1)
 """The maximum number of pulls that have an extent or have requested one. Further ones wait."""
@@ -124,10 +126,12 @@ class Pull:
 class SourceCredit:
     """The credit of one source node, over all pulls."""
 
-    __slots__ = ("in_flight_bytes", "pulls", "queues")
+    __slots__ = ("in_flight_bytes", "lane_count", "pulls", "queues")
 
     def __init__(self) -> None:
         self.in_flight_bytes = 0
+        self.lane_count = 0
+        """The lanes that the source was offered when its credit was last used."""
         self.pulls: dict[int, Pull] = {}
         """The pulls that use this source."""
         self.queues: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
@@ -150,6 +154,7 @@ class PullManager:
         *,
         emit: Callable[[Command], None],
         serving: PushManager,
+        offers: LaneOffers,
     ) -> None:
         self.by_object: dict[ObjectId, Pull] = {}
         self.by_number: dict[int, Pull] = {}
@@ -160,9 +165,12 @@ class PullManager:
         self._waiting: tuple[OrderedDict[int, Pull], ...] = tuple(OrderedDict() for _ in PULLED)
         self._active_bytes = 0
         self._active_count = 0
+        self._prefetches: dict[int, Pull] = {}
+        """The active pulls that a more urgent one may preempt, oldest first."""
         self._next_number = 1
         self._emit = emit
         self._serving = serving
+        self._offers = offers
         self._ready_sources: dict[Peer, None] = {}
         """The sources that may have unused credit, which flush() checks."""
 
@@ -198,10 +206,13 @@ class PullManager:
             if queues[pull.priority].pop(pull.number, None) is not None:
                 queues[priority][pull.number] = pull
         pull.priority = priority
+        self._prefetches.pop(pull.number, None)
 
     def _add_link(self, pull: Pull, peer: Peer, now: float) -> None:
         pull.links[peer] = PullSource(peer, now)
-        source = self.sources.setdefault(peer, SourceCredit())
+        source = self.sources.get(peer)
+        if source is None:
+            source = self.sources[peer] = SourceCredit()
         source.pulls[pull.number] = pull
         if pull.copy is not None:
             source.queues[pull.priority][pull.number] = pull
@@ -242,6 +253,8 @@ class PullManager:
                 pull.progress_at = now
                 self._active_bytes += pull.nbytes
                 self._active_count += 1
+                if pull.priority == Purpose.PREFETCH:
+                    self._prefetches[pull.number] = pull
                 self._emit(Allocate(pull.number, pull.object, pull.nbytes, pull.priority))
 
     def _fits(self, pull: Pull, spare_bytes: int = 0, spare_count: int = 0) -> bool:
@@ -254,16 +267,15 @@ class PullManager:
 
     def _preempt_prefetches(self, pull: Pull) -> bool:
         """Preempt prefetches to admit a more urgent pull. Return whether it now fits."""
-        if pull.priority == Purpose.PREFETCH:
+        if pull.priority == Purpose.PREFETCH or not self._prefetches:
             return False
         victims: list[Pull] = []
         spare_bytes = 0
-        for other in reversed(self.by_number.values()):  # The newest has the least to lose.
+        for other in reversed(self._prefetches.values()):  # The newest has the least to lose.
             if self._fits(pull, spare_bytes, len(victims)):
                 break
-            if other.active and other.priority == Purpose.PREFETCH:
-                victims.append(other)
-                spare_bytes += other.nbytes
+            victims.append(other)
+            spare_bytes += other.nbytes
         if not self._fits(pull, spare_bytes, len(victims)):
             return False
         for victim in victims:
@@ -341,15 +353,17 @@ class PullManager:
         ready, self._ready_sources = self._ready_sources, {}
         for peer in ready:
             self._use_credit(peer, now)
-        for peer in list(self._idle_complete_sources(ready)):
-            self._use_credit(peer, now)
+        if ready and len(self.sources) > 1:
+            for peer in dict.fromkeys(self._idle_complete_sources(ready)):
+                self._use_credit(peer, now)
 
     def _idle_complete_sources(self, ready: Iterable[Peer]) -> Iterator[Peer]:
         """Yield the idle complete sources of those pulls that still have chunks to request."""
         pulls: dict[int, Pull] = {}
         for peer in ready:
             if peer in self.sources:
-                pulls |= self.sources[peer].pulls
+                for queue in self.sources[peer].queues:
+                    pulls.update(queue)
         for pull in pulls.values():
             for peer, link in pull.links.items() if pull.todo else ():
                 if self._is_idle_complete(link):
@@ -361,10 +375,13 @@ class PullManager:
 
     def _use_credit(self, peer: Peer, now: float) -> None:
         source = self.sources.get(peer)
-        if source is None or not self._has_credit(source):
+        if source is None:
+            return
+        source.lane_count = self._offers.count(peer)
+        if not self._has_credit(source):
             return
         requested: dict[int, list[int]] = {}
-        while source.in_flight_bytes < self._window_bytes:
+        while source.in_flight_bytes < self._window(source):
             pull = self._assign_chunk(peer, source)
             if pull is None:
                 break
@@ -379,11 +396,12 @@ class PullManager:
     def _assign_chunk(self, peer: Peer, source: SourceCredit) -> Pull | None:
         """Assign one chunk's credit to the next pull that can use it, and return that pull."""
         for queue in source.queues:
-            for number in list(queue):
-                pull = queue[number]
+            for number, pull in queue.items():
+                if not pull.todo:
+                    continue
                 link = pull.links[peer]
                 if (
-                    len(link.requested) >= SHARED_CHUNKS_MAX
+                    len(link.requested) >= max(SHARED_CHUNKS_MAX, source.lane_count)
                     and link.have is None
                     and pull.is_shared()
                 ):
@@ -420,17 +438,31 @@ class PullManager:
             return False
         return self._has_credit(self.sources[link.peer])
 
+    def _window(self, source: SourceCredit) -> int:
+        return self._window_bytes * max(2, source.lane_count) // 2
+
     def _has_credit(self, source: SourceCredit) -> bool:
-        free_bytes = self._window_bytes - source.in_flight_bytes
+        free_bytes = self._window(source) - source.in_flight_bytes
         return (
             free_bytes >= min(CREDIT_STEP_BYTES, self._window_bytes) or not source.in_flight_bytes
         )
 
-    def _send_request(self, pull: Pull, link: PullSource, chunks: list[int], now: float) -> None:
+    def _send_request(
+        self,
+        pull: Pull,
+        link: PullSource,
+        chunks: list[int],
+        now: float,
+        *,
+        overdue: Iterable[int] = (),
+    ) -> None:
         if not link.contacted or len(link.requested) == len(chunks):
             link.last_reply_at = now  # No reply was due before, so the timeout starts now.
         link.contacted = True
-        request = Ask(pull.number, pull.object, pull.nbytes, int(pull.priority), chunks)
+        lanes = self._offers.count(link.peer)
+        request = Ask(
+            pull.number, pull.object, pull.nbytes, int(pull.priority), chunks, [*overdue], lanes
+        )
         self._emit(Send(link.peer, request))
 
     # -- messages from sources -------------------------------------------------------------------
@@ -441,7 +473,7 @@ class PullManager:
         if pull is None or pull.copy is None or chunk >= pull.copy.count:
             return None
         assert pull.copy.present is not None
-        if chunk in pull.copy.present:
+        if chunk in pull.copy.present or chunk in pull.copy.writing:
             return None  # Never overwrite it: it may be being forwarded.
         start, nbytes = chunk_span(pull.nbytes, chunk)
         return pull.copy.offset + start, nbytes, pull.fresh
@@ -456,7 +488,9 @@ class PullManager:
             if link.timeouts:
                 self._ready_sources[peer] = None  # Its chunks were reassigned while it was silent.
             link.last_reply_at, link.timeouts = now, 0
-            self._return_credit(peer, link.requested.pop(chunk, 0))
+            nbytes = link.requested.pop(chunk, 0)
+            self._return_credit(peer, nbytes)
+            self._offers.delivered(peer, nbytes, now)
         if self.destination(number, chunk) is None:
             return
         assert pull.copy is not None
@@ -579,6 +613,7 @@ class PullManager:
             pull.active = False
             self._active_bytes -= pull.nbytes
             self._active_count -= 1
+            self._prefetches.pop(pull.number, None)
         else:
             self._waiting[pull.priority].pop(pull.number, None)
         copy, pull.copy = pull.copy, None
@@ -590,6 +625,7 @@ class PullManager:
             pull.active = False
             self._active_bytes -= pull.nbytes
             self._active_count -= 1
+            self._prefetches.pop(pull.number, None)
         for link in pull.links.values():
             self._unlink(pull, link)
         pull.links.clear()
@@ -642,7 +678,7 @@ class PullManager:
             )
             if len(self.sources[link.peer].pulls) > 1:
                 self._ready_sources[link.peer] = None
-        self._send_request(pull, link, list(link.requested), now)
+        self._send_request(pull, link, list(link.requested), now, overdue=requested)
         link.last_reply_at = now
 
     def check(self) -> None:
@@ -650,6 +686,9 @@ class PullManager:
         in_flight: dict[Peer, int] = {}
         active = [pull for pull in self.by_number.values() if pull.active]
         assert sum(pull.nbytes for pull in active) == self._active_bytes
+        assert self._prefetches == {
+            pull.number: pull for pull in active if pull.priority == Purpose.PREFETCH
+        }
         assert len(active) == self._active_count <= PULLS_MAX
         assert self._active_bytes <= self._budget_bytes or self._active_count == 1
         assert set(self.by_object.values()) == set(self.by_number.values())
@@ -670,7 +709,8 @@ class PullManager:
             assert source.pulls, "a source without a pull"
             assert sum(map(len, source.queues)) <= len(source.pulls)
             assert source.in_flight_bytes == in_flight[peer]
-            assert source.in_flight_bytes < self._window_bytes + CHUNK_BYTES
+            if peer not in self._offers.terms:  # A window with lanes may have shrunk.
+                assert source.in_flight_bytes < self._window_bytes + CHUNK_BYTES
 
     def _check_chunks(self, pull: Pull, copy: Copy) -> None:
         assert not copy.closed
@@ -678,7 +718,8 @@ class PullManager:
         assert len(copy.present) + pull.missing_count == copy.count
         requested = {chunk for link in pull.links.values() for chunk in link.requested}
         assert not copy.present & pull.todo.keys(), "a chunk that has arrived is still queued"
-        assert copy.present | pull.todo.keys() | requested == set(range(copy.count)), "a lost chunk"
+        known = copy.present | copy.writing | pull.todo.keys() | requested
+        assert known == set(range(copy.count)), "a lost chunk"
         for link in pull.links.values():
             if self._is_idle_complete(link) and not self._ready_sources:
                 assert self._must_idle(pull, link), (

@@ -9,8 +9,9 @@ the object.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
+from typing import NamedTuple
 
 from zray.protocol import knobs
 from zray.protocol.ids import ObjectId
@@ -25,12 +26,13 @@ from zray.protocol.transfer_messages import (
     runs_of,
 )
 
-from .commands import Command, FreeExtent, Locate, Peer, Send, SendChunk, Unpin
+from .commands import MAIN, Command, FreeExtent, Lane, Locate, Peer, Send, SendChunk, Unpin
 from .copies import Copy, Reader
+from .lanes import OutboundLanes
 
 SEND_BYTES = knobs.waits(4 * CHUNK_BYTES)
 """The limit on the data that ZeroMQ holds for one node: enough to keep the connection busy, and
-little enough to be fair to other nodes."""
+little enough to be fair to other nodes. With many lanes, the limit is two chunks for each."""
 
 READER_IDLE_S = 10.0
 """A reader that has requested nothing for this long is dropped. A new request recreates it."""
@@ -39,13 +41,27 @@ READER_IDLE_S = 10.0
 class Outgoing:
     """The sending state for one node."""
 
-    __slots__ = ("in_flight_bytes", "peer", "ready")
+    __slots__ = ("in_flight_bytes", "limit_bytes", "peer", "ready")
 
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
         self.in_flight_bytes = 0
+        self.limit_bytes = SEND_BYTES
         self.ready: tuple[OrderedDict[int, Reader], ...] = tuple(OrderedDict() for _ in PULLED)
         """The readers that have chunks to send: one round-robin queue for each priority."""
+
+    @property
+    def can_send(self) -> bool:
+        return self.in_flight_bytes < self.limit_bytes and any(self.ready)
+
+
+class _Sending(NamedTuple):
+    """A chunk that ZeroMQ has not released yet."""
+
+    copy: Copy
+    outgoing: Outgoing
+    nbytes: int
+    lane: Lane
 
 
 class PushManager:
@@ -56,29 +72,33 @@ class PushManager:
     """
 
     def __init__(
-        self, emit: Callable[[Command], None], is_pulling: Callable[[ObjectId], bool]
+        self,
+        emit: Callable[[Command], None],
+        is_pulling: Callable[[ObjectId], bool],
+        lanes: OutboundLanes,
     ) -> None:
         self.readers: dict[tuple[Peer, int], Reader] = {}
         self.copies: dict[ObjectId, Copy] = {}
         """The copies that can be served: those that the node has pinned or is pulling."""
         self.outgoing: dict[Peer, Outgoing] = {}
         self._pinned: set[ObjectId] = set()
-        self._sends: dict[int, tuple[Copy, Outgoing, int]] = {}
+        self._sends: dict[int, _Sending] = {}
         self._detached: dict[ObjectId, dict[tuple[Peer, int], Reader]] = {}
         """The readers that have no copy yet, by object."""
         self._locating: set[ObjectId] = set()
         self._next_serial = 1
         self._to_notify: dict[tuple[Peer, int], Reader] = {}
         """The readers to which flush() sends a HAVE."""
-        self._send_order: deque[Peer] = deque()
-        """The round-robin queue of the nodes that a chunk can be sent to, without duplicates."""
+        self._send_order: OrderedDict[Peer, Outgoing] = OrderedDict()
+        """The round-robin queue of the nodes that a chunk can be sent to."""
+        self._lanes = lanes
         self._emit = emit
         self._is_pulling = is_pulling
 
     # -- messages from readers -------------------------------------------------------------------
 
     def on_request(self, peer: Peer, request: Ask, now: float) -> None:
-        """Handle REQUEST_VOTE, which creates a reader or requests more chunks."""
+        """Handle ASK, which creates a reader or requests more chunks."""
         key = peer, request.pull
         reader = self.readers.get(key)
         if reader is None:
@@ -91,6 +111,9 @@ class PushManager:
             self._unmark_ready(reader)
             reader.priority = Purpose(request.priority)
         reader.last_request_at = now
+        for chunk in request.overdue:
+            self._lanes.failed(reader.sent_on.get(chunk, MAIN), now)
+        self._lanes.on_offer(peer, request.lanes, request.ticket, now)
         if reader.copy is not None and reader.copy.nbytes != request.nbytes:
             self._reject(reader, f"its copy has {reader.copy.nbytes} bytes, not {request.nbytes}")
             return
@@ -149,8 +172,9 @@ class PushManager:
         """Drop all readers of a node. Its chunks in flight are still released through sent()."""
         for reader in [reader for key, reader in self.readers.items() if key[0] == peer]:
             self._remove_reader(reader)
-        if self.outgoing.pop(peer, None) is not None and peer in self._send_order:
-            self._send_order.remove(peer)
+        self.outgoing.pop(peer, None)
+        self._send_order.pop(peer, None)
+        self._lanes.node_died(peer)
 
     def _remove_reader(self, reader: Reader) -> None:
         key = reader.peer, reader.number
@@ -161,7 +185,7 @@ class PushManager:
         copy, reader.copy = reader.copy, None
         if copy is not None:
             del copy.readers[key]
-            self._release_if_unused(copy)
+            self.release_if_unused(copy)
             return
         detached = self._detached[reader.object]
         del detached[key]
@@ -238,8 +262,7 @@ class PushManager:
         for reader in list(copy.readers.values()):
             self._reject(reader, f"its own pull failed: {reason}")
         copy.closed = True
-        if not copy.sending:
-            self._emit(FreeExtent(copy.offset))
+        self.release_if_unused(copy)
 
     def pull_ended(self, object_id: ObjectId) -> None:
         """Drop the readers that waited for a pull which ended before it had an extent."""
@@ -247,9 +270,9 @@ class PushManager:
             if object_id not in self._locating:
                 self._reject(reader, "its own pull has ended")
 
-    def _release_if_unused(self, copy: Copy) -> None:
-        """Free or unpin a copy if it has no readers and no chunks in flight."""
-        if copy.readers or copy.sending:
+    def release_if_unused(self, copy: Copy) -> None:
+        """Free or unpin a copy if it has no readers and no chunk is being sent or written."""
+        if copy.readers or copy.sending or copy.writing:
             return
         if copy.closed:
             self._emit(FreeExtent(copy.offset))
@@ -264,20 +287,25 @@ class PushManager:
         outgoing = self.outgoing.get(reader.peer)
         if outgoing is None:
             outgoing = self.outgoing[reader.peer] = Outgoing(reader.peer)
-        if not any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES:
-            self._send_order.append(reader.peer)
         outgoing.ready[reader.priority][reader.number] = reader
+        self._schedule(outgoing)
 
     def _unmark_ready(self, reader: Reader) -> None:
         outgoing = self.outgoing.get(reader.peer)
-        if outgoing is None:
+        if outgoing is not None:
+            outgoing.ready[reader.priority].pop(reader.number, None)
+            self._schedule(outgoing)
+
+    def _schedule(self, outgoing: Outgoing) -> None:
+        """Update a node's place in the round-robin queue, and forget the node if it is idle."""
+        peer = outgoing.peer
+        outgoing.limit_bytes = max(SEND_BYTES, 2 * CHUNK_BYTES * self._lanes.count(peer))
+        if outgoing.can_send:
+            self._send_order[peer] = outgoing
             return
-        outgoing.ready[reader.priority].pop(reader.number, None)
-        if not any(outgoing.ready):
-            if reader.peer in self._send_order:
-                self._send_order.remove(reader.peer)
-            if not outgoing.in_flight_bytes:
-                del self.outgoing[reader.peer]
+        self._send_order.pop(peer, None)
+        if not outgoing.in_flight_bytes:
+            del self.outgoing[peer]
 
     def flush(self) -> None:
         """Send the pending HAVE messages, and then chunks to each node in turn."""
@@ -287,11 +315,9 @@ class PushManager:
             self._emit(Send(reader.peer, have))
             reader.refused, reader.gained = [], []
         while self._send_order:
-            peer = self._send_order.popleft()
-            outgoing = self.outgoing[peer]
+            peer, outgoing = self._send_order.popitem(last=False)
             self._send_one(peer, outgoing)
-            if any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES:
-                self._send_order.append(peer)
+            self._schedule(outgoing)
 
     def _send_one(self, peer: Peer, outgoing: Outgoing) -> None:
         ready = next(ready for ready in outgoing.ready if ready)
@@ -305,27 +331,25 @@ class PushManager:
         start, nbytes = chunk_span(copy.nbytes, chunk)
         serial = self._next_serial
         self._next_serial += 1
-        self._sends[serial] = copy, outgoing, nbytes
+        lane = MAIN if chunk in reader.sent_on else self._lanes.choose(peer)
+        if lane != MAIN:
+            reader.sent_on[chunk] = lane
+        self._sends[serial] = _Sending(copy, outgoing, nbytes, lane)
         copy.sending += 1
         outgoing.in_flight_bytes += nbytes
-        self._emit(SendChunk(peer, number, chunk, copy.offset + start, nbytes, serial))
+        self._emit(SendChunk(peer, number, chunk, copy.offset + start, nbytes, serial, lane))
 
     def sent(self, serial: int) -> None:
         """Record that ZeroMQ has released a chunk, because it was sent or its receiver is gone."""
-        copy, outgoing, nbytes = self._sends.pop(serial)
-        was_full = outgoing.in_flight_bytes >= SEND_BYTES
-        if was_full:
+        copy, outgoing, nbytes, lane = self._sends.pop(serial)
+        if outgoing.in_flight_bytes >= outgoing.limit_bytes:
             knobs.reached("SEND_BYTES")
         outgoing.in_flight_bytes -= nbytes
         copy.sending -= 1
-        self._release_if_unused(copy)
-        if self.outgoing.get(outgoing.peer) is not outgoing:
-            return  # The node has died in the meantime.
-        if any(outgoing.ready):
-            if was_full and outgoing.in_flight_bytes < SEND_BYTES:
-                self._send_order.append(outgoing.peer)
-        elif not outgoing.in_flight_bytes:
-            del self.outgoing[outgoing.peer]
+        self._lanes.released(lane)
+        self.release_if_unused(copy)
+        if self.outgoing.get(outgoing.peer) is outgoing:  # Otherwise, the node has died.
+            self._schedule(outgoing)
 
     # -- timeouts --------------------------------------------------------------------------------
 
@@ -357,12 +381,9 @@ class PushManager:
             copy = self.copies[object_id]
             assert copy.readers or copy.sending, "a pinned copy has no readers"
         in_flight: dict[int, int] = {}
-        for copy, outgoing, nbytes in self._sends.values():
+        for copy, outgoing, nbytes, _lane in self._sends.values():
             assert copy.sending > 0
             in_flight[id(outgoing)] = in_flight.get(id(outgoing), 0) + nbytes
         for peer, outgoing in self.outgoing.items():
-            is_ready = any(outgoing.ready) and outgoing.in_flight_bytes < SEND_BYTES
-            assert is_ready == (peer in self._send_order), "the round-robin queue is out of date"
+            assert outgoing.can_send == (peer in self._send_order), "the queue is out of date"
             assert outgoing.in_flight_bytes == in_flight.get(id(outgoing), 0)
-            assert outgoing.in_flight_bytes < SEND_BYTES + CHUNK_BYTES
-        assert len(set(self._send_order)) == len(self._send_order)

@@ -51,13 +51,14 @@ class FakeTransferThread:
     def __init__(self) -> None:
         self.queue: list[Any] = []
         self.name = b"bulk"
+        self.lane_count, self.plain_port = 1, 0
         self.wanted: dict[bytes, tuple[int, list[bytes]]] = {}
         self.answers: dict[bytes, int | None] = {}
         self.given: list[int] = []
         self.refused: list[int] = []
         self.has_room = True
 
-    def connect(self, *_arguments: Any, is_source: bool = True) -> None:
+    def connect(self, *_arguments: Any, **_terms: Any) -> None:
         return
 
     def disconnect(self, _peer: bytes) -> None:

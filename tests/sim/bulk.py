@@ -15,6 +15,7 @@ from tests.sim.memory import View
 from tests.sim.network import Connection
 from zray.brokers.transfer.io_thread import TransferThread, _Loop, _Queues
 from zray.brokers.transfer.manager import TICK_S, TransferManager
+from zray.net.transfer_ports import Received
 from zray.protocol.ids import node_of
 
 if TYPE_CHECKING:
@@ -35,6 +36,21 @@ class _Wake:
         return
 
 
+class _Data(bytes):
+    """The simulated contents of a chunk, which are shorter than the length that it reports."""
+
+    def __new__(cls, contents: bytes, nbytes: int):
+        data = super().__new__(cls, contents)
+        data.contents, data.nbytes = contents, nbytes
+        return data
+
+    def __len__(self) -> int:
+        return self.nbytes
+
+    def __bytes__(self) -> bytes:
+        return self.contents
+
+
 class SimTransferSockets:
     """Simulates zray/net/transfer_sockets.py."""
 
@@ -42,17 +58,19 @@ class SimTransferSockets:
         self.bulk = bulk
         self.node = bulk.node
         self.own = own
-        self._inbound: deque[tuple[bytes, bytes, bytes | None]] = deque()
+        self._inbound: deque[tuple[bytes, bytes, _Data | None]] = deque()
         self._connections: dict[bytes, Connection] = {}
-        self._payload: bytes | None = None
-        self.descriptors: list[int] = []
+        self.shortage = ""
+        self.lane_counts: dict[str, int] = {}
         self.endpoint, self.port = "tcp://sim:2", 2
         self.refused: Counter[str] = Counter()
         self.unreachable: dict[bytes, str] = {}
         self.has_connections = False
         """Always false: there are no real connections to close."""
 
-    def connect(self, peer: bytes, _endpoint: str, _server_key: bytes = b"") -> None:
+    def connect(
+        self, peer: bytes, _endpoint: str, _server_key: bytes = b"", _plain: int = 0
+    ) -> None:
         if peer not in self._connections:
             self._connections[peer] = self._open(peer)
 
@@ -62,7 +80,7 @@ class SimTransferSockets:
         def arrived(message: _Sent) -> None:
             data = None
             if message.view is not None and not self.node.dead:
-                data = bytes(message.view)
+                data = _Data(bytes(message.view), message.view.nbytes)
             message.release()
             other = world.bulks.get(peer)
             if other is not None and not other.node.dead:
@@ -72,7 +90,7 @@ class SimTransferSockets:
             world.network, self.node.node_id, node_of(peer), arrived, _nothing, _Sent.release
         )
 
-    def take(self, peer: bytes, header: bytes, data: bytes | None) -> None:
+    def take(self, peer: bytes, header: bytes, data: _Data | None) -> None:
         """Queue a received message."""
         self._inbound.append((peer, header, data))
         self.bulk.step_soon()
@@ -99,26 +117,24 @@ class SimTransferSockets:
             self._connections[peer].send(_Sent(header))
 
     def send_chunk(
-        self, peer: bytes, header: bytes, view: View, on_released: Callable[[], Any]
-    ) -> None:
+        self, peer: bytes, header: bytes, view: View, on_released: Callable[[], Any], _lane: int
+    ) -> bool:
         if peer in self._connections:
             self._connections[peer].send(_Sent(header, view, on_released))
         else:
             on_released()
+        return False
 
-    def receive(self) -> tuple[bytes, bytes, bool] | None:
+    def newly_connected(self) -> list[int]:
+        """Return no lanes: a simulated node has transfer_lanes=1."""
+        return []
+
+    def receive(self) -> Received | None:
         if not self._inbound:
             return None
-        peer, header, self._payload = self._inbound.popleft()
-        return peer if peer in self._connections else b"", header, self._payload is not None
-
-    def receive_into(self, view: View) -> int:
-        assert self._payload is not None
-        view[:] = self._payload
-        return view.nbytes
-
-    def skip(self) -> None:
-        self._payload = None
+        peer, header, data = self._inbound.popleft()
+        known = peer if peer in self._connections else b""
+        return Received(known, header, [] if data is None else [data])
 
     def serve(self) -> None:
         return
@@ -159,6 +175,7 @@ class SimTransferThread(TransferThread):
     ) -> None:
         self.node = node
         self.name = own
+        self.lane_count, self.plain_port = 1, 0
         self._stepping = False
         self._ticking = False
         self._queues = _Queues(wake=_Wake(self.step_soon))  # type: ignore[arg-type]

@@ -33,9 +33,6 @@ class View:
     def __setitem__(self, _all: slice, data: bytes) -> None:
         self.memory[self.offset] = data
 
-    def toreadonly(self) -> View:
-        return self
-
 
 class SimAvailableMemory:
     """A machine that never runs out of memory."""
@@ -82,8 +79,8 @@ class SimSegment:
     def fds(self) -> tuple[int, int]:
         return (0, 0)
 
-    def readable(self, offset: int, _nbytes: int) -> int:
-        return offset
+    def readable(self, offset: int, nbytes: int) -> View:
+        return View(self.memory, offset, nbytes)
 
     def writable(self, offset: int, nbytes: int) -> View:
         return View(self.memory, offset, nbytes)
@@ -92,7 +89,7 @@ class SimSegment:
         return self.memory[offset]
 
     def fill(self, offset: int, _nbytes: int, value: bytes) -> bool:
-        self.memory[offset] = value
+        self.memory[offset] = bytes(value)
         return True
 
     def map_all(self) -> None:
@@ -121,7 +118,8 @@ class SimSpill:
     def used_bytes(self) -> int:
         return sum(map(len, self.files.values()))
 
-    def write(self, _identity: bytes, offset: int) -> int:
+    def write(self, _identity: bytes, view: View) -> int:
+        offset = view.offset
         self.count += 1
         # The extent may have been freed since; the store then discards this file.
         self.files[self.count] = self.memory.get(offset, b"")

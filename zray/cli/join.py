@@ -67,7 +67,10 @@ def node_settings(resolved: Mapping[str, Any]) -> dict[str, Any]:
         settings["join"] = list(dict.fromkeys((*join, *known)))
     if advertise:
         settings["advertise"] = advertise
-    for name in ("bulk_port", "bulk_advertise", "voter", "drain_s"):
+    for name in (
+        *("bulk_port", "bulk_advertise", "voter", "drain_s"),
+        *("transfer_lanes", "encrypt_objects", "plain_port"),
+    ):
         if name in resolved:
             settings[name] = resolved[name]
     if leases := {name: resolved[name] for name in ("lease_s", "grace_s") if name in resolved}:

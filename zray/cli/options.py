@@ -120,6 +120,29 @@ BulkAdvertise = Annotated[
         help="Like --advertise, for --bulk-port. Default: the host of --advertise.",
     ),
 ]
+TransferLanes = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        help="Most connections and threads that carry objects to one node. Default: half of the"
+        " cores, from 1 to 8.",
+    ),
+]
+EncryptObjects = Annotated[
+    str | None,
+    typer.Option(
+        metavar="true|false",
+        help="With false, large objects travel in the clear to nodes that chose it too. Use it"
+        " only on a trusted network. Default: true.",
+    ),
+]
+PlainPort = Annotated[
+    int | None,
+    typer.Option(
+        metavar="PORT",
+        help="With --encrypt-objects false: TCP port for those objects. Default: a free port.",
+    ),
+]
 Keys = Annotated[
     str | None,
     typer.Option(

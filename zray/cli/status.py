@@ -212,6 +212,7 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
     if len(voters) > 1:
         leader = report["cluster"]["gcs"] or "no node at the moment"
         console.print(f"  tables: at {', '.join(sorted(voters))}, led by {leader}")
+    console.print(f"  objects: {_transfer_mode(report['all_nodes'])}", markup=False)
     totals = report["cluster"]["resources"]
     console.print(
         "  all nodes: "
@@ -222,6 +223,25 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
         )
     )
     console.print(f"             {_cluster_totals(list(report['status_of'].values()))}")
+
+
+def _transfer_mode(rows: list[dict[str, Any]]) -> str:
+    """Return a line that says between which nodes objects are encrypted, and on how many lanes."""
+    known = [row for row in rows if row.get("transfer_lanes")]
+    plain = [row["node_id"] for row in known if row["plain_port"]]
+    if not known:
+        return "no node has reported its settings"
+    if len(plain) == len(known):
+        mode = "NOT encrypted (encrypt_objects=false)"
+    elif len(plain) > 1:
+        mode = f"NOT encrypted between {', '.join(plain)}, and encrypted otherwise"
+    elif plain:
+        mode = f"encrypted, because only {plain[0]} has encrypt_objects=false"
+    else:
+        mode = "encrypted" if known[0]["encrypt_objects"] else "not encrypted (no keys)"
+    counts = sorted({row["transfer_lanes"] for row in known})
+    span = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else str(counts[0])
+    return f"{mode}; transfer_lanes is {span}"
 
 
 def _cluster_totals(statuses: list[dict[str, Any]]) -> str:

@@ -47,6 +47,8 @@ from zray.protocol.units import RESOURCE_UNITS, RESOURCE_UNITS_MAX
 
 _BYTES_MAX = knobs.raises(RESOURCE_UNITS_MAX // RESOURCE_UNITS)
 """The largest size in a node's settings. A larger one raises OptionError."""
+LANES_MAX = knobs.raises(32)
+"""The largest value of transfer_lanes. A larger one raises OptionError."""
 _OWN_LABELS = 8
 """The room for the labels that zray adds to those of the user."""
 OBJECT_STORE_BYTES_MIN = 1 << 20
@@ -106,6 +108,15 @@ def _copies(name: str, value: Any) -> int:
     if isinstance(value, str) and value.isdigit():
         value = int(value)
     return int(integer_from(0)(name, value))
+
+
+def _lanes(name: str, value: Any) -> int:
+    count = _copies(name, value)
+    if count > LANES_MAX:
+        knobs.reached("LANES_MAX")
+    if not 1 <= count <= LANES_MAX:
+        raise WrongValueError(f"it must be from 1 to {LANES_MAX}")
+    return count
 
 
 def _resources(name: str, value: Any) -> dict[str, float]:
@@ -276,6 +287,18 @@ SETTINGS: dict[str, Setting] = {
         "HOST or HOST:PORT at which other nodes reach this one, if it differs (NAT)",
     ),
     "bulk_advertise": Setting(_advertised, "cluster", "like advertise, for bulk_port"),
+    "transfer_lanes": Setting(
+        _lanes,
+        "cluster",
+        "most connections and threads that carry objects to one node; default: half of the cores,"
+        " from 1 to 8",
+    ),
+    "encrypt_objects": Setting(
+        _boolean, "cluster", "false: send large objects in the clear to nodes that chose it too"
+    ),
+    "plain_port": Setting(
+        _port, "cluster", "with encrypt_objects=false: TCP port for those objects; 0: any free port"
+    ),
     "keys": Setting(text, "cluster", "directory of the cluster's keys, or none"),
     "lease_s": Setting(
         seconds_between(NODE_LEASE_S_MIN, 600),
@@ -330,6 +353,11 @@ class Resolved:
                 )
             if ranks[0] < ranks[1]:
                 del settings["join"]
+        if self.is_explicit("plain_port") and settings.get("encrypt_objects", True):
+            raise errors.OptionError(
+                f"{self.origins['plain_port']}: plain_port applies only with encrypt_objects=false",
+                option="plain_port",
+            )
         if head or join:
             return settings
         for name in settings:

@@ -227,6 +227,8 @@ def _remote_driver_settings(settings: Resolved, joins: list[str]) -> dict[str, A
         "key_role": key_role,
         "keys": None if keys is None else keys.directory,
     }
+    if "transfer_lanes" in values:
+        cluster["transfer_lanes"] = values["transfer_lanes"]
     if "driver_advertise" in values:
         cluster["advertise"] = values["driver_advertise"]
     store = {name: values[name] for name in _STORE_SETTINGS if name in values}

@@ -37,7 +37,9 @@ Between hosts:
     resolver.py            Resolves host names in background threads.
     tcp_connections.py     Limits on the connections of a port.
     tcp_probe.py           Checks whether a node's port has closed.
-    transfer_sockets.py    The bulk port, which carries chunks of objects.
+    tickets.py             The single-use tickets of the plain port.
+    transfer_ports.py      The sockets that receive chunks of objects.
+    transfer_sockets.py    The bulk port and the lanes, which carry chunks of objects.
     versions.py            The package versions that nodes compare.
 
 Kernel helpers:

@@ -34,7 +34,7 @@ ZAP_DOMAIN = b"zray"
 _FORMAT = 2
 CALLER_FILE = "caller.env"
 """The credentials file for a program that calls through a gateway."""
-_ZAP_ENDPOINT = "inproc://zeromq.zap.01"
+ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _FIRST_MEMBER = "head"
 """The name of the member that creates a cluster's keys."""
 
@@ -504,7 +504,7 @@ class ZapHandler:
         self._admits, self._is_allowed = admits, is_allowed
         self._socket = context.socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
-        self._socket.bind(_ZAP_ENDPOINT)
+        self._socket.bind(ZAP_ENDPOINT)
         self.descriptor = int(self._socket.get(zmq.FD))
         self.refused: Counter[str] = Counter()
         """The number of rejected handshakes, by reason."""

@@ -18,9 +18,10 @@ from zray.protocol import knobs
 
 from .addresses import advertised, check_binding
 from .curve import PEER_ROLES, ClusterKeys, Role, ZapHandler, secure_server
-from .listeners import Listeners, PathListener
+from .listeners import Borrowed, Listeners, Overlay, PathListener
 from .poller import READABLE, new_poller
 from .tcp_connections import CONNECTIONS_MAX, Connection, ConnectionTracker
+from .tickets import TicketHandler, require_ticket
 
 PEER_PROPERTY = "X-zray"
 """The handshake metadata property that carries a peer's name."""
@@ -85,6 +86,9 @@ class CurveRouter:
         replies_max: the outgoing messages queued per peer. The default suits a silent port.
         keepalive_s: the idle time after which TCP probes a connection.
         is_insecure: whether other hosts may reach the port without keys. Only a bridge may be.
+        listeners: the listening sockets to use, instead of binding ``host`` and ``port``.
+        has_tickets: whether peers present a ticket of ``tickets`` instead of a key. A peer's key
+            is then the name, in hex, of the node that the ticket was for.
 
     Raises SecurityError if other hosts could reach a port without keys, and OSError if the address
     cannot be bound.
@@ -109,9 +113,11 @@ class CurveRouter:
         replies_max: int = 1,
         keepalive_s: int = _KEEPALIVE_IDLE_S,
         is_insecure: bool = False,
+        listeners: Overlay | Borrowed | None = None,
+        has_tickets: bool = False,
     ) -> None:
         is_path = host.startswith("/")
-        if not (is_path or is_insecure):
+        if not (is_path or is_insecure or has_tickets):
             check_binding(host, keys)
         self._keys = keys
         self._role = role
@@ -123,15 +129,18 @@ class CurveRouter:
         self._peers: dict[int, tuple[Connection, PeerInfo]] = {}
         self._name_owners: OrderedDict[bytes, tuple[str, Role]] = OrderedDict()
         self._host = host
-        self._listeners = PathListener(host) if is_path else Listeners(host, port)
+        self._listeners = listeners or (PathListener(host) if is_path else Listeners(host, port))
         # RFC 27 requires the handler before the bind, so that no peer connects unchecked.
         self._zap: ZapHandler | None = None
+        self.tickets: TicketHandler | None = None
         try:
+            self.tickets = TicketHandler(context) if has_tickets else None
             self._zap = None if keys is None else ZapHandler(context, keys, admits, is_allowed)
             self.socket = context.socket(socket_type)
         except BaseException:
             self._listeners.close()
             raise
+        self._handler = self._zap or self.tickets
         self._set_options(frame_bytes_max, queue_messages_max, handshake_s)
         self.socket.setsockopt(zmq.SNDHWM, replies_max)
         self.socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, keepalive_s)
@@ -148,12 +157,14 @@ class CurveRouter:
         try:
             if keys is not None:
                 secure_server(self.socket, keys.pair(role))
+            elif has_tickets:
+                require_ticket(self.socket)
             self._listeners.attach(self.socket)
         except BaseException:
             self._close_sockets()
             raise
         self._control = new_poller()
-        for each in (self._connections, *((self._zap,) if self._zap else ())):
+        for each in (self._connections, *((self._handler,) if self._handler else ())):
             self._control.register(each.descriptor, READABLE)
         self._arrivals = new_poller()
         self.descriptors = (int(self.socket.get(zmq.FD)), self._control.fileno())
@@ -177,13 +188,21 @@ class CurveRouter:
         """Return the endpoint to advertise. Raise ValueError if ``advertise`` has a bad port."""
         return advertised(self._host, self.port, advertise)
 
+    def overlay(self) -> Overlay:
+        """Return the ``listeners`` for a router that takes over this one's new connections.
+
+        Call present_active_key() when that router's context has ended.
+        """
+        assert isinstance(self._listeners, Listeners)
+        return Overlay(self._listeners)
+
     # -- on every event loop iteration -----------------------------------------------------------
 
     def serve(self) -> bool:
         """Handle handshakes, connects and disconnects, and return whether there were any."""
         if not self._control.poll(0):
             return False
-        had_handshakes = self._zap is not None and self._zap.serve()
+        had_handshakes = self._handler is not None and self._handler.serve()
         return self._connections.serve() or had_handshakes
 
     def identify(self, routing_id: bytes, frame: zmq.Frame) -> tuple[Connection, PeerInfo | None]:
@@ -194,7 +213,7 @@ class CurveRouter:
         """
         descriptor = int(frame.get(zmq.SRCFD))
         connection = self._connections.identify(routing_id, descriptor)
-        key = b"" if self._keys is None else str(frame.get("User-Id")).encode()
+        key = b"" if self._handler is None else str(frame.get("User-Id")).encode()
         peer_info = self.authorize(key, _announced_name(frame), str(frame.get("Peer-Address")))
         if isinstance(peer_info, str):
             self.disconnect(connection, peer_info)
@@ -258,6 +277,11 @@ class CurveRouter:
         """Shut a connection down. The caller must discard its unread messages."""
         self._connections.disconnect(connection.descriptor, reason)
 
+    def shut_down(self, connection: Connection) -> None:
+        """Close a connection that is no longer needed, without counting it as rejected."""
+        if self._connections.is_open(connection):
+            self._connections.shut_down(connection.descriptor)
+
     # -- periodic work ---------------------------------------------------------------------------
 
     def tick(self, *, drained: bool) -> list[bytes]:
@@ -289,7 +313,7 @@ class CurveRouter:
                 revoked.append(connection.routing_id)
         if self._has_silent_peers:
             self._disconnect_silent_peers(keys)
-        self._present_active_key(keys)
+        self.present_active_key()
         return revoked
 
     def _disconnect_silent_peers(self, keys: ClusterKeys) -> None:
@@ -299,9 +323,11 @@ class CurveRouter:
             self._zap.admitted.clear()
             self._connections.disconnect_unidentified("revoked key")
 
-    def _present_active_key(self, keys: ClusterKeys) -> None:
+    def present_active_key(self) -> None:
         """Present the active key to new connections. Open connections keep the old key."""
-        pair = keys.pair(self._role)
+        if self._keys is None:
+            return
+        pair = self._keys.pair(self._role)
         if pair.public == self.server_key:
             return
         self.socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret)
@@ -313,8 +339,8 @@ class CurveRouter:
         """The number of rejected connections and handshakes, by reason (any thread)."""
         # Copy each counter atomically, because the port's thread keeps counting.
         counts = Counter(dict(self._connections.refused))
-        if self._zap is not None:
-            counts.update(dict(self._zap.refused))
+        if self._handler is not None:
+            counts.update(dict(self._handler.refused))
         return counts
 
     def __len__(self) -> int:
@@ -328,8 +354,8 @@ class CurveRouter:
     def _close_sockets(self, linger_ms: int = 0) -> None:
         self._connections.close(linger_ms)
         self._listeners.close()
-        if self._zap is not None:
-            self._zap.close()
+        if self._handler is not None:
+            self._handler.close()
 
 
 def enable_keepalive(socket: Socket) -> None:

@@ -53,9 +53,14 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
 
 def has_room_for_peer() -> bool:
     """Return whether enough descriptors are free for one more peer, and then for a driver."""
+    return has_room_for(PEER_DESCRIPTORS)
+
+
+def has_room_for(count: int) -> bool:
+    """Return whether this many descriptors are free, and then enough for a driver."""
     opened: list[int] = []
     try:
-        while len(opened) < PEER_DESCRIPTORS:
+        while len(opened) < count:
             opened.append(os.open(os.devnull, os.O_RDONLY))
         return not is_scarce(opened[-1] + WORKER_DESCRIPTORS, ACCEPT_RESERVE)
     except OSError:

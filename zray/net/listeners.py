@@ -4,6 +4,8 @@ libzmq fixes the key of a listening socket when it binds, and closing the socket
 connections. A new key therefore gets an additional listening socket at the same address
 (SO_REUSEPORT), and a BPF program (SO_ATTACH_REUSEPORT_CBPF) directs new connections to it. The
 older sockets keep their connections. libzmq receives each socket through ZMQ_USE_FD.
+
+In the same way, an Overlay directs a port's new connections to a socket of another context.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ class Listeners:
         self._address = self._first.getsockname()
         self.port = int(self._address[1])
         self._count = 1
+        self._overlay: Overlay | None = None
         self._endpoint = endpoint(str(self._address[0]), self.port)
 
     def _bind(self, *, reuse: bool = False) -> sockets.socket:
@@ -58,7 +61,7 @@ class Listeners:
             listener.bind(self._address)
             listener.listen(LISTEN_BACKLOG)
             if reuse:
-                self._steer_to_newest(listener)
+                self._steer(listener, self._count)
             listener.setblocking(False)
         except BaseException:
             listener.close()
@@ -82,20 +85,23 @@ class Listeners:
     def renew(self, socket: zmq.Socket[bytes]) -> bool:
         """Apply the socket's current options to new connections.
 
-        Return False if the system cannot do that; the options then apply after a restart.
+        Return False if the system cannot do that, or while an Overlay has the new connections.
         """
-        if sys.platform != "linux":
+        if sys.platform != "linux" or self._overlay is not None:
             return False
+        self._add(socket)
+        return True
+
+    def _add(self, socket: zmq.Socket[bytes]) -> None:
         # Setting this only now keeps the user's other processes from binding the port before.
         self._first.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
         self._attach(socket, self._bind(reuse=True))
         self._count += 1
-        return True
 
-    def _steer_to_newest(self, listening: sockets.socket) -> None:
-        """Make the kernel direct all new connections to the newest listener."""
+    def _steer(self, listening: sockets.socket, index: int) -> None:
+        """Make the kernel direct all new connections to one listener. The oldest has index 0."""
         instruction = ctypes.create_string_buffer(
-            _BPF_INSTRUCTION.pack(_BPF_RETURN_CONSTANT, 0, 0, self._count)
+            _BPF_INSTRUCTION.pack(_BPF_RETURN_CONSTANT, 0, 0, index)
         )
         program = struct.pack("@HP", 1, ctypes.addressof(instruction))
         listening.setsockopt(sockets.SOL_SOCKET, _ATTACH_REUSEPORT_CBPF, program)
@@ -103,6 +109,46 @@ class Listeners:
     def close(self) -> None:
         """Release the port. libzmq closes the descriptors that it was given."""
         self._first.close()
+
+
+class Overlay:
+    """Takes over the new connections of a port, for a while. A port has at most one at a time.
+
+    The kernel fills the index of a closed listener with the newest one. The port adds no listener
+    of its own under an overlay, so its indices stay the same.
+    """
+
+    def __init__(self, below: Listeners) -> None:
+        assert below._overlay is None
+        self.port, self.is_ipv6 = below.port, below.is_ipv6
+        self._below = below
+        self._count_below = below._count
+        below._overlay = self
+
+    def attach(self, socket: zmq.Socket[bytes]) -> None:
+        self._below._add(socket)
+
+    def renew(self, socket: zmq.Socket[bytes]) -> bool:
+        self._below._add(socket)
+        return True
+
+    def close(self) -> None:
+        """Give new connections back. End the overlay's context before the port is used again."""
+        below = self._below
+        if below._count > self._count_below:
+            below._steer(below._first, self._count_below - 1)
+        below._count, below._overlay = self._count_below, None
+
+
+class Borrowed:
+    """The listening socket of a port that outlives the libzmq socket which serves it."""
+
+    def __init__(self, owner: Listeners) -> None:
+        self.port, self.is_ipv6 = owner.port, owner.is_ipv6
+        self.attach, self.renew = owner.attach, owner.renew
+
+    def close(self) -> None:
+        """Do nothing, because the owner keeps the port."""
 
 
 def check_path_is_free(path: str) -> None:

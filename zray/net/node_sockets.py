@@ -38,9 +38,9 @@ Again = zmq.Again
 Context: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
 
 
-def new_context() -> Context:
+def new_context(thread_count: int = 1) -> Context:
     """Return a private context, so that zray shares no I/O thread or ZAP handler with user code."""
-    context = zmq.Context()
+    context = zmq.Context(thread_count)
     context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
     context.set(zmq.BLOCKY, 0)
     return context

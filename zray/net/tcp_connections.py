@@ -248,8 +248,12 @@ class ConnectionTracker:
         return connection
 
     def disconnect(self, descriptor: int, reason: str) -> None:
-        """Shut a connection down. libzmq reports the disconnect shortly afterwards."""
+        """Reject a connection."""
         self.refused[reason] += 1
+        self.shut_down(descriptor)
+
+    def shut_down(self, descriptor: int) -> None:
+        """Shut a connection down. libzmq reports the disconnect shortly afterwards."""
         self._forget_unauthenticated(descriptor)
         try:
             duplicate = os.dup(descriptor)

@@ -1,9 +1,9 @@
-"""The bulk port of a node, which carries chunks of objects to and from other nodes.
+"""The sockets that carry chunks of objects to and from other nodes.
 
-The port has its own ZeroMQ context, so that chunks never delay a control message. It consists of a
-receive-only ROUTER and a send-only DEALER for each other node. Chunks are sent from shared memory
-without a copy, and are received with one copy from ZeroMQ's buffer, without the GIL. Sending never
-blocks; credit-based flow control in the layer above bounds the queues.
+They have their own ZeroMQ contexts, so that chunks never delay a control message. ROUTERs receive
+(transfer_ports.py). A send-only DEALER is the main connection to each other node, and further ones
+are the lanes (brokers/transfer/lanes.py). Chunks are sent from shared memory without a copy.
+Sending never blocks; credit-based flow control in the layer above bounds the queues.
 
 While there is no connection to a node's port, its messages take a *detour* over the peer link. That
 is how objects reach a driver behind NAT, or a node whose firewall admits only the first port.
@@ -13,8 +13,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
+import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -22,22 +25,28 @@ import zmq
 from msgspec import Struct
 from zmq.backend import Socket as _Backend
 
+from zray.errors import SecurityError
 from zray.host.syscalls import libc
 from zray.protocol import knobs
-from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
+from zray.protocol.limits import HELLO_TIMEOUT_S
 from zray.protocol.link_packets import is_outbound_only
 from zray.protocol.transfer_messages import CHUNK_BYTES
 
+from . import addresses, fds
 from .curve import ClusterKeys, Role, secure_client
-from .curve_router import CurveRouter, PeerInfo, announce, redial_quickly
-from .node_sockets import new_context
+from .curve_router import PeerInfo, announce, redial_quickly
+from .listeners import Borrowed, Listeners
+from .node_sockets import Context, new_context
 from .peer_router import LINK_FRAME_BYTES_MAX
+from .poller import READABLE, new_poller
 from .resolver import Resolver
 from .tcp_connections import CONNECTIONS_MAX, Connection
+from .tickets import present_ticket
+from .transfer_ports import KEEPALIVE_S, LANE_PROPERTY, Received, TransferPort
+
+_log = logging.getLogger(__name__)
 
 _send = _Backend.send
-_recv = _Backend.recv
-_recv_into = _Backend.recv_into
 _SNDMORE = 2
 _DONTWAIT = 1
 
@@ -46,15 +55,16 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_RETAINED_BYTES = knobs.tunes(16 * CHUNK_BYTES)
 """Two transfer windows (brokers/transfer/pull_manager.py), for two concurrent sources."""
 
-_KEEPALIVE_S = 240
-"""An idle connection shows that its node is alive behind a firewall that resets all traffic
-(peer_links.py), so it sends as little as the idle timeouts of NAT devices allow."""
 _REDIAL_S = 3.0
 """libzmq does not retry a rejected handshake, and does not see a name move."""
 _UNREACHABLE_S = 5.0
 """A port counts as unreachable after this long without a connection."""
 _REPLACED_LINGER_MS = 2_000
 """The time that a replaced socket gets to send its queued messages."""
+_UNUSED_S = 12.0
+"""The threads for lanes end after this long without a lane or an offer."""
+_SPARE_DESCRIPTORS = 16
+"""The descriptors that a context needs beside the two of each I/O thread, with some to spare."""
 
 Socket = zmq.Socket[bytes]
 Detour = Callable[[bytes, bytes, memoryview | None], object]
@@ -73,20 +83,24 @@ class _Outbound(Struct):
     dialled_at: float
 
 
-class _Inbound(Struct):
-    """An inbound connection. Its messages are dropped if ``peer_info`` is None."""
+class _Lane(Struct):
+    """An outbound lane. It lasts no longer than the main socket beside it, and so than its keys."""
 
-    connection: Connection
-    peer_info: PeerInfo | None
+    socket: Socket
+    peer: bytes
+    main: _Outbound
+    thread: int
 
 
 class TransferSockets:
-    """The sockets of a node's bulk port. Any thread may create them, but only one may use them.
+    """The sockets of a node's transfers. Any thread may create them, but only one may use them.
 
     Args:
         own_name: this node's name, 1 to 64 bytes, which must change with each restart.
         detour: carries a message for which there is no connection. Without it, such a message waits
             for the connection.
+        lane_count: the number of I/O threads for lanes, in each direction.
+        plain_port: the number of the plain port, 0 for any free one, or None to have none.
 
     The other arguments and the errors are those of CurveRouter.
     """
@@ -101,88 +115,106 @@ class TransferSockets:
         connections_max: int = CONNECTIONS_MAX,
         role: Role = Role.NODE,
         detour: Detour | None = None,
+        lane_count: int = 1,
+        plain_port: int | None = None,
     ) -> None:
         self._detour = detour
-        self.connected: dict[bytes, bytes] = {}
-        """The newest inbound connection of each node, while it is open (any thread)."""
+        self.connected: dict[bytes, Connection] = {}
+        """The newest inbound main connection of each node, while it is open (any thread)."""
         self._on_detour: set[tuple[bytes, bytes]] = set()
         """The node and the header of each chunk that is on a detour now."""
-        self._injected: tuple[bytes, bytes, bool] | None = None
-        self._injected_chunk: bytes | memoryview | None = None
         self._down_since: dict[bytes, float] = {}
         self.unreachable: dict[bytes, str] = {}
         """The address of each node whose port cannot be reached (any thread)."""
+        self.shortage = ""
+        """The reason why the threads for lanes could not start lately, if any (any thread)."""
+        self._shortage_until = 0.0
         self._own_name = own_name
         self._keys = keys
         self._role = role
+        self._host = host
+        self._connections_max = connections_max
+        self._lane_count = lane_count
         _retain_heap()
-        self._context = new_context()
         self._outbound: dict[bytes, _Outbound] = {}
-        self._inbound: dict[bytes, _Inbound] = {}
         self._members: dict[bytes, str] = {}
         """The member whose key each node must present, by node name."""
+        self._plain_ports: dict[bytes, int] = {}
+        """The plain port of each node with which lanes are not encrypted."""
         self._view_refs: dict[int, weakref.ref[memoryview]] = {}
-        self._drained = True
+        self._lanes: dict[int, _Lane] = {}
+        self._connecting: set[int] = set()
+        self._lane_context: Context | None = None
+        self._lanes_used_at = 0.0
+        self._refused_earlier: Counter[str] = Counter()
+        self._lane_ports: dict[bool, TransferPort] = {}
+        """The wide port and the plain port, by whether they are plain, while they are open."""
+        self._main = self._open_keyed_port(1, port=port)
         try:
-            self._port = CurveRouter(
-                self._context,
-                keys,
-                host=host,
-                port=port,
-                frame_bytes_max=LINK_FRAME_BYTES_MAX,
-                queue_messages_max=RECEIVE_QUEUE_MESSAGES_MAX,
-                handshake_s=HELLO_TIMEOUT_S,
-                connections_max=connections_max,
-                role=role,
-                keepalive_s=_KEEPALIVE_S,
-            )
+            self._plain = None if plain_port is None else Listeners(host, plain_port)
         except BaseException:
-            self._context.term()
+            self._main.close()
             raise
-        self._router = self._port.socket
-        self._resolver = Resolver(lambda: None, prefers_ipv6=self._port.is_ipv6)
-        self.port = self._port.port
-        self.endpoint = self._port.address(None)
-        self.descriptors = self._port.descriptors
-        """Edge-triggered descriptors: when one is readable, call receive() until it returns None.
+        self._resolver = Resolver(lambda: None, prefers_ipv6=self._main.router.is_ipv6)
+        self.port = self._main.router.port
+        self.plain_port = 0 if self._plain is None else self._plain.port
+        self.endpoint = self._main.router.address(None)
+        self._poller = new_poller()
+        self._watched: dict[int, TransferPort] = {}
+        self._watch(self._main)
+        self.descriptor = self._poller.fileno()
+        """An edge-triggered descriptor: when it is readable, call receive() until it returns None.
         """
+
+    def _watch(self, port: TransferPort) -> None:
+        for descriptor in port.router.descriptors:
+            self._watched[descriptor] = port
+            self._poller.register(descriptor, READABLE)
+
+    def _open_keyed_port(self, thread_count: int, **where: Any) -> TransferPort:
+        return TransferPort(
+            self._keys,
+            thread_count=thread_count,
+            is_genuine=self._has_own_key,
+            connected=self._on_connection,
+            host=self._host,
+            frame_bytes_max=LINK_FRAME_BYTES_MAX,
+            connections_max=self._connections_max,
+            role=self._role,
+            **where,
+        )
 
     # -- peers -----------------------------------------------------------------------------------
 
-    def connect(self, peer: bytes, endpoint: str, server_key: bytes = b"") -> None:
+    def connect(
+        self, peer: bytes, endpoint: str, server_key: bytes = b"", plain_port: int = 0
+    ) -> None:
         """Connect to a node. The call is idempotent.
 
         Args:
             server_key: one of the node's public keys (Z85). The node may present any key of the
                 same member, and no other member may use its name.
+            plain_port: the node's plain port, if lanes to and from it are not to be encrypted.
 
         Raises SecurityError if that member has no valid key.
         """
         if peer in self._outbound:
             return
         self._members[peer] = "" if self._keys is None else self._keys.member_of(server_key)
-        self._port.reserve_name(peer, server_key)
+        for port in (self._main, self._lane_ports.get(False)):
+            if port is not None:
+                port.router.reserve_name(peer, server_key)
+        if plain_port:
+            self._plain_ports[peer] = plain_port
         self._outbound[peer] = self._dial(endpoint, server_key)
 
     def _dial(self, endpoint: str, known_key: bytes) -> _Outbound:
         resolved = "" if is_outbound_only(endpoint) else self._resolver.resolve(endpoint)
         outbound = _Outbound(None, endpoint, known_key, b"", b"", time.monotonic())
-        if not resolved:
+        socket = outbound.socket = self._new_dealer(self._main.context, resolved)
+        if socket is None:
             return outbound
-        try:
-            socket = outbound.socket = self._context.socket(zmq.DEALER)
-        except zmq.ZMQError as error:
-            if error.errno not in (errno.EMFILE, errno.ENFILE):
-                raise
-            return outbound
-        socket.set_hwm(0)
-        socket.setsockopt(zmq.LINGER, 0)
-        socket.setsockopt(zmq.IPV6, int("[" in resolved))
-        socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
         socket.setsockopt(zmq.IMMEDIATE, int(self._detour is not None))
-        redial_quickly(socket)
-        socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, _KEEPALIVE_S)
-        announce(socket, self._own_name)
         if self._keys is not None:
             pair = self._keys.pair(self._role)
             # The member may have rotated its key, so expect one that is valid now.
@@ -192,40 +224,199 @@ class TransferSockets:
         socket.connect(resolved)
         return outbound
 
+    def _new_dealer(self, context: Context, resolved: str) -> Socket | None:
+        """Return an unconnected socket, or None if there is no address or no descriptor."""
+        if not resolved:
+            return None
+        try:
+            socket = context.socket(zmq.DEALER)
+        except zmq.ZMQError as error:
+            if error.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+            return None
+        socket.set_hwm(0)
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.setsockopt(zmq.IPV6, int("[" in resolved))
+        socket.setsockopt(zmq.HANDSHAKE_IVL, int(HELLO_TIMEOUT_S * 1000))
+        redial_quickly(socket)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_S)
+        announce(socket, self._own_name)
+        return socket
+
     def knows(self, peer: bytes) -> bool:
         return peer in self._outbound
 
     def disconnect(self, peer: bytes) -> None:
         """Close the socket to a node, and release the chunks queued for it."""
         self._members.pop(peer, None)
+        self._plain_ports.pop(peer, None)
         outbound = self._outbound.pop(peer, None)
         self._down_since.pop(peer, None)
         if outbound is not None and outbound.socket is not None:
             outbound.socket.close(0)
+        for port in self._lane_ports.values():
+            port.close_lanes(peer)
+            if port.router.tickets is not None:
+                port.router.tickets.withdraw(peer)
+
+    # -- inbound lanes ---------------------------------------------------------------------------
+
+    def accept_lanes(self, peer: bytes) -> bytes | None:
+        """Prepare for lanes from a node. Return its ticket, b"" if it needs none, or else None."""
+        if peer not in self.connected:
+            return None  # It cannot reach this node.
+        is_plain = peer in self._plain_ports
+        port = self._lane_ports.get(is_plain) or self._open_lane_port(is_plain)
+        if port is None:
+            return None
+        port.offered_at = time.monotonic()
+        return b"" if port.router.tickets is None else port.router.tickets.ticket_for(peer)
+
+    def _open_lane_port(self, is_plain: bool) -> TransferPort | None:
+        if not self._can_start_context():
+            return None
+        try:
+            port = self._open_plain_port() if is_plain else self._open_wide_port()
+        except (OSError, zmq.ZMQError, SecurityError) as error:
+            self._note_shortage(f"their port cannot be opened ({error})")
+            return None
+        self._lane_ports[is_plain] = port
+        self._watch(port)
+        return port
+
+    def _open_wide_port(self) -> TransferPort:
+        overlay = self._main.router.overlay()
+        try:
+            port = self._open_keyed_port(self._lane_count, port=self.port, listeners=overlay)
+        except BaseException:
+            overlay.close()
+            raise
+        for peer, outbound in self._outbound.items():
+            port.router.reserve_name(peer, outbound.known_key)
+        return port
+
+    def _open_plain_port(self) -> TransferPort:
+        assert self._plain is not None
+        return TransferPort(
+            None,
+            thread_count=self._lane_count,
+            is_genuine=self._had_own_ticket,
+            host=self._host,
+            port=self.plain_port,
+            listeners=Borrowed(self._plain),
+            has_tickets=True,
+            frame_bytes_max=CHUNK_BYTES,
+            connections_max=self._connections_max,
+        )
+
+    def _close_lane_port(self, is_plain: bool) -> None:
+        port = self._lane_ports.pop(is_plain)
+        self._refused_earlier = self._refused_earlier + port.router.refused
+        for descriptor in port.router.descriptors:
+            self._poller.unregister(descriptor)
+            del self._watched[descriptor]
+        port.close()
+
+    def _can_start_context(self) -> bool:
+        """Return whether a context for lanes can start. If it could not, libzmq would abort."""
+        if time.monotonic() < self._shortage_until:
+            return False
+        if not fds.has_room_for(2 * self._lane_count + _SPARE_DESCRIPTORS):
+            self._note_shortage("the node has too few descriptors: raise `ulimit -n`")
+        elif not _has_room_for_threads(self._lane_count + 2):
+            self._note_shortage(
+                "the node cannot start their threads: raise `ulimit -u` or pids.max"
+            )
+        else:
+            self.shortage = ""
+        return not self.shortage
+
+    def _note_shortage(self, reason: str) -> None:
+        if reason != self.shortage:
+            _log.warning(f"objects move without lanes, because {reason}")
+        self.shortage, self._shortage_until = reason, time.monotonic() + _UNUSED_S
+
+    # -- outbound lanes --------------------------------------------------------------------------
+
+    def open_lane(self, peer: bytes, lane: int, ticket: bytes) -> bool:
+        """Connect a lane, to the plain port if it has a ticket. Return False if it cannot start."""
+        main = self._outbound.get(peer)
+        if main is None or main.socket is None or peer in self._down_since:
+            return False
+        if self._has_stale_keys(main):
+            return False
+        if self._lane_context is None:
+            if not self._can_start_context():
+                return False
+            self._lane_context = new_context(self._lane_count)
+        self._lanes_used_at = time.monotonic()
+        resolved = self._resolver.resolve(main.endpoint)
+        socket = self._new_dealer(self._lane_context, resolved)
+        if socket is None:
+            return False
+        loads = Counter(each.thread for each in self._lanes.values())
+        thread = min(range(self._lane_count), key=loads.__getitem__)
+        socket.setsockopt(zmq.AFFINITY, 1 << thread)
+        socket.setsockopt(zmq.IMMEDIATE, 1)
+        socket.setsockopt(zmq.MAXMSGSIZE, CHUNK_BYTES)
+        socket.setsockopt(zmq.METADATA, f"{LANE_PROPERTY}:1".encode())
+        if ticket:
+            present_ticket(socket, self._own_name, ticket)
+            resolved = addresses.endpoint(addresses.host_of(resolved), self._plain_ports[peer])
+        elif self._keys is not None:
+            secure_client(socket, self._keys.pair(self._role), main.server_key)
+        socket.connect(resolved)
+        self._lanes[lane] = _Lane(socket, peer, main, thread)
+        self._connecting.add(lane)
+        return True
+
+    def newly_connected(self) -> list[int]:
+        """Return the lanes whose handshake has succeeded since the last call."""
+        lanes = [lane for lane in self._connecting if _is_up(self._lanes[lane].socket)]
+        self._connecting.difference_update(lanes)
+        return lanes
+
+    def outdated_lanes(self) -> list[int]:
+        """Return the lanes whose node has changed its keys or its address since they opened."""
+        return [
+            lane
+            for lane, each in self._lanes.items()
+            if self._outbound.get(each.peer) is not each.main
+        ]
+
+    def close_lane(self, lane: int, *, flush: bool) -> None:
+        """Close a lane, and release its chunks. With ``flush``, they are sent first."""
+        self._connecting.discard(lane)
+        closed = self._lanes.pop(lane, None)
+        if closed is not None:
+            closed.socket.close(_REPLACED_LINGER_MS if flush else 0)
+            self._lanes_used_at = time.monotonic()
+
+    @property
+    def lane_counts(self) -> dict[str, int]:
+        """The number of open lanes in each direction (any thread)."""
+        inbound = sum(port.lane_count for port in list(self._lane_ports.values()))
+        return {"lanes_in": inbound, "lanes_out": len(self._lanes) - len(self._connecting)}
 
     # -- sending ---------------------------------------------------------------------------------
 
     def send(self, peer: bytes, header: bytes) -> None:
         """Send one frame. It is dropped if the node is unknown."""
-        if not self._write(peer, header, None) and self._detour is not None:
+        if not _write(self._socket_to(peer), header, None) and self._detour is not None:
             self._detour(peer, header, None)
 
-    def _write(self, peer: bytes, header: bytes, view: memoryview | None) -> bool:
-        """Pass a message to libzmq. Return False if there is no connection."""
+    def _socket_to(self, peer: bytes) -> Socket | None:
         outbound = self._outbound.get(peer)
-        if outbound is None or outbound.socket is None:
-            return False
-        try:
-            _send(outbound.socket, header, _DONTWAIT if view is None else _SNDMORE | _DONTWAIT)
-            if view is not None:
-                _send(outbound.socket, view, _DONTWAIT, False)
-        except zmq.Again:
-            return False
-        return True
+        return None if outbound is None else outbound.socket
 
     def send_chunk(
-        self, peer: bytes, header: bytes, view: memoryview, on_released: Callable[[], Any]
-    ) -> None:
+        self,
+        peer: bytes,
+        header: bytes,
+        view: memoryview,
+        on_released: Callable[[], Any],
+        lane: int = 0,
+    ) -> bool:
         """Send a header and a chunk, without copying the chunk.
 
         Args:
@@ -233,10 +424,17 @@ class TransferSockets:
                 before on_released is called.
             on_released: called once when ZeroMQ no longer needs the bytes, whether or not they were
                 sent. It may run in any thread and must not take a lock.
+            lane: the lane to use. If it is not connected, the chunk takes the main connection.
+
+        Returns whether the chunk took the lane.
         """
         detoured = peer, header
+        is_on_lane = lane in self._lanes and _write(self._lanes[lane].socket, header, view)
         # The link loses nothing, so a repeated request would only slow a slow link further.
-        if not (detoured in self._on_detour or self._write(peer, header, view)) and self._detour:
+        is_sent = (
+            is_on_lane or detoured in self._on_detour or _write(self._socket_to(peer), header, view)
+        )
+        if not is_sent and self._detour:
             view = memoryview(bytes(view))  # The link may outlive the segment's mapping.
             self._on_detour.add(detoured)
             weakref.finalize(view, self._on_detour.discard, detoured)
@@ -251,46 +449,23 @@ class TransferSockets:
             on_released()
 
         watches[key] = weakref.ref(view, released)
+        return is_on_lane
 
     # -- receiving -------------------------------------------------------------------------------
 
-    def inject(self, peer: bytes, header: bytes, chunk: bytes | memoryview | None) -> None:
-        """Make the next receive() return a message that has taken the detour."""
-        self._injected = peer if peer in self._members else b"", header, chunk is not None
-        self._injected_chunk = chunk
+    def receive(self) -> Received | None:
+        """Serve handshakes, and return the next message or None. Lanes come last."""
+        for descriptor, _events in self._poller.poll(0):
+            self._watched[descriptor].is_drained = False
+        for port in (self._main, *self._lane_ports.values()):
+            if not port.is_drained and (received := port.receive()) is not None:
+                return received
+        return None
 
-    def receive(self) -> tuple[bytes, bytes, bool] | None:
-        """Serve handshakes, and return (node, header, whether a chunk follows) or None.
-
-        The node is b"" if connect() has not named the sender, or if it presented another member's
-        key. The caller must consume a chunk with receive_into() or skip() before the next call.
-        """
-        if self._injected is not None:
-            injected, self._injected = self._injected, None
-            return injected
-        router = self._router
-        while True:
-            try:
-                routing_id = _recv(router, _DONTWAIT)
-            except zmq.Again:
-                if self._port.serve():
-                    continue  # A closed connection queues its last messages before its event.
-                self._drained = True
-                while self._port.ended:
-                    self._forget(self._port.ended.popleft())
-                return None
-            self._drained = False
-            frame = _recv(router, 0, False)
-            inbound = self._inbound.get(routing_id)
-            if inbound is None:
-                inbound = _Inbound(*self._port.identify(routing_id, frame))
-                self._inbound[routing_id] = inbound
-                if inbound.peer_info is not None:
-                    self.connected = {**self.connected, inbound.peer_info.peer: routing_id}
-            inbound.connection.messages += 1
-            if not len(frame) and not frame.more:
-                continue  # An empty message only opens a connection.
-            return self._verified_node(inbound.peer_info), frame.bytes, bool(frame.more)
+    @property
+    def must_receive(self) -> bool:
+        """Whether receive() must be called before the next poll of ``descriptor``."""
+        return not all(port.is_drained for port in self._watched.values())
 
     def on_link(self) -> list[bytes]:
         """Return the nodes that have no connection to this port, and so send over the peer link."""
@@ -298,55 +473,39 @@ class TransferSockets:
             return []
         return [peer for peer in self._members if peer not in self.connected]
 
-    def _forget(self, routing_id: bytes) -> None:
-        self._inbound.pop(routing_id, None)
-        self.connected = {peer: each for peer, each in self.connected.items() if each != routing_id}
+    def _on_connection(self, peer: bytes, connection: Connection, is_open: bool) -> None:
+        if is_open:
+            self.connected = {**self.connected, peer: connection}
+        elif self.connected.get(peer) is connection:
+            self.connected = {name: each for name, each in self.connected.items() if name != peer}
 
-    def _verified_node(self, peer_info: PeerInfo | None) -> bytes:
-        if peer_info is None or self._members.get(peer_info.peer) != peer_info.member:
-            return b""
-        return peer_info.peer
+    def _has_own_key(self, info: PeerInfo) -> bool:
+        """Return whether connect() has named this node, and the key is one of its member."""
+        return self._members.get(info.peer) == info.member
 
-    def receive_into(self, view: memoryview) -> int:
-        """Read the chunk into ``view``, and return its actual length, or -1 if more frames follow.
-
-        A chunk that is longer than the view is truncated.
-        """
-        if self._injected_chunk is not None:
-            chunk, self._injected_chunk = self._injected_chunk, None
-            view[: len(chunk)] = chunk[: len(view)]
-            return len(chunk)
-        nbytes = int(_recv_into(self._router, view))
-        if self._router.getsockopt(zmq.RCVMORE):
-            self.skip()
-            return -1
-        return nbytes
-
-    def skip(self) -> None:
-        """Discard the rest of the message."""
-        if self._injected_chunk is not None:
-            self._injected_chunk = None
-            return
-        while _recv(self._router, 0, False).more:
-            continue
+    def _had_own_ticket(self, info: PeerInfo) -> bool:
+        return info.key == info.peer.hex().encode() and info.peer in self._plain_ports
 
     # -- periodic work ---------------------------------------------------------------------------
 
     @property
     def has_connections(self) -> bool:
-        """Whether tick() has any connection to check (any thread)."""
-        return bool(self._outbound) or len(self._port) > 0
+        """Whether tick() has anything to check (any thread)."""
+        return bool(self._outbound or len(self._main.router) or self.has_lane_threads)
+
+    @property
+    def has_lane_threads(self) -> bool:
+        return bool(self._lane_ports or self._lane_context)
 
     def tick(self) -> None:
         """Enforce the traffic limits, and switch to new keys without losing queued messages.
 
         Raises SecurityError if the key directory has become unusable; new peers are then rejected.
         """
-        for routing_id in self._port.tick(drained=self._drained):
-            inbound = self._inbound.get(routing_id)
-            if inbound is not None:
-                inbound.peer_info = None
+        for port in (self._main, *self._lane_ports.values()):
+            port.tick()
         now = time.monotonic()
+        self._end_unused_threads(now)
         for peer, outbound in list(self._outbound.items()):
             if not is_outbound_only(outbound.endpoint):
                 self._check(peer, outbound, now)
@@ -355,6 +514,24 @@ class TransferSockets:
             for peer, since in self._down_since.items()
             if now - since > _UNREACHABLE_S and peer in self._outbound
         }
+
+    def _end_unused_threads(self, now: float) -> None:
+        for is_plain, port in list(self._lane_ports.items()):
+            # The wide port also has the main connections of the nodes that joined in its time.
+            is_used = port.lane_count if is_plain else len(port.router)
+            if not is_used and now - port.offered_at > _UNUSED_S:
+                self._close_lane_port(is_plain)
+                self._main.router.present_active_key()
+        if not self._lanes and now - self._lanes_used_at > _UNUSED_S:
+            self._end_lane_context()
+        if now > self._shortage_until + _UNUSED_S:
+            self.shortage = ""
+
+    def _end_lane_context(self) -> None:
+        context, self._lane_context = self._lane_context, None
+        if context is not None:
+            with contextlib.suppress(zmq.ZMQError):  # It was interrupted, but has no sockets.
+                context.term()
 
     def _check(self, peer: bytes, outbound: _Outbound, now: float) -> None:
         """Replace a socket whose keys or address have changed, or that stays unconnected."""
@@ -365,7 +542,7 @@ class TransferSockets:
             if keys.server_keys([outbound.known_key]):
                 self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
             return
-        is_up = socket is not None and bool(int(socket.get(zmq.EVENTS)) & zmq.POLLOUT)
+        is_up = socket is not None and _is_up(socket)
         if is_up:
             self._down_since.pop(peer, None)
         else:
@@ -387,7 +564,8 @@ class TransferSockets:
     @property
     def refused(self) -> dict[str, int]:
         """The number of rejected connections and handshakes, by reason (any thread)."""
-        return dict(self._port.refused)
+        ports = (self._main, *list(self._lane_ports.values()))
+        return dict(sum((port.router.refused for port in ports), self._refused_earlier))
 
     # -- shutdown --------------------------------------------------------------------------------
 
@@ -395,9 +573,50 @@ class TransferSockets:
         """Close all sockets and release the queued chunks. Call it in the thread that used them."""
         for peer in list(self._outbound):
             self.disconnect(peer)
-        self._port.close()
-        with contextlib.suppress(zmq.ZMQError):  # It was interrupted, but the sockets are closed.
-            self._context.term()
+        for lane in list(self._lanes):
+            self.close_lane(lane, flush=False)
+        self._end_lane_context()
+        for is_plain in list(self._lane_ports):
+            self._close_lane_port(is_plain)
+        self._poller.close()
+        self._main.close()
+        if self._plain is not None:
+            self._plain.close()
+
+
+def _is_up(socket: Socket) -> bool:
+    return bool(int(socket.get(zmq.EVENTS)) & zmq.POLLOUT)
+
+
+def _write(socket: Socket | None, header: bytes, view: memoryview | None) -> bool:
+    """Pass a message to libzmq. Return False if there is no connection."""
+    if socket is None:
+        return False
+    try:
+        _send(socket, header, _DONTWAIT if view is None else _SNDMORE | _DONTWAIT)
+        if view is not None:
+            _send(socket, view, _DONTWAIT, False)
+    except zmq.Again:
+        return False
+    return True
+
+
+def _has_room_for_threads(count: int) -> bool:
+    """Return whether this many more threads can run at once, by starting them."""
+    release = threading.Event()
+    started: list[threading.Thread] = []
+    try:
+        while len(started) < count:
+            thread = threading.Thread(target=release.wait, name="zray-probe", daemon=True)
+            thread.start()
+            started.append(thread)
+    except RuntimeError:
+        return False
+    finally:
+        release.set()
+        for thread in started:
+            thread.join()
+    return True
 
 
 def _retain_heap() -> None:

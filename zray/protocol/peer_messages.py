@@ -127,10 +127,17 @@ class Location(Row):
 
 
 class BulkPort(Row):
-    """The address of a node's object transfer port, and the node's name there."""
+    """The address of a node's object transfer port, and the node's name there.
+
+    Attributes:
+        lanes: its transfer_lanes.
+        plain_port: the number of its plain port on the same host, or 0 if it encrypts all objects.
+    """
 
     address: _Address
     name: Annotated[bytes, Meta(min_length=1, max_length=64)]
+    lanes: Annotated[int, Meta(ge=1)] = 1
+    plain_port: Annotated[int, Meta(ge=0, le=65535)] = 0
 
 
 class NodeDetails(Struct):

@@ -173,6 +173,9 @@ _NODES = StateTable(
         "memory_total_bytes": "the total memory of its host",
         "clock_ahead_s": "its clock minus that of the queried node, if measured",
         "bulk_address": "the address for object transfers",
+        "transfer_lanes": "the most lanes to each other node; 0 if unknown or outside a cluster",
+        "encrypt_objects": "whether it is known to encrypt all objects that it sends and receives",
+        "plain_port": "its port for unencrypted objects, or 0",
         "versions": (
             "the versions of zray, Python and the packages that nodes must agree on, by name"
         ),

@@ -4,7 +4,7 @@ Each header is the msgpack array [kind, pull, ...]. Only CHUNK has a second fram
 data. The puller numbers its pulls, so it can recognize and drop late messages for a pull
 that has ended. Chunk n starts at byte n * CHUNK_BYTES, and the last chunk may be shorter.
 
-    ASK    puller -> source  requests chunks, and updates on the source's progress
+    ASK    puller -> source  requests chunks, and offers lanes to send them on
     CHUNK  source -> puller  carries the data of one chunk
     HAVE   source -> puller  lists the refused and the new chunks of a partial copy
     GONE   source -> puller  reports that the source cannot serve this pull
@@ -14,7 +14,7 @@ that has ended. Chunk n starts at byte n * CHUNK_BYTES, and the last chunk may b
 from collections.abc import Iterable
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from . import knobs
 from .codec import Decoder, Message
@@ -50,15 +50,21 @@ class Ask(_OfPull, tag=1):
         nbytes: the size that the puller expects the object to have.
         priority: 0 for get, 1 for argument, 2 for prefetch.
         chunks: the chunk numbers. An empty list probes whether the source is alive and what it has.
+        overdue: the chunks that the puller has requested before and that have timed out.
+        lanes: the number of lanes that the puller accepts from the source.
+        ticket: admits the source's next lane to the plain port.
     """
 
     object: ObjectId
     nbytes: Count
     priority: Annotated[int, Meta(ge=0, le=2)]
     chunks: list[Count]
+    overdue: list[Count] = field(default_factory=list)
+    lanes: Count = 0
+    ticket: Annotated[bytes, Meta(max_length=64)] = b""
 
     def __post_init__(self) -> None:
-        if len(self.chunks) > ASK_CHUNKS_MAX:
+        if max(len(self.chunks), len(self.overdue)) > ASK_CHUNKS_MAX:
             knobs.reached("ASK_CHUNKS_MAX")
             raise ValueError(f"a request has more than {ASK_CHUNKS_MAX} chunks")
         if self.chunks and max(self.chunks) >= chunk_count(self.nbytes):

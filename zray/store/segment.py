@@ -11,7 +11,6 @@ of an error.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import errno
 import mmap
@@ -22,6 +21,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import ForkedProcessError, ObjectStoreFullError
+from zray.host.syscalls import libc
 from zray.protocol import knobs
 from zray.protocol.outcome import ON_DISK
 
@@ -37,6 +37,9 @@ _TOUCHED_MAX = knobs.rebuilds(10_000, tiny=1)
 """The number of extents that are known to be mapped. A forgotten one is populated again."""
 _PREFAULT_STEP_BYTES = 4 << 20
 """One system call of the prefault thread: about 1 ms, so that other commits are not delayed."""
+
+_UNLOCKED_COPY_BYTES = knobs.tunes(256 << 10, tiny=1)
+"""From this size on, fill() releases the GIL, so that several threads copy in parallel."""
 
 _NO_SPACE = (errno.ENOSPC, errno.ENOMEM, errno.EDQUOT, errno.EFBIG)
 
@@ -54,6 +57,11 @@ def default_capacity_bytes(memory_bytes: int) -> int:
     share = int(memory_bytes * _CAPACITY_SHARE)
     bounded = min(max(share, _CAPACITY_BYTES_MIN), _CAPACITY_BYTES_MAX)
     return bounded // PAGE_BYTES * PAGE_BYTES
+
+
+def _address(view: memoryview) -> int:
+    """Return the address of a writable view, which is valid while the caller holds the view."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(view))
 
 
 class Segment:
@@ -131,18 +139,18 @@ class Segment:
         if view is None:
             view = self._map_writable()
         if self._touched.get(offset, 0) < nbytes:
-            self._touch(offset, nbytes)
+            self._touch(view, offset, nbytes)
         return view[offset : offset + nbytes]
 
-    def _touch(self, offset: int, nbytes: int) -> None:
+    def _touch(self, view: memoryview, offset: int, nbytes: int) -> None:
         """Populate the page tables for an extent in one call, at half the cost of page faults."""
         if len(self._touched) >= _TOUCHED_MAX:
             knobs.reached("_TOUCHED_MAX")
             self._touched.clear()
         self._touched[offset] = nbytes
         start = offset - offset % PAGE_BYTES
-        with contextlib.suppress(OSError):  # Before Linux 5.14, pages fault one by one.
-            self._mapping.madvise(_MADV_POPULATE_WRITE, start, offset + nbytes - start)
+        # mmap.madvise() would hold the GIL. Before Linux 5.14 this fails, and pages fault later.
+        libc().madvise(_address(view) + start, offset + nbytes - start, _MADV_POPULATE_WRITE)
 
     def readable(self, offset: int, nbytes: int) -> memoryview:
         """Return a read-only view, which is valid only while the extent stays allocated."""
@@ -161,7 +169,11 @@ class Segment:
         """Write a value into an extent. Return False if its length is not ``nbytes``."""
         if len(value) != nbytes:
             return False
-        self.writable(offset, nbytes)[:] = value
+        target = self.writable(offset, nbytes)
+        if nbytes >= _UNLOCKED_COPY_BYTES and isinstance(value, memoryview) and not value.readonly:
+            ctypes.memmove(_address(target), _address(value), nbytes)
+        else:
+            target[:] = value
         return True
 
     def _map_writable(self) -> memoryview:

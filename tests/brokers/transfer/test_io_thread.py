@@ -32,7 +32,7 @@ from zray.brokers.transfer.commands import (
 from zray.brokers.transfer.io_thread import TransferThread
 from zray.brokers.transfer.push_manager import SEND_BYTES
 from zray.errors import InternalError, SecurityError
-from zray.net import transfer_sockets
+from zray.net import transfer_ports
 from zray.net.curve import ClusterKeys, KeyPair, Role, make_pair, secure_client
 from zray.net.curve_router import announce
 from zray.net.transfer_sockets import TransferSockets
@@ -320,15 +320,12 @@ def test_the_release_callback_of_a_chunk_runs_once_after_it_is_read():
         one.send_chunk(b"nobody", b"head", memoryview(bytes(MIB)), lambda: released.append(9))
         assert released.count(9) == 1
         got = 0
-        target = bytearray(MIB)
 
         def receive() -> bool:
             nonlocal got
             found = two.receive()
             if found is not None:
-                assert found == (b"one", b"head", True)
-                assert two.receive_into(memoryview(target)) == MIB
-                assert target == b"x" * MIB
+                assert found == (b"one", b"head", [b"x" * MIB], False)
                 got += 1
             return got == 4
 
@@ -409,7 +406,7 @@ def test_a_source_that_sends_a_chunk_of_the_wrong_length_is_dropped(ends, payloa
             puller.serve()
             return liar.receive()
 
-        _, header, _ = wait_until(asked)
+        header = wait_until(asked).header
         ask = decode(header)
         assert isinstance(ask, Ask)
         puller.bulk.pull(OBJECT, 3 * MIB, [source.name], Purpose.GET)
@@ -577,7 +574,7 @@ def test_transfers_continue_during_key_rotation(members):
 
 @pytest.mark.slow
 def test_the_transfer_port_has_the_limits_of_the_control_port(members, monkeypatch):
-    monkeypatch.setattr(transfer_sockets, "HELLO_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(transfer_ports, "HELLO_TIMEOUT_S", 2.0)
     head = members[0]
     end = End(b"1", head)
     hostile: list[socket.socket] = []
@@ -595,7 +592,9 @@ def test_the_transfer_port_has_the_limits_of_the_control_port(members, monkeypat
         settle([end], seen, "the limit of handshakes to hold")
         end.bulk.tick()
         settle(
-            [end], lambda: end.bulk.tick() or not len(end.bulk._loop.link._port), "all to be cut"
+            [end],
+            lambda: end.bulk.tick() or not len(end.bulk._loop.link._main.router),
+            "all to be cut",
         )
     finally:
         for each in hostile:
