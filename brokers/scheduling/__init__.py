@@ -9,6 +9,7 @@ Files (P = pure state machine, S = does I/O):
     scheduler.py           P  the local scheduler: dispatches tasks and manages the worker pool
     types.py               P  scheduling keys, task ranges, worker state, and the commands
     queues.py              P  the task queues, one per scheduling key
+    shortlist.py           P  the few keys that a pass tries, if there are thousands
     pipelining.py          P  the window of tasks that each worker gets
     state.py               P  the workers, queues and resources that all parts share
     worker_requests.py     P  assigns whole workers to actors and to other nodes

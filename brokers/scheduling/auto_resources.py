@@ -76,7 +76,7 @@ class AutoResources:
     def has_trials(self) -> bool:
         """Whether any queued tasks wait for the trial run of their function."""
         return bool(self._auto_classes) and any(
-            key.throttle == TRIAL for key in self._state.queues.waiting_keys()
+            key.throttle == TRIAL for key in self._state.queues.next_keys()
         )
 
     def resize_all(self) -> None:

@@ -90,7 +90,7 @@ class ExitingWorkers:
 
     def _others_lack_devices(self, key: SchedulingKey) -> bool:
         state, resources = self._state, self._state.resources
-        requests = [each.amounts for each in state.queues.waiting_keys() if each != key]
+        requests = [each.amounts for each in state.queues.next_keys() if each != key]
         requests += [each.resources for each in state.worker_requests]
         return any(
             needs_devices(each) and not resources.fits(each) and not resources.infeasible(each)

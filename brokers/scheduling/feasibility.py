@@ -12,7 +12,7 @@ from zray.protocol.units import CPU
 from ..resources.load_table import ALIVE, LoadTable
 from ..resources.node_selection import ANYWHERE, NodeConstraints
 from .admission import Admission
-from .state import MANY_KEYS, SchedulerState
+from .state import SchedulerState
 from .types import SchedulingKey, WorkerRequest
 
 
@@ -92,10 +92,9 @@ class Feasibility:
 
     def others_wait(self, key: SchedulingKey) -> bool:
         """Return whether feasible tasks with another key are queued."""
-        by_key = self._state.queues.by_key
-        return len(by_key) > 1 and any(
-            queue and other is not key and self.is_feasible(other)
-            for other, queue in by_key.items()
+        queues = self._state.queues
+        return queues.task_count > queues.counts.get(key, 0) and any(
+            other != key and self.is_feasible(other) for other in queues.next_keys()
         )
 
     def cpus_exhausted(self, key: SchedulingKey) -> bool:
@@ -103,7 +102,7 @@ class Feasibility:
         tried."""
         state = self._state
         return (
-            len(state.queues.by_key) >= MANY_KEYS
+            state.queues.shortlist is not None
             and CPU in key.amounts
             and not (key.is_recovery or key.where.group or state.resources.fits({CPU: 1}))
             and self.may_run_here(key.where, key.amounts)

@@ -173,7 +173,7 @@ class OomPolicy:
         state.checks_memory = state.memory_is_low or self._usage.peak_bytes > self._reserve_bytes
 
     def _alone_keys(self) -> list[SchedulingKey]:
-        return [key for key in self._state.queues.waiting_keys() if key.throttle == ALONE]
+        return [key for key in self._state.queues.next_keys() if key.throttle == ALONE]
 
     def _alone_task_waits(self) -> bool:
         """Return whether an isolated task is queued that could start once the running tasks end."""

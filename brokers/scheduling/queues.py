@@ -16,7 +16,11 @@ from itertools import takewhile
 
 from zray.protocol import knobs
 
+from .shortlist import Shortlist
 from .types import Range, SchedulingKey
+
+MANY_KEYS = knobs.tunes(32, tiny=2)
+"""This many scheduling keys indicate a program that gives each task different amounts."""
 
 _CANCELS_MAX = knobs.rebuilds(10_000, tiny=1)
 """Beyond this many batches with cancellations, those that can't be queued again are forgotten."""
@@ -37,6 +41,9 @@ class TaskQueues:
         self.by_key: dict[SchedulingKey, deque[Range]] = {}
         self.counts: dict[SchedulingKey, int] = {}
         """The number of tasks in each queue."""
+        self.task_count = 0
+        self.shortlist: Shortlist | None = None
+        """An index of the keys, while there are many."""
         self.parked: dict[bytes, list[Range]] = {}
         """The tasks of each pending placement group. Scheduling passes skip them."""
         self.cancelled: dict[tuple[bytes, int], set[int]] = {}
@@ -49,20 +56,24 @@ class TaskQueues:
         """For each queue with nested tasks, the number of ranges dispatched since other work had a
         turn."""
 
-    @property
-    def task_count(self) -> int:
-        return sum(self.counts.values())
-
     def waiting_keys(self) -> list[SchedulingKey]:
         """Return the keys with queued tasks in round-robin order, with recovery work first."""
-        waiting = [key for key, queue in self.by_key.items() if queue]
+        return self._recovery_first([key for key, queue in self.by_key.items() if queue])
+
+    def next_keys(self) -> list[SchedulingKey]:
+        """Return waiting_keys(), or only their shortlist if there are many."""
+        if self.shortlist is None:
+            return self.waiting_keys()
+        return self._recovery_first(self.shortlist.keys())
+
+    def _recovery_first(self, waiting: list[SchedulingKey]) -> list[SchedulingKey]:
         if self._has_recovery_key and len(waiting) > 1:
             waiting.sort(key=lambda key: not key.is_recovery)
         return waiting
 
     @property
     def has_recovery_work(self) -> bool:
-        return self._has_recovery_key and any(key.is_recovery for key in self.waiting_keys())
+        return self._has_recovery_key and any(key.is_recovery for key in self.next_keys())
 
     def all_ranges(self) -> Iterator[Range]:
         """Yield every queued or parked range."""
@@ -91,8 +102,12 @@ class TaskQueues:
             queue = self.by_key[key] = deque()
             self.counts[key] = 0
             self._has_recovery_key |= key.is_recovery
+            if self.shortlist is None and len(self.by_key) >= MANY_KEYS:
+                self._index_keys()
         if not queue:
             queue.append(work)
+            if self.shortlist is not None:
+                self.shortlist.add(key)
         elif work.nested and not front:
             queue.insert(_index_after_nested(queue, work.task_class.client, len(queue)), work)
         elif front:
@@ -100,10 +115,17 @@ class TaskQueues:
         else:
             queue.append(work)
         self.counts[key] += work.high - work.low
+        self.task_count += work.high - work.low
+
+    def _index_keys(self) -> None:
+        self.shortlist = Shortlist(self.by_key.get)
+        for key in self.waiting_keys():
+            self.shortlist.add(key)
 
     def dispatched(self, key: SchedulingKey, part: Range) -> None:
         """Update the counts after a range has left its queue for a worker."""
         self.counts[key] -= part.high - part.low
+        self.task_count -= part.high - part.low
         if part.nested or (self._nested_turns and key in self._nested_turns):
             self._nested_turns[key] = (self._nested_turns.get(key, 0) + 1) % (_NESTED_TURNS_MAX + 2)
 
@@ -137,12 +159,15 @@ class TaskQueues:
             return []
         taken = list(queue)
         queue.clear()
+        self.task_count -= self.counts[key]
         self.counts[key] = 0
         return taken
 
     def rotate(self, key: SchedulingKey) -> None:
         """Move a key to the end of the round-robin order."""
         self.by_key[key] = self.by_key.pop(key)
+        if self.shortlist is not None:
+            self.shortlist.rotate(key)
 
     def contains(self, client: bytes, first: int, item: int) -> bool:
         return any(work.contains(client, first, item) for work in self.all_ranges())
@@ -156,6 +181,7 @@ class TaskQueues:
                     for part in reversed(work.without([item])):
                         queue.insert(at, part)
                     self.counts[key] -= 1
+                    self.task_count -= 1
                     return True
         for parked in self.parked.values():
             for at, work in enumerate(parked):
@@ -189,6 +215,7 @@ class TaskQueues:
             remaining = deque(work for work in queue if not predicate(work))
             self.by_key[key] = remaining
             self.counts[key] = sum(work.high - work.low for work in remaining)
+        self.task_count = sum(self.counts.values())
         for parked in filter(None, self.parked.values()):
             parked[:] = [work for work in parked if not predicate(work)]
 
@@ -205,9 +232,15 @@ class TaskQueues:
             del self.counts[key]
             self._nested_turns.pop(key, None)
         self._has_recovery_key = any(key.is_recovery for key in self.by_key)
+        if len(self.by_key) < MANY_KEYS:
+            self.shortlist = None
 
     def check(self) -> None:
         assert self.by_key.keys() == self.counts.keys()
+        assert self.task_count == sum(self.counts.values())
+        assert {key.family for key in self.next_keys()} == {
+            key.family for key in self.waiting_keys()
+        }
         for key, queue in self.by_key.items():
             assert self.counts[key] == sum(work.high - work.low for work in queue)
             assert all(work.low < work.high <= work.count for work in queue)

@@ -313,7 +313,7 @@ class RemoteGrants:
                     self.pending[request.actor].requester if request.is_remote else _THIS_NODE
                 )
                 missing.setdefault(group_of(request.resources), Counter())[requester] += 1
-        for key in state.queues.waiting_keys():
+        for key in state.queues.next_keys():
             may_run_here = self._feasibility.may_run_here(key.where, key.amounts)
             if may_run_here and not state.resources.fits(key.amounts):
                 count = state.queues.counts[key]

@@ -10,9 +10,10 @@ and placement constraints). After every event, schedule() makes one pass:
 
 1. It serves worker requests, by which actors and other nodes get whole workers
    (worker_requests.py).
-2. It visits the queues round robin and splits a range off for an idle worker, or else for the least
-   busy worker of the same key. Tasks are pipelined: a worker gets a window of work, by the measured
-   duration of the function and the round trip to its node (pipelining.py).
+2. It visits the queues round robin, or a shortlist of them if there are many (shortlist.py). It
+   splits a range off for an idle worker, or else for the least busy worker of the same key.
+   Tasks are pipelined: a worker gets a window of work, by the measured duration of the function and
+   the round trip to its node (pipelining.py).
 3. If resources are free but no worker is idle, it forks workers.
 
 Five mechanisms correct these decisions:
@@ -70,7 +71,7 @@ from .remote_grants import RemoteGrants
 from .retries import TaskRetries
 from .speculation import Speculation
 from .spillback import Spillback
-from .state import MANY_KEYS, SchedulerState
+from .state import SchedulerState
 from .types import (
     IDLE,
     RUNNING,
@@ -395,6 +396,7 @@ class Scheduler:
             or self.queues.has_recovery_work
             or self.auto_resources.has_trials
         )
+        should_retry |= self._tend_many_keys(now)
         if (
             released_cpus
             or should_retry
@@ -413,6 +415,15 @@ class Scheduler:
                 spare -= plain
             if not pool:
                 del self.idle[env]
+
+    def _tend_many_keys(self, now: float) -> bool:
+        """Forget drained keys. Return whether one outside the shortlist has turned out to fit."""
+        queues, feasibility = self.queues, self.feasibility
+        if queues.shortlist is not None:
+            self.state.drop_keys(lambda _key: True)
+        return queues.shortlist is not None and queues.shortlist.scan(
+            lambda key: feasibility.fits_here(key) or feasibility.fits_on_other_node(key, now)
+        )
 
     def _end_idle(self, pool: list[WorkerState], reason: str = "") -> None:
         worker = pool.pop(0)
@@ -512,11 +523,15 @@ class Scheduler:
             self._refill_pool()
         if self.leases.has_priority:
             self.leases.serve()
-        is_full = False
-        for key in self.queues.waiting_keys():
+        while self._serve_keys() and self.queues.shortlist is not None:
+            pass  # Other keys have moved up into the shortlist.
+        self.leases.serve()
+
+    def _serve_keys(self) -> bool:
+        """Dispatch from each queue in turn. Return whether any was drained."""
+        is_full = has_drained = False
+        for key in self.queues.next_keys():
             if is_full and CPU in key.amounts:
-                # There may be thousands of keys, for example if each task has its own memory
-                # amount.
                 continue
             queue = self.queues.by_key[key]
             served = False
@@ -532,7 +547,8 @@ class Scheduler:
                 served = self.leases.has_priority = True
             if served and queue:
                 self.queues.rotate(key)
-        self.leases.serve()
+            has_drained |= served and not queue
+        return has_drained
 
     def _pick_worker(self, key: SchedulingKey) -> WorkerState | None:
         """Return the worker for the next range: an idle worker, or else the least busy one."""
@@ -660,8 +676,6 @@ class Scheduler:
         if worker is None:
             return False
         worker.reported_at = now
-        if len(self.queues.by_key) >= MANY_KEYS:
-            self.state.drop_keys(lambda _key: True)
         for report in reports:
             task_class = self._record_progress(
                 worker, report.client, report.first, report.low, report.high, report.busy_us

@@ -198,12 +198,14 @@ class Spillback:
 
     def _wait_us(self, now: float) -> float:
         state = self._state
-        queued_us = 0.0
-        for key in state.queues.waiting_keys():
+        queued_us, sampled = 0.0, 0
+        for key in state.queues.next_keys():
+            sampled += state.queues.counts[key]
             if self._feasibility.may_run_here(key.where, key.amounts):
                 queued_us += state.queues.counts[key] * self._task_us(key, now)
         if not queued_us:
             return 0.0
+        queued_us *= state.queues.task_count / sampled
         busy = [
             max(worker.backlog_us, (now - worker.reported_at) * 1e6)
             for worker in state.workers.values()
@@ -434,7 +436,7 @@ class Spillback:
         if now < self._searched_at + _SEARCH_MIN_S:
             return
         state = self._state
-        demand = {*state.queues.waiting_keys()}, len(state.worker_requests)
+        demand = {*state.queues.next_keys()}, len(state.worker_requests)
         situation = demand, len(self.requests), self._next_request, len(self.remote_workers)
         if situation != self._situation:
             self._situation, self._changed_at = situation, now
@@ -488,7 +490,7 @@ class Spillback:
             worker.pooled and worker.outstanding and not worker.blocked and worker.grantor is None
             for worker in state.workers.values()
         )
-        for key in state.queues.waiting_keys():
+        for key in state.queues.next_keys():
             since = self._waiting_since[key] = before.get(key, now)
             waited_s = now - since
             may_run_here = self._feasibility.may_run_here(key.where, key.amounts)

@@ -36,9 +36,6 @@ line above is the same rule for a few blocked workers."""
 _TRIAL_S = 2.0
 """If a trial task runs longer than this, another task of its function may start."""
 
-MANY_KEYS = 32
-"""This many scheduling keys indicate a program that gives each task different amounts."""
-
 
 class SchedulerState:
     """The tasks, workers and resources of one node.
@@ -87,8 +84,7 @@ class SchedulerState:
     # -- updates ---------------------------------------------------------------------------------
 
     def drop_keys(self, predicate: Callable[[SchedulingKey], bool]) -> None:
-        """Forget the unused keys that match the predicate. Every scheduling pass visits all
-        keys."""
+        """Forget the unused keys that match the predicate."""
         self.queues.drop_keys(predicate)
         for key in [each for each, workers in self.running.items() if not workers]:
             if predicate(key):
@@ -174,7 +170,7 @@ class SchedulerState:
         """Whether any waiting task or worker request could run on this node's resources."""
         infeasible = self.resources.infeasible
         return self.has_feasible_requests or any(
-            not infeasible(key.amounts) for key in self.queues.waiting_keys()
+            not infeasible(key.amounts) for key in self.queues.next_keys()
         )
 
     @property

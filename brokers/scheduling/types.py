@@ -62,7 +62,17 @@ class SchedulingKey:
             function must not get those devices without a hand-over (exiting_workers.py).
     """
 
-    __slots__ = ("_hash", "_key", "amounts", "env", "holder", "is_recovery", "throttle", "where")
+    __slots__ = (
+        "_hash",
+        "_key",
+        "amounts",
+        "env",
+        "family",
+        "holder",
+        "is_recovery",
+        "throttle",
+        "where",
+    )
 
     def __init__(
         self,
@@ -82,6 +92,8 @@ class SchedulingKey:
         self.holder = holder
         self._key = (tuple(sorted(amounts.items())), env, where, is_recovery, throttle, holder)
         self._hash = hash(self._key)
+        self.family = (frozenset(amounts), *self._key[1:])
+        """What the key shares with those that differ from it only in their amounts."""
 
     def with_constraints(self, where: NodeConstraints) -> SchedulingKey:
         return self._variant(where, self.throttle, is_recovery=self.is_recovery)

@@ -97,7 +97,7 @@ class WorkerRequestQueue:
         actor.
         """
         queues = self._state.queues
-        waiting = queues.waiting_keys() if request.resources else ()
+        waiting = queues.next_keys() if request.resources else ()
         if not waiting:
             return 0
         free, before = self._state.resources.offered, 0

@@ -121,7 +121,7 @@ class DeadlockMonitor:
 
     def _queued_work(self) -> Iterator[_QueuedWork]:
         scheduler = self._node.scheduler
-        for scheduling_key in scheduler.queues.waiting_keys():
+        for scheduling_key in scheduler.queues.next_keys():
             first = scheduler.queues.by_key[scheduling_key][0]
             yield _QueuedWork(
                 job_of(scheduling_key.env),

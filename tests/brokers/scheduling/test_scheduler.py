@@ -5,6 +5,8 @@ tests/property/test_scheduler_machine.py covers random event orders.
 
 from __future__ import annotations
 
+import itertools
+import random
 from collections import deque
 from collections.abc import Iterator
 
@@ -12,9 +14,18 @@ import pytest
 
 from zray.brokers.processes.outbox import Notify, Send
 from zray.brokers.resources.node_resources import ResourceSet
+from zray.brokers.scheduling.queues import MANY_KEYS
 from zray.brokers.scheduling.scheduler import Scheduler
-from zray.brokers.scheduling.state import MANY_KEYS
-from zray.brokers.scheduling.types import Command, Fail, Fork, Kill, LeaseReply, Run, WorkerRequest
+from zray.brokers.scheduling.types import (
+    Command,
+    Fail,
+    Fork,
+    Kill,
+    LeaseReply,
+    Run,
+    SchedulingKey,
+    WorkerRequest,
+)
 from zray.protocol import messages
 from zray.protocol.rows import Batch, Report
 
@@ -536,7 +547,56 @@ def test_many_distinct_scheduling_keys_cost_linear_time_and_are_cleaned_up(
             scheduler.finished(worker, [Report(CLIENT, first, low, high, 10)], 0.0)
     assert ran == list(range(1, count + 1))
     assert len(looks) < 15 * count
-    assert max(len(scheduler.queues.by_key), len(scheduler.running)) < 2 * MANY_KEYS
+    scheduler.sweep(1.0, 1000.0)
+    assert not scheduler.queues.by_key
+    assert not scheduler.running
+
+
+def test_the_work_for_a_task_does_not_grow_with_the_number_of_keys(monkeypatch) -> None:
+    def hashes_per_task(count: int) -> float:
+        node, hashes = Node(), itertools.count()
+        node.start(W1, W2)
+        with monkeypatch.context() as patch:
+            patch.setattr(SchedulingKey, "__hash__", lambda key: next(hashes) * 0 + key._hash)
+            for number in range(1, count + 1):
+                # A part of a CPU is always free, and no task fits into it.
+                node.declare(CLIENT, number, {"CPU": 7000 + number})
+                node.submit(number, 1, number=number)
+            while runs := node.runs():
+                for worker, first, low, high in runs:
+                    node.scheduler.finished(worker, [Report(CLIENT, first, low, high, 10)], 0.0)
+        assert not node.scheduler.queues.task_count
+        return next(hashes) / count
+
+    assert hashes_per_task(2000) < 1.2 * hashes_per_task(200)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_no_task_that_fits_stays_queued_behind_many_that_do_not(seed) -> None:
+    """The oracle is a scan of all keys. With two varying amounts, the sweep must find the task."""
+    rng, node = random.Random(seed), Node()
+    scheduler, queues, has_two_amounts = node.scheduler, node.scheduler.queues, seed % 2
+    node.start(*(b"worker-%d" % number for number in range(12)))
+    feasible, running, ran = set(), [], []
+    for number in range(1, 300):
+        cpu = rng.randrange(ONE // 4, 3 * ONE)
+        disk = rng.randrange(1, 2 * ONE) if has_two_amounts else 1
+        node.declare(CLIENT, number, {"CPU": cpu, "disk": disk})
+        node.submit(number, 1, number=number)
+        if cpu <= 2 * ONE and disk <= ONE:
+            feasible.add(number)
+    while True:
+        for _ in range(8 * has_two_amounts):  # Each sweep starts a task if any fits.
+            scheduler.sweep(0.0, 1000.0)
+        scheduler.check()
+        assert not any(node.resources.fits(key.amounts) for key in queues.waiting_keys())
+        running += node.runs()
+        if not running:
+            break
+        worker, first, low, high = running.pop(rng.randrange(len(running)))
+        ran.append(first)
+        scheduler.finished(worker, [Report(CLIENT, first, low, high, 10)], 0.0)
+    assert sorted(ran) == sorted(feasible)
 
 
 def test_a_task_without_cpu_needs_runs_while_many_scheduling_keys_wait_for_a_cpu(
