@@ -78,10 +78,8 @@ def on_local_object_created(node: Node, process: ProcessId, object_id: ObjectId)
 def on_remote_object_created(node: Node, peer: bytes, object_id: ObjectId) -> None:
     """Record the task that created a large object on a remote worker (STORED_AT)."""
     if _may_need_lineage(node, object_id):
-        remote_workers = node.scheduler.spillback.remote_workers
-        _record_creator(
-            node, object_id, [each for each in remote_workers.values() if each.grantor == peer]
-        )
+        workers = node.scheduler.spillback.remote_workers.values()
+        _record_creator(node, object_id, (each for each in workers if each.grantor == peer))
 
 
 def on_refs_shared(

@@ -55,6 +55,7 @@ class WorkStealing:
         """Steal tasks from stuck or overloaded workers if other resources are free to run them."""
         state = self._state
         has_spare: dict[SchedulingKey, bool] = {}
+        has_help: dict[SchedulingKey, bool] = {}
         overloaded: dict[SchedulingKey, list[WorkerState]] = {}
         for worker in list(state.pipelined.values()):
             key = worker.scheduling_key
@@ -75,11 +76,9 @@ class WorkStealing:
             is_stuck = overdue_s > (_STUCK_S if worker.grantor is None else _REMOTE_STUCK_S)
             gain_us = _gain_us(worker, now)
             is_long = max(overdue_s, gain_us / 1e6) > LONG_STUCK_S
-            if (
-                must_steal
-                or (is_stuck and has_spare[key])
-                or (is_long and self._others_could_help(key, now))
-            ):
+            if is_long and key not in has_help:
+                has_help[key] = self._others_could_help(key, now)
+            if must_steal or (is_stuck and has_spare[key]) or (is_long and has_help[key]):
                 self.steal(worker, None)
             elif has_spare[key] and gain_us > WORKER_BACKLOG_US:
                 overloaded.setdefault(key, []).append(worker)

@@ -49,9 +49,9 @@ SUBJECTS = (
     Subject(
         "integration",
         "Services and libraries",
-        ("embedding", "gateway", "dashboard", "libraries", "collectives"),
+        ("embedding", "gateway", "dashboard", "libraries", "collectives", "beside_gloo"),
     ),
-    Subject("ray", "Beside Ray", ("beside_ray", "efficiency")),
+    Subject("ray", "Beside Ray", ("beside_ray", "bulk", "efficiency")),
     Subject("applications", "PyTorch applications", ("applications",)),
 )
 

@@ -72,7 +72,7 @@ def parsed(arguments: list[str]) -> argparse.Namespace:
         if name not in BENCHMARKS:
             parser.error(f"there is no benchmark {name!r}: {', '.join(BENCHMARKS)}")
     if options.readme and options.names and not {*summary.HEADLINES} <= {*options.names}:
-        parser.error(f"--readme needs the benchmarks {' and '.join(summary.HEADLINES)}")
+        parser.error(f"--readme needs the benchmarks {', '.join(summary.HEADLINES)}")
     return options
 
 

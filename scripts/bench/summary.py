@@ -10,8 +10,16 @@ from scripts.bench.ray_isolation import RAY_VARIABLE
 
 BEGIN, END = "<!-- numbers -->", "<!-- /numbers -->"
 MIB = 1 << 20
-HEADLINES = ("beside_ray", "efficiency")
+HEADLINES = ("beside_ray", "bulk", "efficiency")
 """The benchmarks whose figures the README shows."""
+_BULK_GB = (512 << 20) / 1e9
+_BULK_ROWS = (
+    ("a 512 MiB array to another node, only zray encrypts, ms", "zray", "Ray"),
+    ("the same, both encrypt (Ray with TLS), ms", "zray", "Ray, TLS"),
+    ("the same, neither encrypts (`encrypt_objects=false`), ms", "zray, plain", "Ray"),
+)
+"""The label of each of the README's rows about a large array, and its two columns in bulk.py."""
+_WHO_ENCRYPTS = "In the other rows with several nodes, zray encrypts and Ray does not."
 
 
 @dataclass(frozen=True, slots=True)
@@ -551,12 +559,18 @@ def table(results: Sequence[Result]) -> str:
 
 def headlines(results: Sequence[Result]) -> str:
     """Return the README's table. Raise LookupError if the run has not measured Ray."""
-    curve, cluster = (_with_ray(name, results) for name in HEADLINES)
+    curve, bulk, cluster = (_with_ray(name, results) for name in HEADLINES)
     rows = [[shown(row[column]) for column in curve.columns] for row in curve.rows]
+    for label, ours_at, theirs_at in _BULK_ROWS:
+        ours, theirs = (
+            _BULK_GB / number(bulk.rows[0][name]) * 1e3 for name in (ours_at, theirs_at)
+        )
+        rows.append([label, *map(shown, (ours, theirs, theirs / ours))])
     ours, theirs = (1 / number(cluster.rows[-1][name]) for name in ("zray", "Ray"))
     label = "workloads on five nodes, mean time over the ideal"
     rows.append([label, *map(shown, (ours, theirs, theirs / ours))])
-    return f"{_markdown(curve.columns, [':--', '--:', '--:', '--:'], rows)}\n\n{curve.note}"
+    table = _markdown(curve.columns, [":--", "--:", "--:", "--:"], rows)
+    return f"{table}\n\n{_WHO_ENCRYPTS} {curve.note}"
 
 
 def _with_ray(benchmark: str, results: Sequence[Result]) -> Curve:

@@ -85,7 +85,10 @@ def test_the_readme_needs_the_figures_of_ray():
         summary.headlines([answer("beside_ray", "", row)])
     both = answer("beside_ray", "", {**row, "Ray": 400.0, "speedup": 5.0})
     cluster = answer("efficiency", "", {"zray": 0.8, "Ray": 0.4})
-    table = summary.headlines([CALLS, both, cluster])
+    bulk = answer("bulk", "", {"zray": 0.5, "zray, plain": 2.0, "Ray": 1.0, "Ray, TLS": 0.25})
+    table = summary.headlines([CALLS, both, bulk, cluster])
+    assert "only zray encrypts, ms | 1,074 | 537 | 0.50 |" in table
+    assert "(Ray with TLS), ms | 1,074 | 2,147 | 2.00 |" in table
     assert "| a call, µs | 80.0 | 400 | 5.00 |" in table.splitlines()
     assert "over the ideal | 1.25 | 2.50 | 2.00 |" in table
 

@@ -39,6 +39,7 @@ ProcessId = bytes
 ObjectId = bytes
 ActorId = bytes
 NodeId = bytes
+_NODE_SUFFIX = bytes(PROCESS_ID_BYTES - NODE_PREFIX_BYTES)
 
 
 def node_id(prefix: bytes) -> NodeId:
@@ -48,7 +49,7 @@ def node_id(prefix: bytes) -> NodeId:
 
 def node_of(any_id: bytes) -> NodeId:
     """Return the owner node of a process, object or actor. A node id maps to itself."""
-    return any_id[:NODE_PREFIX_BYTES] + bytes(PROCESS_ID_BYTES - NODE_PREFIX_BYTES)
+    return any_id[:NODE_PREFIX_BYTES] + _NODE_SUFFIX
 
 
 def process_id(node: NodeId, suffix: bytes) -> ProcessId:

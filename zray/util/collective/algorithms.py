@@ -130,12 +130,17 @@ class MultiNode(SingleNode):
 
     def _reduce_all(self, values: Array, ufunc: np.ufunc, call: str, *, broadcast: bool) -> Array:
         """Reduce over all ranks. Without `broadcast`, only the leaders get the result."""
-        # Use a copy: no array may change before the other nodes have agreed on the call.
-        total = values.copy() if self._is_leader else values
-        self._local_phase(shm_algorithms.reduce(self._lanes, total, ufunc, root=0), call)
+        # A leader works on another array: none may change before all nodes have their result.
+        local = total = values
+        if self._lanes.size == 1:
+            total = np.empty_like(values)
+        elif self._is_leader:
+            local = total = values.copy()
+        self._local_phase(shm_algorithms.reduce(self._lanes, local, ufunc, root=0), call)
 
         def exchange() -> None:
-            self._bridge.allreduce(total, ufunc, call, limit_s=self._communicator.limit_s)
+            limit_s = self._communicator.limit_s
+            self._bridge.allreduce(local, ufunc, call, out=total, limit_s=limit_s)
 
         self._global_phase(exchange, [total.view(BYTES)] if broadcast else (), call)
         return total
@@ -149,7 +154,8 @@ class MultiNode(SingleNode):
             super().transfer(total.view(BYTES), call, source=leader, target=root)
 
     def broadcast(self, data: Array, call: str, *, root: int) -> None:
-        self.barrier(call)  # No array may change before all nodes have agreed on the call.
+        if any(len(ranks) > 1 for ranks in self._nodes):
+            self.barrier(call)  # No array may change before all nodes have agreed on the call.
         is_local = root in self._communicator.ranks
         if is_local:
             local_root = self._communicator.local_rank_of(root)

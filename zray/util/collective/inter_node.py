@@ -80,22 +80,23 @@ class Bridge:
         self._group.check_agreement(participants, [peer_call for peer_call, _item in reply])
         return [item for _call, item in reply]
 
-    def allreduce(self, values: Array, ufunc: np.ufunc, call: str, *, limit_s: float) -> None:
-        """Reduce the arrays of all leaders in place."""
+    def allreduce(
+        self, values: Array, ufunc: np.ufunc, call: str, *, out: Array, limit_s: float
+    ) -> None:
+        """Reduce the arrays of all leaders into `out`, which may be `values`."""
         step = _PIECE_BYTES // values.itemsize
         size, own_index = len(self._ranks), self._ranks.index(self._group.rank)
         for start in range(0, max(1, values.size), step):
-            piece = values[start : start + step]
+            piece, target = values[start : start + step], out[start : start + step]
             if size == 2 or piece.nbytes * (size - 1) <= _ONE_ROUND_BYTES:
                 parts = self.allgather(piece, call, limit_s=limit_s)
-                total = np.empty_like(piece)  # `piece` is one of the inputs.
-                fold(ufunc, parts, out=total)
-                piece[:] = total
+                if out is values and own_index > 1:  # fold() would overwrite it too early.
+                    parts[own_index] = piece.copy()
+                fold(ufunc, parts, out=target)
                 continue
             shares = np.array_split(piece, size)
             refs = [
-                None if target == own_index else api.put(share)
-                for target, share in enumerate(shares)
+                None if index == own_index else api.put(share) for index, share in enumerate(shares)
             ]
             incoming = [
                 peer_refs[own_index] for peer_refs in self.exchange(refs, call, limit_s=limit_s)
@@ -106,7 +107,7 @@ class Bridge:
             reduced = np.empty_like(shares[own_index])
             fold(ufunc, parts, out=reduced)
             everything = self.allgather(reduced, call, limit_s=limit_s)
-            for share, result in zip(shares, everything, strict=True):
+            for share, result in zip(np.array_split(target, size), everything, strict=True):
                 share[:] = result
 
     def allgather(

@@ -169,6 +169,9 @@ def _reduce_by_peer_reads(
 
 
 def broadcast(lanes: Lanes, data: Array, *, root: int) -> Iterator[None]:
+    if lanes.size == 1:
+        yield from barrier()
+        return
     step = lanes.lane_bytes
     for start in range(0, data.size or 1, step):
         part = data[start : start + step]
