@@ -11,6 +11,7 @@ from tests.mutants.recovery import RECOVERY
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.toolkit import TOOLKIT
+from tests.mutants.transfers import TRANSFERS
 from tests.mutants.values import VALUES
 from tests.mutants.versions import VERSIONS
 
@@ -269,4 +270,5 @@ FAULTS = (
     *TOOLKIT,
     *VALUES,
     *VERSIONS,
+    *TRANSFERS,
 )

@@ -57,13 +57,18 @@ class End:
     """A minimal node with a segment, a transfer thread and a bump allocator."""
 
     def __init__(
-        self, name: bytes, keys: ClusterKeys | None = None, *, capacity_bytes: int = 200 * MIB
+        self,
+        name: bytes,
+        keys: ClusterKeys | None = None,
+        *,
+        capacity_bytes: int = 200 * MIB,
+        **options: Any,
     ) -> None:
         self.name = name
         self.segment = Segment.create(capacity_bytes)
         self.wake = WakeupFd()
         self.bulk = TransferThread(
-            self.segment, name, keys, budget_bytes=capacity_bytes, wake=self.wake.set
+            self.segment, name, keys, budget_bytes=capacity_bytes, wake=self.wake.set, **options
         )
         self.objects: dict[bytes, tuple[int, int]] = {}
         self.next_offset = 0
