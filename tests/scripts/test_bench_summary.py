@@ -140,7 +140,7 @@ def test_the_readme_option_requires_all_headline_benchmarks(capsys):
     with pytest.raises(SystemExit):
         run.parsed(["--readme", "calls"])
     assert "beside_ray" in capsys.readouterr().err
-    assert run.parsed(["--readme", "beside_ray", "efficiency"]).readme
+    assert run.parsed(["--readme", "beside_ray", "bulk", "efficiency"]).readme
     assert run.parsed(["--readme"]).readme
 
 

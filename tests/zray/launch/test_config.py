@@ -419,3 +419,15 @@ def test_settings_that_other_nodes_could_not_decode_are_rejected(project: Path) 
         _resolve(project, {"object_store_memory": 1 << 62})
     with pytest.raises(OptionError, match="at most 256 labels"):
         _resolve(project, {"labels": {f"label{number}": "" for number in range(257)}})
+
+
+@pytest.mark.reaches("launch.config.LANES_MAX")
+def test_the_settings_of_transfers_are_validated(project: Path) -> None:
+    for lanes in (0, 33, "33"):
+        with pytest.raises(OptionError, match="from 1 to 32"):
+            _resolve(project, {"transfer_lanes": lanes})
+    with pytest.raises(OptionError, match="only with encrypt_objects=false"):
+        _resolve(project, {"head": True, "plain_port": 7000}).cluster()
+    given = {"head": True, "plain_port": 7000, "encrypt_objects": "false", "transfer_lanes": "32"}
+    expected = {"plain_port": 7000, "encrypt_objects": False, "transfer_lanes": 32}
+    assert _resolve(project, given).cluster() == expected

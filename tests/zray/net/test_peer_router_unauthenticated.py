@@ -94,7 +94,7 @@ def test_no_peer_is_accepted_without_a_zap_handler(make_ends, monkeypatch):
     monkeypatch.setattr(peer_router, "HELLO_TIMEOUT_S", 1.0)
     ends = make_ends()
     port = ends.inbox._port
-    handler, port._zap = port._zap, None
+    handler, port._zap, port._handler = port._zap, None, None
     port._control.unregister(handler.descriptor)
     handler.close()
     raw = ends.raw(ends.keys.pair(Role.NODE))
