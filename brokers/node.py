@@ -164,6 +164,7 @@ class Node:
         self._join_by = self.loop.now + _JOIN_S
         self._next_tick = 0.0
         self._deferred_forks: list[Fork] = []
+        self._fork_error: OSError | None = None
         """The forks that have failed. The next sweep retries them."""
         self._fork_warned_at = float("-inf")
         self._malformed = 0
@@ -702,6 +703,12 @@ class Node:
             self._fork_warned_at = self.loop.now
             _log.warning(f"a worker can't be started now: {error}")
         self._deferred_forks.append(command)
+        self._fork_error = error
+
+    @property
+    def fork_error(self) -> OSError | None:
+        """The reason why this node cannot start the workers that it needs, if any."""
+        return self._fork_error if self._deferred_forks else None
 
     def process_died(self, process_id: bytes, reason: str) -> None:
         """Handle the death of a driver or worker. All cleanup starts here."""

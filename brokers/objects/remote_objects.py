@@ -534,7 +534,7 @@ class RemoteObjects:
     def lane_problems(self) -> Iterator[str]:
         """Yield a sentence for each reason why objects move without their lanes."""
         if shortage := self.bulk.lane_shortage:
-            yield f"{self._describe(self._node)} moves objects without lanes, because {shortage}"
+            yield f"{self._describe(self._node)} opens no lanes, because {shortage}"
         problems, unreachable = self.bulk.lane_problems, self.bulk.unreachable
         for node, peer in self.peers.items():
             if peer not in problems or peer in unreachable:
@@ -542,7 +542,7 @@ class RemoteObjects:
             port = self._members[node].details.bulk
             advice = f"check the network to {port.address.removeprefix('tcp://')}"
             if port.plain_port and self.bulk_port.plain_port:
-                advice = f"open its plain port {port.plain_port}, or set --plain-port"
+                advice = f"check the firewalls before its plain port {port.plain_port}"
             yield (
                 f"the lanes from {self._describe(self._node)} to {self._describe(node)}"
                 f" {problems[peer]}, so objects take the slower main connection: {advice}"

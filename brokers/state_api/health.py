@@ -59,6 +59,8 @@ def problems(node: Node, *, not_repeatable: int) -> Iterator[str]:
     malformed = node.malformed()
     if malformed:
         yield f"{malformed} malformed messages or connections were refused: see node.log"
+    if node.fork_error is not None:
+        yield f"the node cannot start the workers that it needs: {node.fork_error.strerror}"
     if node.workers.zygote_died:
         yield "the process that forks workers has died: start the node again"
     yield from node.revival.problems()

@@ -75,7 +75,7 @@ def test_objects_are_in_the_clear_only_while_both_nodes_choose_and_reach_the_pla
     worker.join(head, *PLAIN)
     mover = head.python(MOVER)
     assert not is_readable_on_the_wire(head, mover)
-    wait_until(lambda: f"open its plain port {PLAIN_PORT}" in status(head), 60)
+    wait_until(lambda: f"before its plain port {PLAIN_PORT}" in status(head), 60)
     for host in (head, worker):
         host.firewall()
     wait_until(lambda: "nothing is wrong" in status(head), 120)

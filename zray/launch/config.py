@@ -111,11 +111,12 @@ def _copies(name: str, value: Any) -> int:
 
 
 def _lanes(name: str, value: Any) -> int:
-    count = _copies(name, value)
+    if isinstance(value, str) and re.fullmatch(r"-?[0-9]+", value):
+        value = int(value)
+    count = int(integer_from(1)(name, value))
     if count > LANES_MAX:
         knobs.reached("LANES_MAX")
-    if not 1 <= count <= LANES_MAX:
-        raise WrongValueError(f"it must be from 1 to {LANES_MAX}")
+        raise WrongValueError(f"it must be {LANES_MAX} or less")
     return count
 
 
@@ -141,6 +142,8 @@ def _boolean(name: str, value: Any) -> bool:
     spellings = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
     if isinstance(value, str) and value.lower() in spellings:
         return spellings[value.lower()]
+    if isinstance(value, str):
+        raise WrongTypeError("it must be True or False")
     return boolean(name, value)
 
 

@@ -1,8 +1,8 @@
 """File descriptor reserves, and the cleanup of descriptors after a fork.
 
 The kernel assigns the lowest free number, so the number of a new descriptor shows how full the
-table is. As it fills, a node first stops starting workers, then admitting peers, and then
-accepting processes, which leaves descriptors for reconnects, tables and files.
+table is. As it fills, a node first closes its lanes, then stops starting workers, then admitting
+peers, and then accepting processes, which leaves descriptors for reconnects, tables and files.
 """
 
 from __future__ import annotations
@@ -53,16 +53,16 @@ def is_scarce(descriptor: int, reserve: int) -> bool:
 
 def has_room_for_peer() -> bool:
     """Return whether enough descriptors are free for one more peer, and then for a driver."""
-    return has_room_for(PEER_DESCRIPTORS)
+    return has_room_for(PEER_DESCRIPTORS, ACCEPT_RESERVE)
 
 
-def has_room_for(count: int) -> bool:
-    """Return whether this many descriptors are free, and then enough for a driver."""
+def has_room_for(count: int, reserve: int) -> bool:
+    """Return whether this many descriptors, and those of one process, fit below a reserve."""
     opened: list[int] = []
     try:
         while len(opened) < count:
             opened.append(os.open(os.devnull, os.O_RDONLY))
-        return not is_scarce(opened[-1] + WORKER_DESCRIPTORS, ACCEPT_RESERVE)
+        return not is_scarce(opened[-1] + WORKER_DESCRIPTORS, reserve)
     except OSError:
         return False
     finally:

@@ -36,6 +36,10 @@ KEEPALIVE_S = 240
 """An idle connection shows that its node is alive behind a firewall that resets all traffic
 (peer_links.py), so it sends as little as the idle timeouts of NAT devices allow."""
 
+_REVIEW_S = 20.0
+"""A lane that is silent from one review to the next is closed. Its source has closed it long ago,
+but a firewall may have dropped that."""
+
 
 class Received(NamedTuple):
     """A message. ``peer`` is b"" if the sender is not the node that it claims to be."""
@@ -52,6 +56,8 @@ class _Inbound(Struct):
     connection: Connection
     peer_info: PeerInfo | None
     is_lane: bool
+    is_silent: bool = False
+    """Whether it has sent nothing since the last review of the lanes."""
 
 
 class TransferPort:
@@ -88,6 +94,7 @@ class TransferPort:
             raise
         self.offered_at = time.monotonic()
         """When a source was last invited to connect."""
+        self._reviewed_at = self.offered_at
         self._is_genuine = is_genuine
         self._connected = connected
         self._inbound: dict[bytes, _Inbound] = {}
@@ -115,6 +122,7 @@ class TransferPort:
                 self._inbound[routing_id] = inbound
                 self._report(inbound, True)
             inbound.connection.messages += 1
+            inbound.is_silent = False
             header, payloads = frame.bytes, list[bytes | memoryview]()
             while frame.more:
                 frame = _recv(socket, 0, False)
@@ -143,6 +151,12 @@ class TransferPort:
     def tick(self) -> None:
         """Enforce the traffic limits and the list of keys. Raise as CurveRouter.tick() does."""
         drained, self.is_drained = self.is_drained, False  # A new key may consume a signal.
+        if time.monotonic() - self._reviewed_at > _REVIEW_S:
+            self._reviewed_at = time.monotonic()
+            for each in self._inbound.values():
+                if each.is_lane and each.is_silent:
+                    self.router.shut_down(each.connection)
+                each.is_silent = True
         for routing_id in self.router.tick(drained=drained):
             inbound = self._inbound.get(routing_id)
             if inbound is not None:

@@ -63,8 +63,9 @@ _REPLACED_LINGER_MS = 2_000
 """The time that a replaced socket gets to send its queued messages."""
 _UNUSED_S = 12.0
 """The threads for lanes end after this long without a lane or an offer."""
-_SPARE_DESCRIPTORS = 16
-"""The descriptors that a context needs beside the two of each I/O thread, with some to spare."""
+_LANE_DESCRIPTORS, _CONTEXT_DESCRIPTORS = 4, 24
+"""The descriptors of a lane with its I/O thread, and those of their context with some to spare."""
+_FEW_DESCRIPTORS = "it has too few descriptors: raise `ulimit -n`"
 
 Socket = zmq.Socket[bytes]
 Detour = Callable[[bytes, bytes, memoryview | None], object]
@@ -152,9 +153,9 @@ class TransferSockets:
         self._main = self._open_keyed_port(1, port=port)
         try:
             self._plain = None if plain_port is None else Listeners(host, plain_port)
-        except BaseException:
+        except OSError as error:
             self._main.close()
-            raise
+            raise OSError(error.errno, f"{error.strerror}: choose another plain_port") from None
         self._resolver = Resolver(lambda: None, prefers_ipv6=self._main.router.is_ipv6)
         self.port = self._main.router.port
         self.plain_port = 0 if self._plain is None else self._plain.port
@@ -263,8 +264,8 @@ class TransferSockets:
 
     def accept_lanes(self, peer: bytes) -> bytes | None:
         """Prepare for lanes from a node. Return its ticket, b"" if it needs none, or else None."""
-        if peer not in self.connected:
-            return None  # It cannot reach this node.
+        if peer not in self.connected or self._is_short:
+            return None
         is_plain = peer in self._plain_ports
         port = self._lane_ports.get(is_plain) or self._open_lane_port(is_plain)
         if port is None:
@@ -319,21 +320,22 @@ class TransferSockets:
 
     def _can_start_context(self) -> bool:
         """Return whether a context for lanes can start. If it could not, libzmq would abort."""
-        if time.monotonic() < self._shortage_until:
-            return False
-        if not fds.has_room_for(2 * self._lane_count + _SPARE_DESCRIPTORS):
-            self._note_shortage("the node has too few descriptors: raise `ulimit -n`")
+        needed = _LANE_DESCRIPTORS * self._lane_count + _CONTEXT_DESCRIPTORS
+        if not fds.has_room_for(needed, fds.FORK_RESERVE):
+            self._note_shortage(_FEW_DESCRIPTORS)
         elif not _has_room_for_threads(self._lane_count + 2):
-            self._note_shortage(
-                "the node cannot start their threads: raise `ulimit -u` or pids.max"
-            )
+            self._note_shortage("it cannot start their threads: raise `ulimit -u` or pids.max")
         else:
             self.shortage = ""
         return not self.shortage
 
+    @property
+    def _is_short(self) -> bool:
+        return time.monotonic() < self._shortage_until
+
     def _note_shortage(self, reason: str) -> None:
         if reason != self.shortage:
-            _log.warning(f"objects move without lanes, because {reason}")
+            _log.warning(f"this node opens no lanes, because {reason}")
         self.shortage, self._shortage_until = reason, time.monotonic() + _UNUSED_S
 
     # -- outbound lanes --------------------------------------------------------------------------
@@ -343,7 +345,7 @@ class TransferSockets:
         main = self._outbound.get(peer)
         if main is None or main.socket is None or peer in self._down_since:
             return False
-        if self._has_stale_keys(main):
+        if self._has_stale_keys(main) or self._is_short:
             return False
         if self._lane_context is None:
             if not self._can_start_context():
@@ -377,11 +379,11 @@ class TransferSockets:
         return lanes
 
     def outdated_lanes(self) -> list[int]:
-        """Return the lanes whose node has changed its keys or its address since they opened."""
+        """Return the lanes whose node has new keys or a new address, or all in a shortage."""
         return [
             lane
             for lane, each in self._lanes.items()
-            if self._outbound.get(each.peer) is not each.main
+            if self._outbound.get(each.peer) is not each.main or self._is_short
         ]
 
     def close_lane(self, lane: int, *, flush: bool) -> None:
@@ -516,13 +518,16 @@ class TransferSockets:
         }
 
     def _end_unused_threads(self, now: float) -> None:
+        if self.has_lane_threads and not fds.has_room_for(1, fds.FORK_RESERVE):
+            self._note_shortage(_FEW_DESCRIPTORS)  # Workers need them more.
+        unused_s = _REPLACED_LINGER_MS / 1000 if self._is_short else _UNUSED_S
         for is_plain, port in list(self._lane_ports.items()):
             # The wide port also has the main connections of the nodes that joined in its time.
             is_used = port.lane_count if is_plain else len(port.router)
-            if not is_used and now - port.offered_at > _UNUSED_S:
+            if not is_used and now - port.offered_at > unused_s:
                 self._close_lane_port(is_plain)
                 self._main.router.present_active_key()
-        if not self._lanes and now - self._lanes_used_at > _UNUSED_S:
+        if not self._lanes and now - self._lanes_used_at > unused_s:
             self._end_lane_context()
         if now > self._shortage_until + _UNUSED_S:
             self.shortage = ""

@@ -13,7 +13,7 @@ import zmq
 from tests.brokers.transfer.test_io_thread import MIB, End, settle
 from zray.brokers.transfer import lanes
 from zray.brokers.transfer.commands import Arrived
-from zray.net import fds, transfer_sockets
+from zray.net import fds, transfer_ports, transfer_sockets
 from zray.net.curve import ClusterKeys, Role
 from zray.net.curve_router import announce
 from zray.net.tickets import present_ticket
@@ -111,7 +111,7 @@ def thread_times():
 @pytest.mark.parametrize("options", [{}, PLAIN], ids=["encrypted", "plain"])
 def test_lanes_have_threads_and_descriptors_only_while_objects_move(nodes, impatient, options):
     source, puller = nodes.add(**options), nodes.add(**options)
-    nodes.finish(source, puller, nodes.start(source, puller, 0))  # This starts pyzmq's thread.
+    nodes.finish(source, puller, nodes.start(source, puller, 1))  # This starts pyzmq's thread.
     links = [end.bulk._loop.link for end in nodes.ends]
     nodes.until(lambda: not source.bulk._loop.transfer.lanes.routes)
     nodes.until(lambda: not any(link.has_lane_threads for link in links))
@@ -194,15 +194,38 @@ def test_a_node_that_cannot_start_lanes_says_why_and_moves_objects(nodes, monkey
     def refuse(_thread):
         raise RuntimeError("can't start new thread")
 
-    nodes.finish(source, puller, nodes.start(source, puller, 0))
+    nodes.finish(source, puller, nodes.start(source, puller, 1))
     with monkeypatch.context() as patch:
         if lacking == "threads":
             patch.setattr(threading.Thread, "start", refuse)
         else:
-            patch.setattr(fds, "has_room_for", lambda _count: False)
+            patch.setattr(fds, "has_room_for", lambda *_: False)
         nodes.move(source, puller)
     assert lacking in puller.bulk.lane_shortage
     assert not source.bulk.statistics()["lanes_out"]
+
+
+def test_open_lanes_give_their_descriptors_to_workers(nodes, monkeypatch):
+    source, puller = nodes.add(), nodes.add()
+    monkeypatch.setattr(lanes, "IDLE_S", 1000.0)
+    nodes.widen(source, puller)
+    monkeypatch.setattr(fds, "has_room_for", lambda *_: False)
+
+    def have_ended():
+        nodes.move(source, puller)
+        return not any(end.bulk._loop.link.has_lane_threads for end in nodes.ends)
+
+    nodes.until(have_ended)
+    assert "descriptors" in source.bulk.lane_shortage
+
+
+def test_a_puller_closes_the_lanes_that_their_source_seems_to_keep_for_ever(nodes, monkeypatch):
+    source, puller = nodes.add(**PLAIN), nodes.add(**PLAIN)
+    monkeypatch.setattr(lanes, "IDLE_S", 1000.0)
+    nodes.widen(source, puller)
+    monkeypatch.setattr(transfer_ports, "_REVIEW_S", 0.1)
+    nodes.until(lambda: not puller.bulk.statistics()["lanes_in"])
+    nodes.move(source, puller)
 
 
 @pytest.fixture

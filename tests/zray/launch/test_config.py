@@ -424,7 +424,7 @@ def test_settings_that_other_nodes_could_not_decode_are_rejected(project: Path) 
 @pytest.mark.reaches("launch.config.LANES_MAX")
 def test_the_settings_of_transfers_are_validated(project: Path) -> None:
     for lanes in (0, 33, "33"):
-        with pytest.raises(OptionError, match="from 1 to 32"):
+        with pytest.raises(OptionError, match=r"1 or more|32 or less"):
             _resolve(project, {"transfer_lanes": lanes})
     with pytest.raises(OptionError, match="only with encrypt_objects=false"):
         _resolve(project, {"head": True, "plain_port": 7000}).cluster()
