@@ -15,6 +15,7 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
+from tests.multinode.test_crashes import status
 from tests.multinode.test_start_join import start
 from tests.waiting import wait_until
 from zray.errors import GcsUnavailableError
@@ -158,6 +159,7 @@ def test_a_node_that_runs_low_on_descriptors_stops_forking_workers_and_continues
         log = Path(node.directory, "node.log")
         if node is other:
             wait_until(lambda: "few descriptors are left" in log.read_text(), 20)
+            wait_until(lambda: "cannot start the workers" in str(status(node)["problems"]), 20)
         assert zray.get([counter.add.remote() for _ in range(10)], timeout=20)[-1] == 11
         # The remaining descriptors suffice for another node to join.
         third = cluster.add_node(num_cpus=1)

@@ -11,6 +11,9 @@ those for lanes exist only while lanes are in use:
 from __future__ import annotations
 
 import contextlib
+import math
+import os
+import threading
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -23,7 +26,7 @@ from zray.protocol.limits import HELLO_TIMEOUT_S, RECEIVE_QUEUE_MESSAGES_MAX
 
 from .curve import ClusterKeys
 from .curve_router import CurveRouter, PeerInfo
-from .node_sockets import new_context
+from .node_sockets import Context, new_context
 from .tcp_connections import Connection
 
 _recv = _Backend.recv
@@ -39,6 +42,31 @@ KEEPALIVE_S = 240
 _REVIEW_S = 20.0
 """A lane that is silent from one review to the next is closed. Its source has closed it long ago,
 but a firewall may have dropped that."""
+
+_WEIGHT_PER_NICE = 1.25
+"""One step of a thread's nice value divides its share of a busy CPU by this much."""
+
+
+def new_transfer_context(thread_count: int) -> Context:
+    """Return a context whose I/O threads together have the CPU weight of one thread.
+
+    They then use any idle cores, but delay calls on a busy machine no more than one thread does.
+    """
+    context = new_context(thread_count)
+
+    def start_threads() -> None:
+        # On Linux, a nice value belongs to one thread, and to the threads that it starts.
+        with contextlib.suppress(OSError):
+            os.nice(round(math.log(thread_count, _WEIGHT_PER_NICE)))
+        with contextlib.suppress(zmq.ZMQError):  # The caller's own socket reports it.
+            context.socket(zmq.PAIR).close(0)
+
+    if thread_count > 1:
+        starter = threading.Thread(target=start_threads, name="zray-lanes", daemon=True)
+        with contextlib.suppress(RuntimeError):  # The first socket starts them otherwise.
+            starter.start()
+            starter.join()
+    return context
 
 
 class Received(NamedTuple):
@@ -79,7 +107,7 @@ class TransferPort:
         connected: Callable[[bytes, Connection, bool], object] | None = None,
         **options: Any,
     ) -> None:
-        self.context = new_context(thread_count)
+        self.context = new_transfer_context(thread_count)
         try:
             self.router = CurveRouter(
                 self.context,

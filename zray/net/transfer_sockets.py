@@ -36,13 +36,13 @@ from . import addresses, fds
 from .curve import ClusterKeys, Role, secure_client
 from .curve_router import PeerInfo, announce, redial_quickly
 from .listeners import Borrowed, Listeners
-from .node_sockets import Context, new_context
+from .node_sockets import Context
 from .peer_router import LINK_FRAME_BYTES_MAX
 from .poller import READABLE, new_poller
 from .resolver import Resolver
 from .tcp_connections import CONNECTIONS_MAX, Connection
 from .tickets import present_ticket
-from .transfer_ports import KEEPALIVE_S, LANE_PROPERTY, Received, TransferPort
+from .transfer_ports import KEEPALIVE_S, LANE_PROPERTY, Received, TransferPort, new_transfer_context
 
 _log = logging.getLogger(__name__)
 
@@ -350,7 +350,7 @@ class TransferSockets:
         if self._lane_context is None:
             if not self._can_start_context():
                 return False
-            self._lane_context = new_context(self._lane_count)
+            self._lane_context = new_transfer_context(self._lane_count)
         self._lanes_used_at = time.monotonic()
         resolved = self._resolver.resolve(main.endpoint)
         socket = self._new_dealer(self._lane_context, resolved)

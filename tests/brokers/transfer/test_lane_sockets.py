@@ -135,6 +135,8 @@ def test_the_threads_of_both_ends_share_the_encryption_of_one_object(nodes):
         if psutil.Process(thread).name().startswith("ZMQbg/IO")
     ]
     assert max(used) < sum(used) / 4
+    nice_values = [psutil.Process(thread).nice() for thread in thread_times()]
+    assert nice_values.count(min(psutil.Process().nice() + 6, 19)) >= 8
 
 
 @pytest.mark.parametrize("options", [(PLAIN, {}), ({}, PLAIN)], ids=["source", "puller"])
