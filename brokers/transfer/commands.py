@@ -101,11 +101,12 @@ class SendChunk(Struct):
 
 
 class OpenLane(Struct):
-    """Connect a lane, to the plain port if it has a ticket, and report when it is connected."""
+    """Connect a lane with the ticket of the last ASK, and report when it is connected."""
 
     peer: Peer
     lane: Lane
     ticket: bytes
+    is_plain: bool
 
 
 class CloseLane(Struct):

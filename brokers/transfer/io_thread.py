@@ -443,7 +443,7 @@ class _Loop:
             is_opened = False
         if not is_opened:
             self.transfer.lanes.retire(command.lane)
-        elif command.ticket:
+        elif command.is_plain:
             self._plain_lanes.add(command.lane)
 
     # -- jobs from the node ----------------------------------------------------------------------

@@ -177,7 +177,7 @@ class OutboundLanes:
         route.connecting, route.connecting_since = next(self._numbers), now
         route.spent_ticket = ticket
         self._peers[route.connecting] = peer
-        self._emit(OpenLane(peer, route.connecting, ticket if terms.is_plain else b""))
+        self._emit(OpenLane(peer, route.connecting, ticket, terms.is_plain))
 
     def connected(self, lane: Lane) -> None:
         route = self._route_of(lane)

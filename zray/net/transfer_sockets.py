@@ -209,7 +209,7 @@ class TransferSockets:
             self._plain_ports[peer] = plain_port
         self._outbound[peer] = self._dial(endpoint, server_key)
 
-    def _dial(self, endpoint: str, known_key: bytes) -> _Outbound:
+    def _dial(self, endpoint: str, known_key: bytes, failed_key: bytes = b"") -> _Outbound:
         resolved = "" if is_outbound_only(endpoint) else self._resolver.resolve(endpoint)
         outbound = _Outbound(None, endpoint, known_key, b"", b"", time.monotonic())
         socket = outbound.socket = self._new_dealer(self._main.context, resolved)
@@ -219,7 +219,9 @@ class TransferSockets:
         if self._keys is not None:
             pair = self._keys.pair(self._role)
             # The member may have rotated its key, so expect one that is valid now.
-            outbound.server_key = next(iter(self._keys.server_keys([known_key])), known_key)
+            valid = self._keys.server_keys([known_key]) or [known_key]
+            at = valid.index(failed_key) + 1 if failed_key in valid else 0
+            outbound.server_key = valid[at % len(valid)]
             outbound.client_key = pair.public
             secure_client(socket, pair, outbound.server_key)
         socket.connect(resolved)
@@ -263,7 +265,11 @@ class TransferSockets:
     # -- inbound lanes ---------------------------------------------------------------------------
 
     def accept_lanes(self, peer: bytes) -> bytes | None:
-        """Prepare for lanes from a node. Return its ticket, b"" if it needs none, or else None."""
+        """Prepare for lanes from a node. Return what it needs to connect, or None if it cannot.
+
+        That is a ticket for the plain port, or else the key that the port presents. During a
+        rotation, the node could not know which of two keys that is.
+        """
         if peer not in self.connected or self._is_short:
             return None
         is_plain = peer in self._plain_ports
@@ -271,7 +277,8 @@ class TransferSockets:
         if port is None:
             return None
         port.offered_at = time.monotonic()
-        return b"" if port.router.tickets is None else port.router.tickets.ticket_for(peer)
+        tickets = port.router.tickets
+        return port.router.server_key if tickets is None else tickets.ticket_for(peer)
 
     def _open_lane_port(self, is_plain: bool) -> TransferPort | None:
         if not self._can_start_context():
@@ -341,11 +348,14 @@ class TransferSockets:
     # -- outbound lanes --------------------------------------------------------------------------
 
     def open_lane(self, peer: bytes, lane: int, ticket: bytes) -> bool:
-        """Connect a lane, to the plain port if it has a ticket. Return False if it cannot start."""
+        """Connect a lane with the result of the node's accept_lanes(). Return False if it can't."""
         main = self._outbound.get(peer)
         if main is None or main.socket is None or peer in self._down_since:
             return False
         if self._has_stale_keys(main) or self._is_short:
+            return False
+        keys, is_plain = self._keys, peer in self._plain_ports
+        if keys is not None and not is_plain and ticket not in keys.server_keys([main.known_key]):
             return False
         if self._lane_context is None:
             if not self._can_start_context():
@@ -362,11 +372,11 @@ class TransferSockets:
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.MAXMSGSIZE, CHUNK_BYTES)
         socket.setsockopt(zmq.METADATA, f"{LANE_PROPERTY}:1".encode())
-        if ticket:
+        if is_plain:
             present_ticket(socket, self._own_name, ticket)
             resolved = addresses.endpoint(addresses.host_of(resolved), self._plain_ports[peer])
-        elif self._keys is not None:
-            secure_client(socket, self._keys.pair(self._role), main.server_key)
+        elif keys is not None:
+            secure_client(socket, keys.pair(self._role), ticket)
         socket.connect(resolved)
         self._lanes[lane] = _Lane(socket, peer, main, thread)
         self._connecting.add(lane)
@@ -554,7 +564,8 @@ class TransferSockets:
             self._down_since.setdefault(peer, now)
         is_stuck = not is_up and now - outbound.dialled_at > _REDIAL_S
         if socket is None or is_stuck or self._has_stale_keys(outbound):
-            self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key)
+            failed_key = outbound.server_key if is_stuck else b""
+            self._outbound[peer] = self._dial(outbound.endpoint, outbound.known_key, failed_key)
             if socket is not None:
                 socket.close(_REPLACED_LINGER_MS if is_up else 0)
 

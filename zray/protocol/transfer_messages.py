@@ -52,7 +52,8 @@ class Ask(_OfPull, tag=1):
         chunks: the chunk numbers. An empty list probes whether the source is alive and what it has.
         overdue: the chunks that the puller has requested before and that have timed out.
         lanes: the number of lanes that the puller accepts from the source.
-        ticket: admits the source's next lane to the plain port.
+        ticket: admits the source's next lane to the plain port. For encrypted lanes, it is the
+            public key that the puller's port presents.
     """
 
     object: ObjectId

@@ -5,6 +5,7 @@ import itertools
 import os
 import socket
 import threading
+import time
 
 import psutil
 import pytest
@@ -78,7 +79,8 @@ class Nodes:
 
     def widen(self, source, puller, count=4):
         """Move objects until this many lanes are open."""
-        for _ in range(100):
+        deadline = time.monotonic() + 50
+        while time.monotonic() < deadline:
             self.move(source, puller)
             if count == source.bulk.statistics()["lanes_out"]:
                 return
@@ -156,6 +158,7 @@ def test_a_key_rotates_while_lanes_are_open_and_the_port_admits_nodes_afterwards
         step(Role.NODE)
         nodes.share_keys()
         nodes.move(source, puller)
+        nodes.until(lambda: not source.bulk.statistics()["lanes_out"])
     nodes.widen(source, puller)
     # The source's main connection is now at the wide port, which ends only without it.
     source.bulk.disconnect(puller.name)
@@ -163,6 +166,13 @@ def test_a_key_rotates_while_lanes_are_open_and_the_port_admits_nodes_afterwards
     key = nodes.keys[0].pair(Role.NODE).public
     source.bulk.connect(puller.name, puller.bulk.endpoint, key, lane_count=4)
     nodes.widen(nodes.add(), puller)
+
+
+def test_a_node_connects_to_a_port_that_does_not_present_its_newest_key_yet(nodes):
+    puller = nodes.add(has_links=True)
+    ClusterKeys.load(nodes.keys[0].directory).add(Role.NODE)
+    nodes.share_keys()
+    nodes.widen(nodes.add(has_links=True), puller)
 
 
 def test_a_node_that_joins_at_the_wide_port_keeps_its_connection(nodes, impatient):
