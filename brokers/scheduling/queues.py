@@ -231,6 +231,8 @@ class TaskQueues:
             del self.by_key[key]
             del self.counts[key]
             self._nested_turns.pop(key, None)
+            if self.shortlist is not None:
+                self.shortlist.discard(key)
         self._has_recovery_key = any(key.is_recovery for key in self.by_key)
         if len(self.by_key) < MANY_KEYS:
             self.shortlist = None

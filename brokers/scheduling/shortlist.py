@@ -61,6 +61,11 @@ class Shortlist:
                     (each.amounts[name], next(self._serials), each) for each in family.order
                 )
 
+    def discard(self, key: SchedulingKey) -> None:
+        """Delete a drained key. keys() would not reach it behind keys that never start."""
+        if (family := self._families.get(key.family)) is not None:
+            family.order.pop(key, None)
+
     def rotate(self, key: SchedulingKey) -> None:
         """Move a waiting key, and its family, to the end of the round-robin order."""
         family = self._families[key.family] = self._families.pop(key.family)

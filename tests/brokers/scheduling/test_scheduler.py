@@ -552,6 +552,18 @@ def test_many_distinct_scheduling_keys_cost_linear_time_and_are_cleaned_up(
     assert not scheduler.running
 
 
+def test_the_shortlist_forgets_drained_keys_behind_keys_that_never_start(node: Node) -> None:
+    node.start(W1)
+    for number in range(1, 200):
+        node.declare(CLIENT, number, {"CPU": (3 * ONE if number <= MANY_KEYS else ONE) + number})
+        node.submit(number, 1, number=number)
+        for worker, first, low, high in node.runs():
+            node.scheduler.finished(worker, [Report(CLIENT, first, low, high, 10)], 0.0)
+    node.scheduler.sweep(1.0, 1000.0)
+    (family,) = node.scheduler.queues.shortlist._families.values()
+    assert len(family.order) == MANY_KEYS
+
+
 def test_the_work_for_a_task_does_not_grow_with_the_number_of_keys(monkeypatch) -> None:
     def hashes_per_task(count: int) -> float:
         node, hashes = Node(), itertools.count()
