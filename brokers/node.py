@@ -164,8 +164,8 @@ class Node:
         self._join_by = self.loop.now + _JOIN_S
         self._next_tick = 0.0
         self._deferred_forks: list[Fork] = []
-        self._fork_error: OSError | None = None
         """The forks that have failed. The next sweep retries them."""
+        self._fork_error: OSError | None = None
         self._fork_warned_at = float("-inf")
         self._malformed = 0
         self.deferred_calls = DeferredRpcs(lambda process, packed: self.handle_rpc(process, packed))

@@ -486,7 +486,7 @@ class Spillback:
         starved: list[SchedulingKey] = []
         dropped_preferences = False
         # A task frees its CPU soon, whereas an actor keeps it.
-        cpu_frees_soon = len(state.workers) > len(self.remote_workers) and any(
+        cpu_frees_soon = any(
             worker.pooled and worker.outstanding and not worker.blocked and worker.grantor is None
             for worker in state.workers.values()
         )
@@ -537,10 +537,8 @@ class Spillback:
 
     def _useful_workers(self, key: SchedulingKey, now: float) -> int:
         """Return the number of workers that the queued tasks with this key would keep busy."""
-        queues = self._state.queues
-        useful = count = queues.counts[key]
-        if queues.by_key[key][0].task_class.estimate_us < _WORK_PER_WORKER_US:
-            useful = min(count, -int(-count * self._task_us(key, now) // _WORK_PER_WORKER_US))
+        count = self._state.queues.counts[key]
+        useful = min(count, -int(-count * self._task_us(key, now) // _WORK_PER_WORKER_US))
         if useful > _REQUESTS_MAX:
             knobs.reached("_REQUESTS_MAX")
         return max(1, min(useful, _REQUESTS_MAX))

@@ -93,7 +93,7 @@ class SchedulingKey:
         self._key = (tuple(sorted(amounts.items())), env, where, is_recovery, throttle, holder)
         self._hash = hash(self._key)
         self.family = (frozenset(amounts), *self._key[1:])
-        """What the key shares with those that differ from it only in their amounts."""
+        """The key without its amounts: the resource names and all other fields."""
 
     def with_constraints(self, where: NodeConstraints) -> SchedulingKey:
         return self._variant(where, self.throttle, is_recovery=self.is_recovery)

@@ -217,7 +217,7 @@ class TransferThread:
 
     @property
     def lane_problems(self) -> dict[Peer, str]:
-        """What is wrong with the lanes to each node that cannot use them."""
+        """The failure of each peer whose lanes are blocked or keep failing, as text."""
         return self._loop.lane_problems
 
     @property

@@ -47,7 +47,7 @@ LANES_PER_THREAD = knobs.tunes(4, tiny=1)
 
 
 class LaneTerms(Struct, frozen=True):
-    """What two nodes have agreed on, from the settings of both.
+    """The lane settings that apply between two nodes, negotiated from their own.
 
     Attributes:
         count_max: the most lanes in each direction.
@@ -238,7 +238,7 @@ class OutboundLanes:
                     del self.routes[peer]
 
     def problems(self, now: float) -> dict[Peer, str]:
-        """Return what is wrong with the lanes of each node that cannot use them at present."""
+        """Return a description of the failure for each peer whose lanes are unusable now."""
         problems = {}
         for peer, route in self.routes.items():
             if route.is_blocked:

@@ -11,7 +11,7 @@ A pull goes through these steps:
    still pulling. All requests for one object share one pull.
 2. Admission. Pulls start in order of priority (get, argument, prefetch) within a memory budget. A
    get or an argument preempts prefetches, which start over later.
-3. Allocation. The node provides an extent, and chunks are received directly into it.
+3. Allocation. The node provides an extent, and each received chunk is copied into it.
 4. Transfer. The puller requests chunks (ASK) from several sources in parallel.
 
 Backpressure. Each source has a window of 8 MiB of credit, shared by all pulls. A request uses

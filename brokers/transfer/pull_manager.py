@@ -22,7 +22,7 @@ from zray.protocol.transfer_messages import CHUNK_BYTES, Ask, Drop, chunk_count,
 
 from .commands import Allocate, Arrived, Command, Failed, FreeExtent, Peer, Send
 from .copies import Copy
-from .lanes import LaneOffers
+from .lanes import LaneOffers, LaneTerms
 
 if TYPE_CHECKING:
     from .push_manager import PushManager
@@ -381,7 +381,7 @@ class PullManager:
         if not self._has_credit(source):
             return
         requested: dict[int, list[int]] = {}
-        while source.in_flight_bytes < self._window(source):
+        while source.in_flight_bytes < self._window_for(source.lane_count):
             pull = self._assign_chunk(peer, source)
             if pull is None:
                 break
@@ -438,11 +438,11 @@ class PullManager:
             return False
         return self._has_credit(self.sources[link.peer])
 
-    def _window(self, source: SourceCredit) -> int:
-        return self._window_bytes * max(2, source.lane_count) // 2
+    def _window_for(self, lane_count: int) -> int:
+        return self._window_bytes * max(2, lane_count) // 2
 
     def _has_credit(self, source: SourceCredit) -> bool:
-        free_bytes = self._window(source) - source.in_flight_bytes
+        free_bytes = self._window_for(source.lane_count) - source.in_flight_bytes
         return (
             free_bytes >= min(CREDIT_STEP_BYTES, self._window_bytes) or not source.in_flight_bytes
         )
@@ -709,8 +709,8 @@ class PullManager:
             assert source.pulls, "a source without a pull"
             assert sum(map(len, source.queues)) <= len(source.pulls)
             assert source.in_flight_bytes == in_flight[peer]
-            if peer not in self._offers.terms:  # A window with lanes may have shrunk.
-                assert source.in_flight_bytes < self._window_bytes + CHUNK_BYTES
+            lanes_max = self._offers.terms.get(peer, LaneTerms()).count_max
+            assert source.in_flight_bytes < self._window_for(lanes_max) + CHUNK_BYTES
 
     def _check_chunks(self, pull: Pull, copy: Copy) -> None:
         assert not copy.closed
