@@ -43,6 +43,8 @@ def captured_group_of(group: list[Any] | None) -> list[Any] | None:
 class LoadedTaskClass:
     """A task class as this worker runs it."""
 
+    is_code_cache = True
+
     __slots__ = (
         "backlog",
         "captured_group",

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from zray.client import debug_state, global_state
+from zray.client import code_holders, debug_state, global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Worker
 from zray.client.task_context import Execution
@@ -25,9 +25,11 @@ from zray.net.retry import retry_on_resource_error, start_thread
 from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import node_of
+from zray.protocol.known_classes import KNOWN_CLASSES_MAX
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
 from zray.protocol.rows import ActorStart
+from zray.protocol.specs import TaskSpec
 from zray.serialization import child_processes, sources
 from zray.store.started_calls import StartedCallsWriter
 
@@ -120,6 +122,7 @@ class WorkerLoop(Worker):
             }
         )
         debug_state.install(runtime, WorkerInspector(context, self.actors).details)
+        code_holders.install(runtime)
         runtime.hooks.worker = self
 
     # -- The Worker interface --------------------------------------------------------------------
@@ -504,13 +507,18 @@ class WorkerLoop(Worker):
         arrived = self.runtime.connection.transport.arrived
         run_all(map(called, (self.queue.items.extend, arrived.__delitem__), (items, 0)))
 
+    def _add_class(self, key: tuple[bytes, int], spec: TaskSpec, *, is_first: bool) -> None:
+        classes = self.classes
+        if is_first and len(classes) > KNOWN_CLASSES_MAX:
+            classes = self.classes = dict([*classes.items()][-KNOWN_CLASSES_MAX:])
+        classes[key] = classes.pop(key) if key in classes else LoadedTaskClass(spec, key[1])
+
     def _on_run(self, sender: bytes, run: messages.Run, payloads: list[bytes]) -> None:
         client, first, low, high = run.client, run.first, run.low, run.high
         key = (client, run.class_no)
-        task_class = self.classes.get(key)
-        if task_class is None:
-            assert run.spec is not None, "the first RUN of a class has its spec"
-            task_class = self.classes[key] = LoadedTaskClass(run.spec, run.class_no)
+        if run.spec is not None:
+            self._add_class(key, run.spec, is_first=run.is_first)
+        task_class = self.classes[key]
         runtime = self.runtime
         if not runtime.connection.transport.knows(client) and run.mode < 2:
             # A lease holder is on this node, so its socket is in the same directory.

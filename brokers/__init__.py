@@ -10,6 +10,7 @@ message to the code that handles it.
 
 Packages:
     actor_manager/     the actor life cycle: placement, restarts, leases and fencing
+    code/              deletes the functions, classes and archives that nothing needs
     failover/          takes over a dead node's actors and lineage; recovers lost objects
     gcs/               the Global Control Store: the cluster's tables and their server process
     gcs_client/        this node's session with the GCS, and its view of the tables

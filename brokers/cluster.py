@@ -34,6 +34,7 @@ from .actor_manager.remote_actors import RemoteActors
 from .actor_manager.subscriptions import ActorSubscriptions
 from .draining import Draining
 from .failover.actors import ActorFailover
+from .failover.inheritance import Inheritance
 from .failover.lineage import LineageFailover
 from .gcs_client.function_table import RemoteFunctions
 from .gcs_client.gcs_service import GcsService
@@ -50,7 +51,15 @@ from .peers.acl_sync import KeyListSharing
 from .peers.deferred_messages import DeferredMessages
 from .peers.dispatch import handle
 from .peers.members import LostNode, Member, Members
-from .peers.membership import Dial, DropMember, EndIncarnation, Membership, StopDialling, TakeOver
+from .peers.membership import (
+    Dial,
+    DropMember,
+    EndIncarnation,
+    ForgetNode,
+    Membership,
+    StopDialling,
+    TakeOver,
+)
 from .peers.rejections import Rejections
 from .peers.relay import Relays
 from .peers.successors import Successors
@@ -155,6 +164,7 @@ class Cluster:
         )
         self.lineage = LineageReplicas(self)
         self.lineage_failover = LineageFailover(self)
+        self.inheritance = Inheritance(self)
 
         # Actors and their journals.
         self.lease_enforcement = LeaseEnforcement(self, leases)
@@ -319,6 +329,8 @@ class Cluster:
                 self.node_lost(command.node, command.reason)
             elif isinstance(command, TakeOver):
                 dead_nodes.append(command.node)
+            elif isinstance(command, ForgetNode):
+                self.inheritance.forget(command.node)
             elif isinstance(command, EndIncarnation):
                 is_ending = self.node.embedded or self.draining.is_terminating
                 is_ephemeral = EPHEMERAL_LABEL in self.node.settings.get("labels", ())

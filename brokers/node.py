@@ -69,6 +69,7 @@ from zray.protocol.roles import Role
 
 from .actor_manager.manager import ActorManager
 from .actor_manager.termination import ActorTerminations
+from .code.holders import CodeHolders
 from .failover import object_recovery
 from .failover.lost_jobs import LostJobs
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
@@ -280,6 +281,7 @@ class Node:
         self.revival: Revival = Revival(self, io.journal_store)
         self.journaled_names: JournaledNames = JournaledNames(self)
         self.lost_jobs = LostJobs(self, io.restart_jobs)
+        self.code_holders = CodeHolders(self)
 
         # The state API.
         self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
@@ -298,6 +300,7 @@ class Node:
         self.scheduler.spillback.in_cluster = True
         self.placement_groups.join(cluster)
         self.revival.join(cluster)
+        self.code_holders.join(cluster)
         self.handovers.join(cluster)
         self.queries.join(cluster)
         self.log_forwarder.join(cluster)
@@ -561,11 +564,6 @@ class Node:
                 actor.spec.env_vars[JOB_VARIABLE] for actor in self.actor_manager.actors.values()
             )
             self.processes.forget_jobs(living)
-        # In a cluster, deleted code is fetched again from the job's node or from the GCS.
-        is_needed = self.actor_manager.actors or self.revival.has_retained_journals
-        awaits_retry = self.cluster is None and self.lost_jobs.may_need_code
-        if not (self.processes.drivers or is_needed or awaits_retry):
-            self.local_tables.collect_code()
 
     def job_of(self, process: Process) -> str:
         """Return a process's job in hex: a driver's own id, or the job that a worker serves."""

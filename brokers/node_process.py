@@ -40,6 +40,7 @@ from zray.protocol.units import STORE
 from zray.protocol.version import release_name
 from zray.store.segment import Segment, default_capacity_bytes
 
+from .code.collector import start_collectors
 from .failover.lost_jobs import spawn_restart
 from .io_ports import ClusterIO, NodeIO
 from .lineage.local_tables import LocalTables
@@ -78,6 +79,7 @@ def serve(
         node = Node(directory, settings, _open_node_io(directory, settings, zygote))
         if settings.get("cluster") is not None:
             _enter_cluster(node, settings["cluster"])
+        start_collectors(node)
         report = _write_report(node, settings)
     except (errors.ZrayError, OSError, ValueError) as error:
         text = f"{type(error).__name__}: {error}"

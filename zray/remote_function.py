@@ -6,7 +6,7 @@ import inspect
 import marshal
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from math import inf
 from operator import is_
 from types import FunctionType
@@ -24,7 +24,13 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions, holds_devices
 from zray.protocol import knobs
-from zray.protocol.runtime_env import PRELOAD, PRELOAD_OPTIONAL_VARIABLE, preload_of
+from zray.protocol.runtime_env import (
+    ENVIRONMENT_VARIABLE,
+    FILES,
+    PRELOAD,
+    PRELOAD_OPTIONAL_VARIABLE,
+    preload_of,
+)
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
 from zray.serialization import snapshots
@@ -39,6 +45,8 @@ if TYPE_CHECKING:
 
 _VARIANTS_MAX = knobs.rebuilds(256, tiny=1)
 """The number of option sets, and of checked keyword patterns, that one function caches."""
+_UPLOADS_MAX = knobs.tunes(8, tiny=1)
+"""The same for task classes with uploaded files, each of which may keep a version of those."""
 _NAMES_MAX = knobs.tunes(32, tiny=1)
 """The number of `name` options that get a task class each. Beyond it, names are assumed to be
 unique per task and are sent with the arguments."""
@@ -133,14 +141,36 @@ def refused(error: errors.ZrayError, returns: int) -> Any:
     return refs_of(runtime, runtime.hooks.embedding.failed_call(error, returns), returns)
 
 
+class _TaskClasses:
+    """The latest task classes of one function, so that a variant is registered only once."""
+
+    def __init__(self, function_id: bytes, refs: list[Any]) -> None:
+        self._refs = refs
+        self._function_id = function_id
+        """The collector finds it here, and keeps the code for later variants."""
+        self._by_spec: dict[bytes, TaskClass] = {}
+
+    def get(self, runtime: CoreWorker, spec: TaskSpec) -> TaskClass:
+        packed = packed_spec(spec)
+        with runtime.lock:
+            task_class = self._by_spec.pop(packed, None)
+            if task_class is None:
+                has_files = FILES in spec.env_vars.get(ENVIRONMENT_VARIABLE, "")
+                excess = len(self._by_spec) + 1 - (_UPLOADS_MAX if has_files else _VARIANTS_MAX)
+                for oldest in [*islice(self._by_spec, max(0, excess))]:
+                    del self._by_spec[oldest]
+                task_class = runtime.session.tasks.register_class(spec)
+                task_class.keepalive = self._refs
+            self._by_spec[packed] = task_class
+        return task_class
+
+
 class _Export(NamedTuple):
     """A function's code as exported to the GCS. Concurrent exports may give different records."""
 
     runtime: CoreWorker
     function_id: bytes
-    refs: list[Any]
-    classes: dict[bytes, TaskClass]
-    """The task classes by packed spec, so that each .options() variant is registered once."""
+    classes: _TaskClasses
     latest: list[Any]
     """The inputs of the last _prepare() with this code, followed by the resulting task class."""
     values: tuple[Any, ...] = ()
@@ -164,13 +194,15 @@ def _export(runtime: CoreWorker, function: Callable[..., Any], *, alone: bool) -
     """Export a function's code. Unless `alone`, closures of one code object share an export."""
     match = None if alone else runtime.functions.families.find(function)
     if match is None:
-        exported = runtime.functions.export(function, preload_of(runtime.job.env_vars))
-        return _Export(runtime, *exported, {}, [])
+        function_id, refs = runtime.functions.export(function, preload_of(runtime.job.env_vars))
+        runtime.functions.keep(function_id, refs)  # Its lineage may outlive the function.
+        runtime.functions.hold(classes := _TaskClasses(function_id, refs))
+        return _Export(runtime, function_id, classes, [])
     family, values = match
     if family.exported is None:
         family.exported = _export(runtime, family.function, alone=True)
     shared: _Export = family.exported
-    return _Export(*shared[:5], values, family)
+    return _Export(*shared[:4], values, family)
 
 
 def _bind_closure_values(family: ClosureFamily, values: tuple[Any, ...]) -> Any:
@@ -486,14 +518,7 @@ class RemoteFunction(CalledWithOptions):
             has_task_names=self._has_names,
             any_attempt=options.any_attempt,
         )
-        packed = packed_spec(spec)
-        task_class = code.classes.get(packed)
-        if task_class is None:
-            with runtime.lock:
-                task_class = runtime.session.tasks.register_class(spec)
-                task_class.keepalive = code.refs
-            code.classes[packed] = task_class
-        return task_class
+        return code.classes.get(runtime, spec)
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = portable_options(global_state.runtime_if_ready(), self._options)

@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
+from weakref import WeakValueDictionary
 
 from zray.client.core_worker import CoreWorker
 from zray.client.handover import BRIEF_S, Ending
@@ -50,7 +51,10 @@ class WorkerProcess(ExecutionContext):
         self._runtime_env = runtime_env
         runtime.job.env_vars = runtime_env.variables
         self._is_dying = False
-        self._code: dict[bytes, Any] = {}
+        self._code: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
+        """The functions and classes that task classes and actors still use."""
+        self.loaded_bytes = 0
+        """The total size of the code that this worker has loaded."""
         self._devices = Devices(os.environ, runtime.connection.welcome["device_variables"])
         self._thread_limits = ThreadLimits()
         self.usage = self.events.usage = UsageMonitor(self.events.record_usage)
@@ -134,10 +138,12 @@ class WorkerProcess(ExecutionContext):
         code = self._code.get(code_id)
         if code is None:
             try:
-                code = self._code[code_id] = self._fetch_and_load(code_id)
+                code = self._fetch_and_load(code_id)
             except LOAD_ERRORS as error:
                 self.load_failed(error)
                 raise
+            with suppress(TypeError):  # Some callable objects allow no weak reference.
+                self._code[code_id] = code
         return code
 
     def _fetch_and_load(self, code_id: bytes) -> Any:
@@ -150,6 +156,7 @@ class WorkerProcess(ExecutionContext):
             self._runtime_env.call_hook(
                 lambda hook: functions.load(self.runtime.functions.fetch(hook))
             )
+        self.loaded_bytes += len(data)
         return functions.load(data)
 
     def use_modules(self, modules: ScriptModules) -> None:

@@ -162,7 +162,7 @@ class JournaledExecutor:
             self._deduplicator.record(call, replies, commits.running)
         if not replies:
             return  # The method has exited or crashed the actor.
-        if self._sent or self._pins.created or len(used_code) != self._archive.code_count:
+        if self._sent or self._pins.created or len(used_code) != self._archive.code.count:
             self._journal_effects()
         # Inlines tracker.count().
         count = tracker.tasks.next_number + tracker.references.restored + tracker.waits.reads

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
 from typing import Any
 
 from zray import errors
+from zray.client.code_holders import named_by_process
 from zray.client.core_worker import CoreWorker
 from zray.client.wait import split
 from zray.journal import journal_reader
@@ -36,8 +36,7 @@ class ObjectArchive:
 
     def __init__(self, runtime: CoreWorker, journal: Journal, *, is_durable: bool) -> None:
         self._runtime, self._journal, self._is_durable = runtime, journal, is_durable
-        self.code_count = 0
-        """The number of entries of stored_code.used that the journal has."""
+        self.code = stored_code.Copy()
         self.written: set[ObjectId] = set()
         self.nested: list[Ref] | None = None
         """While an object is inspected, this collects the references that it contains."""
@@ -45,13 +44,15 @@ class ObjectArchive:
 
     def forget(self) -> None:
         """Start over, because the journal is about to drop its earlier records."""
-        self.code_count, self.written = 0, set()
+        self.code.reset()
+        self.written = set()
 
     def write_code(self) -> None:
         """Write the code that this process has used since the last call."""
-        for entry in [*islice(stored_code.used.copy().items(), self.code_count, None)]:
+        for entry in self.code.take_new():
             self._journal.append(journal_reader.CODE, packb(entry))
-            self.code_count += 1
+        if stored_code.has_many_orphans():
+            stored_code.forget(set(), named_by_process(self._runtime))
 
     def collect(self, refs: Iterable[Ref], skipped: set[ObjectId]) -> list[Ref]:
         """Fetch these objects and those inside them, and return them, innermost first."""

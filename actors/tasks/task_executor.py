@@ -39,6 +39,7 @@ from .blocked_detection import BlockedNotifier
 from .cancellation import TaskInterrupter, invoke_each
 from .claimed_range import ClaimedRange
 from .invocation import TaskInvoker, WorkerExitError
+from .loaded_functions import LoadedFunctions
 from .prefetch import TASKS_MAX, Prefetcher
 from .process_state import ProcessState
 from .requeue import LongTaskMonitor
@@ -76,6 +77,7 @@ class TaskExecutor:
         refer to stay alive as long. Another batch with equal items cannot reuse them, because a
         task may have mutated them."""
         self.invoker = TaskInvoker(context)
+        self._functions = LoadedFunctions()
         self._current: ClaimedRange | None = None
         self._singles = 0
         self._pack = packer()
@@ -237,6 +239,7 @@ class TaskExecutor:
             task_class = work.task_class
             self.context.expose_resources(task_class.resources, work.gpus)
             if task_class.function is None:
+                loaded_bytes = self.context.loaded_bytes
                 try:
                     function = self.context.load_code(task_class.function_id)
                     if isinstance(task_class.retry_types, bytes):
@@ -244,8 +247,11 @@ class TaskExecutor:
                 finally:
                     # Includes the job's directory, which is set only once.
                     self.process_state.commit()
+                self._functions.add(task_class, self.context.loaded_bytes - loaded_bytes)
                 task_class.function = function
                 self.context.usage.code_loaded()
+            else:
+                self._functions.move_to_end(task_class)
             if work.mode == MODE_MAP:
                 batch_id = (work.client, work.first)
                 cached_map, items = self._items

@@ -100,6 +100,11 @@ class KeptCalls:
         self._workers: dict[ProcessId, set[ProcessId]] = {}
         """The workers that report their answers to each caller."""
 
+    def arguments(self) -> list[bytes]:
+        """Return the arguments of all calls."""
+        queues = (queue for each in self._by_caller.values() for queue in each.values())
+        return [kept.call.arguments for queue in queues for kept in queue.calls.values()]
+
     def add(self, caller: ProcessId, batch: CallsToKeep) -> None:
         """Handle HAND_OVER.
 

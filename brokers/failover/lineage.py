@@ -26,6 +26,7 @@ from zray.protocol.ids import (
     task_of,
 )
 from zray.protocol.packing import unpackb
+from zray.protocol.specs import TaskSpec
 
 from ..lineage.inherited_index import LineageIndex
 from ..objects.reconstruction import LineageBatch
@@ -95,6 +96,23 @@ class LineageFailover:
                 while not index.is_complete and self._is_job_running(job):
                     index.index_next_blob()
                     yield
+
+    async def task_specs(self) -> list[TaskSpec]:
+        """Return the task classes in the lineage that dead nodes have left of running jobs."""
+        _own, *dead_nodes = self._cluster.membership.nodes_represented_by(self._node.node_id)
+        for _step in self._build_indexes(dead_nodes):
+            await self._node.loop.sleep(0)
+        return [
+            TaskSpec(*spec)
+            for dead_node in dead_nodes
+            for job, index in self._replicas.indexes_of(dead_node).items()
+            if self._is_job_running(job)
+            for spec in index.classes.values()
+        ]
+
+    def may_recover(self, dead_node: NodeId) -> bool:
+        """Return whether a running job may still ask for an object in a dead node's lineage."""
+        return any(map(self._is_job_running, self._replicas.indexes_of(dead_node)))
 
     def _is_job_running(self, job: str) -> bool:
         """Return whether a job is still running. The objects of an ended job need no recovery."""

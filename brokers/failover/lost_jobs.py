@@ -44,8 +44,6 @@ class LostJobs:
     """
 
     def __init__(self, node: Node, restart: Restart | None) -> None:
-        self.may_need_code = restart is not None
-        """Whether a retry may need the uploaded files in the code table."""
         self._node = node
         self._child: subprocess.Popen[bytes] | None = None
         if restart is not None:
@@ -74,9 +72,7 @@ class LostJobs:
             keys = await tables.kv("keys", [NAMESPACE, RETRY_PREFIX])
             names = await tables.actor_names(NAMESPACE) if keys else []
         except errors.GcsError:
-            self.may_need_code = True
             return []  # The next check reads again.
-        self.may_need_code = bool(keys)
         job_ids = {key.removeprefix(RETRY_PREFIX).decode(errors="replace") for key in keys}
         return sorted(job_ids - {name for _namespace, name in names})
 

@@ -8,7 +8,6 @@ command, and they use no randomness and keep no state between commands.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from hashlib import blake2b
 from typing import Any
 
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from zray.protocol.replicas import public_name, replica_namespace
 
 from ..raft.configuration import Configuration, RaftMember, cluster_mismatch_text, descends_from
 from ..storage.store import Change, Delete, Entry, Put, ScanResult, State, Write
-from . import code_gc, commands
+from . import code_index, commands
 from .apply_deaths import (
     INCARNATIONS,
     Applied,
@@ -35,9 +34,10 @@ from .apply_deaths import (
     name_key,
     prune,
     record_of,
+    update_inheritance,
 )
 from .commands import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, PAGE_LEN_MAX, Command
-from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
+from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord, code_hash
 
 REPLY_BYTES_MAX = knobs.raises(1 << 20)
 """The size of the values that one GCS transaction may read. A larger transaction raises GcsError,
@@ -341,11 +341,11 @@ def _function_chunk(state: State, command: commands.FunctionChunk, _now: float) 
             f"to {FUNCTION_CHUNKS_MAX - 1}; put the data into the object store and pass its ref"
         )
     key = function_id + index.to_bytes(2, "big")
-    existing = state.get("functions", key)
     # The chunks of a finished function are immutable. Until then the last write wins.
-    if (existing is not None and existing.value == command.chunk) or state.get(
-        "functions", function_id
-    ):
+    if state.get("functions", function_id) is not None:
+        return False, code_index.touch(state, function_id)
+    existing = state.get("functions", key)
+    if existing is not None and existing.value == command.chunk:
         return False, []
     writes: list[Write] = [Put("functions", key, command.chunk)]
     if state.get("unfinished", function_id) is None:
@@ -373,9 +373,8 @@ def _function_put(state: State, command: commands.FunctionPut, _now: float) -> A
     """Make a function visible, provided that all its chunks are stored and match the hash."""
     function_id, code_bytes, first_chunk = command.hash, command.code_bytes, command.chunk
     if state.get("functions", function_id) is not None:
-        return False, []
-    digest = blake2b(first_chunk, digest_size=16)
-    stored_bytes = len(first_chunk)
+        return False, code_index.touch(state, function_id)
+    chunks = [first_chunk]
     count = max(1, -(-code_bytes // CHUNK_BYTES_MAX))
     for index in range(1, min(count, FUNCTION_CHUNKS_MAX)):
         entry = state.get("functions", function_id + index.to_bytes(2, "big"))
@@ -383,14 +382,15 @@ def _function_put(state: State, command: commands.FunctionPut, _now: float) -> A
             raise GcsError(
                 f"chunk {index} of function {function_id.hex()} is missing; put it first"
             )
-        digest.update(entry.value)
-        stored_bytes += len(entry.value)
-    if stored_bytes != code_bytes or digest.digest() != function_id:
+        chunks.append(entry.value)
+    code = b"".join(chunks)
+    if len(code) != code_bytes or code_hash(code) != function_id:
         raise GcsError(
-            f"{stored_bytes} bytes of code do not have the hash {function_id.hex()} of"
+            f"{len(code)} bytes of code do not have the hash {function_id.hex()} of"
             f" {code_bytes} bytes; put all its chunks again"
         )
     writes: list[Write] = [Put("functions", function_id, packb([1, code_bytes, first_chunk]))]
+    writes += code_index.add(state, function_id, code)
     if state.get("unfinished", function_id) is not None:
         extra_keys = [
             function_id + index.to_bytes(2, "big") for index in range(count, FUNCTION_CHUNKS_MAX)
@@ -576,6 +576,7 @@ HANDLERS: dict[type[Command], Handler] = {
     commands.Join: _join,
     commands.Leave: _leave,
     commands.Successor: _successor,
+    commands.Inheritance: update_inheritance,
     commands.NodeDied: _node_died,
     commands.NodeEnds: continue_node_cleanup,
     commands.NamesFree: free_names,
@@ -594,7 +595,8 @@ HANDLERS: dict[type[Command], Handler] = {
     commands.FunctionChunk: _function_chunk,
     commands.FunctionPut: _function_put,
     commands.FunctionDrop: _function_drop,
-    commands.CodeCollect: code_gc.collect,
+    commands.CodeIndex: code_index.index_next,
+    commands.CodeDelete: code_index.delete,
     commands.FunctionGet: _function_get,
     commands.KvPut: _kv_put,
     commands.KvDelete: _kv_delete,

@@ -282,6 +282,36 @@ class _CleanupSlice:
         return self._node.startswith(owner_prefix) or not _join_revision(self._state, owner_prefix)
 
 
+def update_inheritance(state: State, command: commands.Inheritance, _now: float) -> Applied:
+    """Apply INHERITANCE. Path compression keeps each chain of successors intact."""
+    heir = record_of(state, "nodes", command.node_id, NodeRecord)
+    if heir is None or heir.state == "dead" or heir.incarnation != command.incarnation:
+        return False, []
+    successors = dict.fromkeys(command.kept, heir.node_id) | dict.fromkeys(command.released, b"")
+    writes: list[Write] = []
+    for node_id, successor in successors.items():
+        node = record_of(state, "nodes", node_id, NodeRecord)
+        if node is not None and node.state == "dead" and node.successor != successor:
+            writes.append(Put("nodes", node_id, replace(node, successor=successor).pack()))
+    released = {node_id[:NODE_PREFIX_BYTES] for node_id in command.released}
+    inherited = [prefix for prefix in heir.inherited if prefix not in released]
+    if len(inherited) < len(heir.inherited):
+        writes.append(Put("nodes", heir.node_id, replace(heir, inherited=inherited).pack()))
+    return True, writes
+
+
+def has_live_successor(state: State, node: NodeRecord) -> bool:
+    """Return whether a dead node's row leads to the live node that has its objects and actors."""
+    seen = {node.node_id}
+    while node.successor and node.successor not in seen:
+        seen.add(node.successor)
+        successor = record_of(state, "nodes", node.successor, NodeRecord)
+        if successor is None or successor.state != "dead":
+            return successor is not None
+        node = successor
+    return False
+
+
 def job_key(job_id: bytes) -> bytes:
     """Return the key, in the table "cluster", of the data that a job's workers need.
 

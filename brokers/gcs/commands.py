@@ -30,7 +30,10 @@ invariants."""
 KEYS_TABLE = "keys"
 """The table of the cluster's authorized keys. permissions.py restricts access to it."""
 
-TYPED_TABLES = frozenset(("nodes", "jobs", "actors", "names", "functions"))
+CODE_INDEX = "code"
+"""The table that indexes the table "functions" (code_index.py)."""
+
+TYPED_TABLES = frozenset(("nodes", "jobs", "actors", "names", "functions", CODE_INDEX))
 PAGE_LEN_MAX = knobs.waits(1000)
 """The rows in one page of a range. The client asks for the next page."""
 
@@ -196,6 +199,18 @@ class Successor(Write, tag=8):
             self._check_field("successor", NodeId)
 
 
+class Inheritance(Write, tag=53):
+    """Tells which of the dead nodes that the sender has taken over still have objects or actors.
+
+    The rows of those `kept` then name the sender directly. Those `released` may be pruned.
+    """
+
+    node_id: NodeId
+    incarnation: Count
+    kept: list[NodeId]
+    released: list[NodeId]
+
+
 class NodeDied(Internal, tag=9):
     """Records that a node's lease expired or its connection broke."""
 
@@ -357,8 +372,17 @@ class FunctionDrop(Sliced, tag=29):
     hashes: list[Hash]
 
 
-class CodeCollect(Sliced, tag=30):
-    """Deletes all code, if no job or detached actor is alive."""
+class CodeIndex(Write, tag=51):
+    """Indexes code that an earlier release has stored. Returns the next `after`, or None."""
+
+    after: Prefix
+
+
+class CodeDelete(Write, tag=52):
+    """Deletes code unless it was uploaded again since it had this stamp. Returns whether it did."""
+
+    hash: Hash
+    stamp: Count
 
 
 # -- keys and values -------------------------------------------------------------------------------

@@ -2,6 +2,9 @@
 
 The tables would otherwise grow with the number of jobs. The leader scans them in short steps, so
 that it is never blocked for long, and retains the most recently ended rows of each table.
+
+The row of a dead node is the only record of its successor, so it stays until that successor has
+released it (brokers/failover/inheritance.py).
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from zray.protocol.roles import Role
 
 from ..storage.store import State
 from . import commands
-from .apply_deaths import SLICE_ROWS
+from .apply_deaths import SLICE_ROWS, has_live_successor
 from .commands import Command
 from .records import ActorRecord, JobRecord, NodeRecord, Record
 
@@ -24,7 +27,7 @@ ENDED_ROWS_MAX = knobs.rebuilds(1_000)
 """The ended rows that each table retains. Older ones are pruned.
 
 The nodes of remote drivers are counted separately: there is one for each job, and they must not
-push out the row that names the successor of a real node.
+push out the rows of real nodes.
 """
 
 RETENTION: dict[str, tuple[type[Record], tuple[str, ...]]] = {
@@ -56,10 +59,10 @@ class PruneScan:
         page = self._state.scan(table, limit=STEP_ROWS, after=self._after)
         for key, entry in page.entries:
             if record_class.field_of(entry.value, "state") in final_states:
-                is_driver = (
-                    record_class is NodeRecord and NodeRecord.unpack(entry.value).role != Role.NODE
-                )
-                self._ended[is_driver].append((entry.modify_revision, key))
+                node = NodeRecord.unpack(entry.value) if record_class is NodeRecord else None
+                if node is None or not has_live_successor(self._state, node):
+                    is_driver = node is not None and node.role != Role.NODE
+                    self._ended[is_driver].append((entry.modify_revision, key))
         if page.more:
             knobs.reached("STEP_ROWS")
             self._after = page.entries[-1][0]

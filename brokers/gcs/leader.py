@@ -47,7 +47,7 @@ from zray.protocol import knobs
 from zray.protocol.codec import encode, encode_unbounded, name_of
 
 from ..storage.store import Change, Store
-from . import code_gc, commands, wire
+from . import commands, wire
 from .apply_deaths import CLEANUPS, NODE_PREFIX_BYTES, owned_prefixes, record_of
 from .commands import Command
 from .fencing_time import fencing_s
@@ -146,7 +146,6 @@ class Leader:
         self._next_sweep = now + _SWEEP_S
         # The previous leader may have left rows to prune.
         self._changes_since_prune = _PRUNE_CHANGES
-        self._new_code_rows = 0
         self.commits = self.repeated = self.deaths = 0
         self.malformed = self.dropped = self.failed_commits = 0
 
@@ -434,8 +433,6 @@ class Leader:
                 self._session_seen_at[request.session] = now
         self._changes_since_prune += sum(change.table in RETENTION for change in changes)
         changed = {change.table for change in changes}
-        if not changed.isdisjoint(("functions", "cluster", "names")):
-            self._track_code(changes)
         if "unfinished" in changed:
             self._track_uploads(changes, now)
         if CLEANUPS in changed:
@@ -449,18 +446,6 @@ class Leader:
         if "nodes" in changed:
             self._read_leases.retain(self.state_machine.alive)
             self._track_nodes(changes, now)
-
-    def _track_code(self, changes: Sequence[Change]) -> None:
-        """Start a collection of the code table if one is due and the last job has ended."""
-        for change in changes:
-            if change.table == "functions":
-                self._new_code_rows += -1 if change.value is None else 1
-        self._new_code_rows = max(0, self._new_code_rows)
-        command = commands.CodeCollect()
-        is_due = self._new_code_rows >= code_gc.COLLECT_AFTER and command not in self._internal
-        # The command itself checks for quiescence, in the order of the log.
-        if is_due and any(other.value is None and other.table != "functions" for other in changes):
-            self._internal.append(command)
 
     def _track_uploads(self, changes: Sequence[Change], now: float) -> None:
         for change in changes:

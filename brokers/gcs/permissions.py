@@ -22,7 +22,6 @@ from zray.protocol.roles import Role, may_claim
 
 from . import commands, wire
 from .apply_deaths import NODE_PREFIX_BYTES, job_key
-from .code_gc import detached_key
 from .commands import KEYS_TABLE, Command, decode_command
 from .read_leases import TOPIC_ROWS
 
@@ -175,12 +174,10 @@ def _is_own(role: Role, node: bytes, command: Command) -> bool | None:
             # A client may kill any actor, also one that awaits revival.
             is_own = command.changes == {"state": ENDED}
         case commands.Transact():
-            # A client may write the rows of its own jobs and detached actors, and delete the state
-            # of durable actors.
-            own_keys = job_key(prefix), detached_key(prefix)
+            # A client may write the rows of its own jobs, and delete the state of durable actors.
             is_own = all(
                 op == "get"
-                or (table == "cluster" and key.startswith(own_keys))
+                or (table == "cluster" and key.startswith(job_key(prefix)))
                 or ((op, table) == ("delete", "cluster") and key.startswith(RECORD_PREFIX))
                 for op, table, key, *_value in _operations(command)
             )

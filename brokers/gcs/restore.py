@@ -52,11 +52,9 @@ from ..storage.wal_store import WalStore, open_wal_store
 from .apply import VOTERS_KEY, VOTERS_TABLE, stored_config
 from .apply_deaths import CLEANUPS, job_key
 from .backup import rows_from_parts
-from .code_gc import detached_key
 from .records import ActorRecord, JobRecord, NodeRecord
 
 _DROPPED_TABLES = frozenset((VOTERS_TABLE, CLEANUPS))
-_LIVENESS_PREFIXES = (job_key(b""), detached_key(b""))
 _INDEX_SHIFT = 20
 """The new index is the time shifted by this: no cluster averages a million entries per second."""
 
@@ -72,7 +70,7 @@ def mark_all_ended(rows: Iterable[Row], revision: int, wall: float, cause: str) 
     new_rows: list[Row] = []
     for row in rows:
         table, key, entry = row
-        if table in _DROPPED_TABLES or (table == "cluster" and key.startswith(_LIVENESS_PREFIXES)):
+        if table in _DROPPED_TABLES or (table == "cluster" and key.startswith(job_key(b""))):
             continue
         if table == "kv" and key.startswith(RETRY_ROWS):
             continue  # The job may have finished after these tables were written.

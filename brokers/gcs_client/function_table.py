@@ -28,6 +28,8 @@ _log = logging.getLogger(__name__)
 _OWNER_TIMEOUT_S = 1.0
 """The time to wait for the job's owner node before falling back to the GCS."""
 OPTIONAL_CODE_WAIT_S = 2 * _OWNER_TIMEOUT_S
+UPLOAD_WAIT_S = 60.0
+"""The time to wait for code that a process of a running job may be about to upload."""
 _REQUEST_EXPIRY_S = knobs.rebuilds(5.0)
 """Another node's request expires after this time. A node that still needs the code asks again."""
 _TRIES_MAX = knobs.raises(5)
@@ -164,8 +166,9 @@ class RemoteFunctions:
         has_tries = self._tries[function, job] < _TRIES_MAX
         has_ended = job in self._node.scheduler.ended_jobs
         if owner_node == self._node.node_id:
-            # A local process may be about to upload the code, so a running job never gives up.
-            retries = has_tries or not has_ended
+            # A local process may be about to upload the code, and an absent GCS may have it.
+            may_arrive = self._tries[function, job] * _OWNER_TIMEOUT_S < UPLOAD_WAIT_S
+            retries = has_tries or (not has_ended and (may_arrive or error is not None))
         else:
             has_ended = has_ended or not (
                 owner_node in self._members or self._cluster.membership.is_partitioned(owner_node)
@@ -179,7 +182,9 @@ class RemoteFunctions:
             knobs.reached("_TRIES_MAX")
         del self._tries[function, job]
         reason = (
-            "the job has ended, or its node is gone" if has_ended else f"no node has it ({error})"
+            "the job has ended, or its node is gone"
+            if has_ended
+            else f"no node has it{f' ({error})' if error else ''}"
         )
         failure = errors.ClusterError(
             f"the code of function {function.hex()} of job {job} is not to be found: {reason}"

@@ -81,10 +81,6 @@ class SharedTables(Protocol):
         """Wait until read_subscriptions() shows the writes so far on every node."""
         ...
 
-    def mark_detached(self, actor: ActorId) -> None:
-        """Record a detached actor without a name, so that stored code is kept while it lives."""
-        ...
-
     def put_function(self, function: bytes, code: bytes) -> None:
         """Store code that a local process has sent."""
         ...
@@ -173,9 +169,6 @@ class StandaloneTables:
 
     async def await_topic_replicas(self) -> None:
         """Do nothing: a standalone node has no replica."""
-
-    def mark_detached(self, actor: ActorId) -> None:
-        """Do nothing: this node sees all its actors."""
 
     def put_function(self, function: bytes, code: bytes) -> None:
         """Do nothing: the local tables already have the code."""

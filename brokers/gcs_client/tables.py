@@ -28,7 +28,6 @@ from zray.protocol.specs import ActorSpec, encode_handle
 
 from ..gcs import commands as gcs_commands
 from ..gcs.apply_deaths import NODE_PREFIX_BYTES, job_key
-from ..gcs.code_gc import detached_key
 from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_issue
 from ..gcs.records import ActorRecord, new_job
@@ -64,13 +63,12 @@ class GcsTables:
         """The actors that are being registered, each with the requests that wait for it."""
         self._registered: dict[ActorId, dict[str, Any]] = {}
         """The records, as sent to the GCS, of the living named actors that this node owns."""
-        self._unnamed_detached: set[ActorId] = set()
         self._reserved_names: dict[ActorId, tuple[str, str]] = {}
         """The names of dead actors that may still be running on their executing nodes."""
         self.failures = 0
         """The number of failed updates that no caller was waiting for."""
 
-    def _request(self, command: Command, *, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
+    def request(self, command: Command, *, timeout_s: float = REQUEST_TIMEOUT_S) -> Future[Any]:
         if not may_issue(self._node.role, command):
             raise errors.SecurityError(
                 f"a {self._node.role} may not ask for {name_of(type(command))}"
@@ -82,7 +80,7 @@ class GcsTables:
         rows: list[Any] = []
         cursor: bytes | None = b""
         while cursor is not None:
-            page, cursor = await self._request(replace(command, after=cursor))
+            page, cursor = await self.request(replace(command, after=cursor))
             rows += page
         return rows
 
@@ -95,7 +93,7 @@ class GcsTables:
 
         async def update() -> None:
             try:
-                await self._request(command, timeout_s=math.inf)
+                await self.request(command, timeout_s=math.inf)
             except errors.ZrayError as error:
                 self._update_failed(error)
             if frees:
@@ -125,7 +123,7 @@ class GcsTables:
         except errors.GcsUnavailableError:
             # The registration may have succeeded or may still, and would hold the name forever.
             with contextlib.suppress(errors.GcsUnavailableError):
-                self._request(gcs_commands.ActorUpdate(actor, {"state": "dead"}))
+                self.request(gcs_commands.ActorUpdate(actor, {"state": "dead"}))
             raise
         finally:
             # The timer lets the caller create the actor before the waiting requests look for it.
@@ -137,7 +135,7 @@ class GcsTables:
         """Register a record, and retry while a dead actor has its name."""
         loop, remote = self._node.loop, self._cluster.remote_actors
         deadline = loop.now + REQUEST_TIMEOUT_S
-        while (holder := await self._request(gcs_commands.ActorRegister(record))) is not None:
+        while (holder := await self.request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
                 return False
             if holder and await remote.at_owner_node(holder, remote.incarnations):
@@ -171,19 +169,13 @@ class GcsTables:
         }
 
     def take_over_actor(self, actor: Actor) -> None:
-        """Take over the GCS's record of a dead node's actor, if it is named or detached."""
+        """Take over the GCS's record of a dead node's actor, if it is named."""
         if actor.spec.name is not None:
             job = actor.spec.env_vars[JOB_VARIABLE]
             self._registered[actor.actor] = self._record(
                 actor.actor, actor.class_id, job, actor.spec
             )
             self._update(gcs_commands.ActorUpdate(actor.actor, {"node_id": self._node.node_id}))
-        elif actor.spec.detached:
-            self.mark_detached(actor.actor)
-
-    def mark_detached(self, actor: ActorId) -> None:
-        self._unnamed_detached.add(actor)
-        self._update(gcs_commands.Transact([], [["put", "cluster", detached_key(actor), b""]], []))
 
     async def end_unknown_actors(self, owner_node: NodeId) -> None:
         """End the actors of a dead owner node that this node does not know, to free their names."""
@@ -191,7 +183,7 @@ class GcsTables:
         cursor, has_more = b"", True
         while has_more:
             try:
-                page = await self._request(
+                page = await self.request(
                     gcs_commands.Range("actors", prefix, PAGE_LEN_MAX, cursor)
                 )
             except errors.ZrayError as error:
@@ -227,11 +219,6 @@ class GcsTables:
 
     def actor_died(self, actor: ActorId, *, keeps_name: bool) -> None:
         """Free the name of a dead actor that this node owned, or keep it until free_name()."""
-        if actor in self._unnamed_detached:
-            self._unnamed_detached.remove(actor)
-            self._update(
-                gcs_commands.Transact([], [["delete", "cluster", detached_key(actor)]], [])
-            )
         record = self._registered.pop(actor, None)
         if record is None:
             self._node.actor_terminations.name_released(actor)
@@ -250,14 +237,14 @@ class GcsTables:
         node, cluster = self._node, self._cluster
         if found := await find_owned_actor(node, name, namespace, add_ref):
             return found
-        actor = await self._request(gcs_commands.NameLookup(namespace, name))
+        actor = await self.request(gcs_commands.NameLookup(namespace, name))
         if actor is None:
             return None
         if cluster.successors.owner_node_of(actor) == node.node_id:
             # The actor is being registered, or has died and the GCS does not know yet.
             await self.wait_registered(actor)
             return await find_owned_actor(node, name, namespace, add_ref)
-        packed = await self._request(gcs_commands.ActorLookup(actor))
+        packed = await self.request(gcs_commands.ActorLookup(actor))
         if packed is None or (record := ActorRecord.unpack(packed)).state == "dead":
             return None
         if self._is_unreachable(cluster.membership.owner_node_of(actor)):
@@ -292,7 +279,7 @@ class GcsTables:
             raise errors.GcsError(f"kv.{op}() is refused: {error}") from None
         if isinstance(command, gcs_commands.Paged):
             return await self._list(command)
-        return await self._request(command)
+        return await self.request(command)
 
     async def read_subscriptions(self, prefix: bytes, known: list[bytes]) -> SubscriptionRows:
         replica = self._session.topic_replica
@@ -326,7 +313,7 @@ class GcsTables:
         self, function: bytes, job: str
     ) -> tuple[bytes | None, dict[str, Any] | None]:
         """Return a function's code and a job's details, as far as the GCS has them."""
-        row = await self._request(gcs_commands.Get("cluster", job_key(bytes.fromhex(job))))
+        row = await self.request(gcs_commands.Get("cluster", job_key(bytes.fromhex(job))))
         code: Future[bytes | None] = Future()
         self._session.get_function(function, code.complete)
         return await code, None if row is None else unpackb(row[0])
@@ -366,7 +353,7 @@ class GcsTables:
         """Restore an actor's name in a GCS that has lost its tables, or else end the actor."""
         while record := self._registered.get(actor):
             try:
-                holder = await self._request(gcs_commands.ActorRegister(record), timeout_s=math.inf)
+                holder = await self.request(gcs_commands.ActorRegister(record), timeout_s=math.inf)
             except errors.ZrayError as error:
                 self._update_failed(error)
                 return

@@ -149,6 +149,7 @@ def _run(node: Node, command: scheduling.Run) -> None:
             work.mode,
             list(command.gpu_ids),
             [],
+            command.is_first,
         ),
         payloads=(arguments,),
         send_by=command.send_by,

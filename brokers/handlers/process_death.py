@@ -63,6 +63,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
     reason = _describe_death(reason, process, worker, worker_state)
     node.processes.leave(process_id)
     node.process_queries.process_died(process_id)
+    node.code_holders.process_died(process_id)
     node.processes.by_routing_id.pop(node.routing_id(process_id), None)
     if process is not None:
         node.loop.unwatch(process.control_channel.fileno())
@@ -75,7 +76,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         if worker_state.state == "STARTING":
             # An external kill -9 does not show that workers fail to start.
             worker_state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
-        if _had_at_most_once_tasks(node, worker_state):
+        if worker_state.had_at_most_once_tasks:
             task_log = node.workers.task_log(worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
             _record_death(
@@ -148,12 +149,6 @@ def _record_death(
     node.local_tables.failures.add_death(
         kind, function, reason, worker=worker, pid=pid, now=node.clock()
     )
-
-
-def _had_at_most_once_tasks(node: Node, worker: WorkerState) -> bool:
-    """Return whether a worker was given any task that must run at most once."""
-    classes = node.scheduler.classes
-    return any(key in classes and classes[key].runs_once for key in worker.known_classes)
 
 
 def _read_started_calls(node: Node, worker: WorkerProcess) -> StartedCalls | None:

@@ -6,6 +6,7 @@ Each handler takes the node, the sending process, the payloads, and its message.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.errors import RemoteProtocolError
@@ -17,6 +18,9 @@ from ..processes.registry import Process
 
 if TYPE_CHECKING:
     from ..node import Node
+
+_LATE_REPORTS_S = 1.0
+"""A leased worker's report of a task may arrive after the result has reached the submitter."""
 
 
 def _submit(node: Node, process: Process, payloads: list[bytes], message: messages.Submit) -> None:
@@ -34,6 +38,13 @@ def _submit(node: Node, process: Process, payloads: list[bytes], message: messag
         if batch.inputs
     }
     node.scheduler.submit(process.process_id, batches, payloads, inputs, record=record)
+
+
+def _release_task_specs(
+    node: Node, process: Process, _: list[bytes], message: messages.ReleaseTaskSpecs
+) -> None:
+    release = partial(node.scheduler.release, process.process_id, message.class_numbers)
+    node.loop.call_at(node.loop.now + _LATE_REPORTS_S, release)
 
 
 def _actor_started(
@@ -71,6 +82,7 @@ def _received(node: Node, process: Process, _: list[bytes], message: messages.Re
 MESSAGE_HANDLERS: dict[type[Message], Callable[[Node, Process, list[bytes], Any], None]] = {
     messages.Submit: _submit,
     messages.SubmitBarrier: _submit_barrier,
+    messages.ReleaseTaskSpecs: _release_task_specs,
     messages.ActorStarted: _actor_started,
     messages.Reconcile: _reconcile,
     messages.Received: _received,

@@ -21,7 +21,7 @@ from zray.protocol.specs import ActorSpec, Lifecycle, unpack_actor
 
 from ..actor_manager.termination import KILLED
 from ..failover import object_recovery
-from ..gcs_client.function_table import OPTIONAL_CODE_WAIT_S
+from ..gcs_client.function_table import OPTIONAL_CODE_WAIT_S, UPLOAD_WAIT_S
 from ..objects.allocator import Extent
 from ..objects.shared_values import store_shared_value
 from ..objects.types import LocateTicket
@@ -110,6 +110,16 @@ def _put_function(node: Node, process: Process, rpc: messages.PutFunction) -> No
     node.shared_tables.put_function(function, code)
 
 
+@_handles(messages.PinCode)
+def _pin_code(node: Node, process: Process, rpc: messages.PinCode) -> None:
+    node.code_holders.pin(node.job_of(process), rpc.code)
+
+
+@_handles(messages.CodeFound)
+def _code_found(node: Node, process: Process, rpc: messages.CodeFound) -> None:
+    node.code_holders.on_found(process, rpc)
+
+
 @_handles(messages.GetFunction)
 def _get_function(node: Node, process: Process, rpc: messages.GetFunction) -> None:
     function = rpc.function
@@ -118,16 +128,19 @@ def _get_function(node: Node, process: Process, rpc: messages.GetFunction) -> No
         _reply_with_code(node, process, function, code)
     else:
         _wait_for_code(node, process, function)
-        if rpc.is_optional:
+        if rpc.is_optional or node.cluster is None:  # In a cluster, RemoteFunctions gives up.
             give_up = partial(_stop_waiting_for_code, node, process, function)
-            node.loop.call_at(node.loop.now + OPTIONAL_CODE_WAIT_S, give_up)
+            wait_s = OPTIONAL_CODE_WAIT_S if rpc.is_optional else UPLOAD_WAIT_S
+            node.loop.call_at(node.loop.now + wait_s, give_up)
 
 
 def _stop_waiting_for_code(node: Node, process: Process, function: bytes) -> None:
     waiters = node.processes.waiting_for_function.get(function, [])
     if process in waiters:
         waiters.remove(process)
-        node.sender.reply(process, None, errors.ClusterError(f"no node has {function.hex()}"))
+        node.sender.reply(
+            process, None, errors.ClusterError(f"no node has the code {function.hex()}")
+        )
     if not waiters:
         node.processes.waiting_for_function.pop(function, None)
         if node.cluster is not None:
@@ -383,8 +396,6 @@ def _create_actor(node: Node, process: Process, rpc: messages.CreateActor) -> No
 
     if spec.name is None:
         node.local_tables.actor_created(actor_id, class_id, job, spec)
-        if spec.detached:
-            node.shared_tables.mark_detached(actor_id)
         begin(b"", lifecycle)
         return
 

@@ -7,7 +7,6 @@ continues in memory, except that it refuses writes to the key-value table.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections import deque
@@ -27,7 +26,6 @@ from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
 from zray.protocol.rows import Batch, Report, TaskStats
 from zray.protocol.specs import ActorSpec
 
-from ..gcs import code_gc
 from ..gcs import commands as gcs_commands
 from ..gcs.apply import function_commands
 from ..gcs.commands import Command
@@ -65,8 +63,6 @@ _DEAD_ACTORS_MAX = knobs.counts(10_000)
 """The dead actors that the state API lists. The records of older ones are deleted."""
 _ENDED_JOBS_MAX = knobs.counts(1_000)
 """The ended jobs that the state API lists. The records of older ones are deleted."""
-_CODE_SLICES = knobs.tunes(8, tiny=1)
-"""The slices of unused code that one sweep deletes."""
 _ACTOR_PAGE_LEN = knobs.tunes(100, tiny=1)
 """The records of actors that one scan loads."""
 _UNWRITTEN_MAX = knobs.tunes(20_000, tiny=2)
@@ -128,7 +124,6 @@ class LocalTables:
         """The number of failed writes of lineage or events."""
         self.function_stats, self.failures = FunctionStats(), Failures()
         self.metrics = Metrics()
-        self._new_code_rows = 0
         self.events_unsent = 0
         """The number of tasks and calls whose events the workers dropped."""
         if in_cluster:
@@ -178,7 +173,7 @@ class LocalTables:
             write(self.store, [Delete("names", key) for key, _entry in names])
         self._add_dead_ids([actor for _revision, actor in sorted(dead)] + living)
 
-    def _run_command(self, command: Command) -> Any:
+    def run_command(self, command: Command) -> Any:
         """Run one GCS command on the local tables."""
         return run(self.store, (command,))[0]
 
@@ -186,12 +181,12 @@ class LocalTables:
 
     def job_started(self, driver: bytes, pid: int, details: dict[str, Any], now: float) -> None:
         record = new_job(driver, pid, details, now)
-        self._run_command(gcs_commands.JobStart(record))
+        self.run_command(gcs_commands.JobStart(record))
         self.events.record("job_started", now, driver.hex(), pid, record["entrypoint"])
 
     def job_ended(self, driver: bytes, state: str, now: float, code: int | None = None) -> None:
         """Record the end of a job, and prune the oldest ended jobs."""
-        self._run_command(gcs_commands.JobFinish(driver, state, now, "", code))
+        self.run_command(gcs_commands.JobFinish(driver, state, now, "", code))
         self._ended_jobs.append(driver)
         excess = len(self._ended_jobs) - _ENDED_JOBS_MAX
         if excess > 0:
@@ -221,7 +216,7 @@ class LocalTables:
             "detached": spec.detached,
         }
         if spec.name is not None:
-            holder: bytes | None = self._run_command(gcs_commands.ActorRegister(record))
+            holder: bytes | None = self.run_command(gcs_commands.ActorRegister(record))
             if holder is not None:
                 return holder
         self._actors[actor] = ActorRecord(**record)
@@ -249,7 +244,7 @@ class LocalTables:
             return
         self._unwritten.pop(actor, None)
         if record.name:
-            self._run_command(gcs_commands.ActorEnd(actor, False))
+            self.run_command(gcs_commands.ActorEnd(actor, False))
             self._add_dead_ids([actor])
         else:
             self._dead[actor] = replace(record, state="dead")
@@ -340,22 +335,10 @@ class LocalTables:
     def store_function(self, function: bytes, code: bytes) -> None:
         """Store code. If that fails, function() raises the error later."""
         try:
-            self._new_code_rows += sum(run(self.store, function_commands(function, code)))
+            run(self.store, function_commands(function, code))
             self._store_errors.pop(function, None)
         except GcsUnavailableError as error:
             self._store_errors[function] = error
-
-    def collect_code(self) -> None:
-        """Delete some stored code if a collection is due. This node must need none of it."""
-        if self._new_code_rows < code_gc.COLLECT_AFTER:
-            return
-        with contextlib.suppress(GcsUnavailableError):  # The next call tries again.
-            for _ in range(_CODE_SLICES):
-                writes = code_gc.next_slice(self.store)
-                if not writes:
-                    self._new_code_rows = 0
-                    return
-                write(self.store, writes)
 
     def function(self, function: bytes) -> bytes | None:
         """Return the code of a function, or None if it has not arrived yet.

@@ -222,6 +222,12 @@ class OwnershipTransfer:
             self._members.send(member, peer_messages.FailoverBegin(dead))
         self.tick()
 
+    def is_settled(self, dead_node: NodeId) -> bool:
+        """Return whether this node has taken a dead node over, and expects no more reports."""
+        ownership = self._ownership
+        is_own = ownership.successors.get(dead_node) == self._membership.own
+        return is_own and dead_node not in ownership.in_failover and dead_node not in self._lost
+
     def on_failover_report(self, peer: NodeId, message: peer_messages.FailoverReport) -> None:
         self._ownership.on_report(peer, message.objects)
         if not message.is_last:

@@ -154,6 +154,17 @@ class SpillStore:
         if crc32 != file.crc32:
             raise _lost_error(file, "its checksum does not match")
 
+    def read_part(self, file: SpilledFile, start: int, nbytes: int) -> bytes:
+        """Return a part of a file without verifying it, or b"" if the file is gone."""
+        try:
+            with open(file.path, "rb") as source:
+                source.seek(start)
+                return source.read(nbytes)
+        except FileNotFoundError:
+            return b""
+        except OSError as error:
+            raise _lost_error(file, str(error)) from error
+
     def delete(self, file: SpilledFile) -> None:
         """Delete a file. Idempotent."""
         with self._lock:

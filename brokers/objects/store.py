@@ -32,11 +32,12 @@ from zray.protocol.outcome import ON_DISK
 from zray.store.memfd import PAGE_BYTES
 from zray.store.segment import Segment
 
+from ..processes.futures import Future
 from .allocator import Allocator, Extent
 from .directory import ObjectDirectory
 from .fallback_allocator import FallbackAllocator
 from .reclaim_requests import ReclaimRequests
-from .spill import SpillStore
+from .spill import SpilledFile, SpillStore
 from .spill_thread import SpillThread
 from .types import FreeExtent, ObjectEntry
 
@@ -572,6 +573,27 @@ class Store:
             self._submit(read)
 
         self.allocate(b"", nbytes, now, lambda extent, error: got(self._unlease(extent), error))
+
+    async def read_part(self, entry: ObjectEntry, start: int, nbytes: int) -> bytes:
+        """Return a part of an object without restoring it, or b"" if this node lacks the object."""
+        nbytes = min(nbytes, entry.nbytes - start)
+        while entry.offset < 0 and (file := entry.file) is not None and nbytes > 0:
+            read: Future[bytes] = Future()
+            self._submit(partial(self._read_spilled, read, file, start, nbytes))
+            part = await read
+            if entry.file is file:  # Otherwise it was restored or freed meanwhile.
+                return part
+        if entry.offset < 0 or nbytes <= 0:
+            return b""
+        return bytes(self.segment.readable(entry.offset, entry.nbytes)[start : start + nbytes])
+
+    def _read_spilled(
+        self, read: Future[bytes], file: SpilledFile, start: int, nbytes: int
+    ) -> Callable[[], None]:
+        try:
+            return partial(read.complete, self.spill.read_part(file, start, nbytes))
+        except ObjectLostError as error:
+            return partial(read.complete, error=error)
 
     def _unlease(self, extent: Extent | None) -> Extent | None:
         if extent is not None:

@@ -59,13 +59,19 @@ class TakeOver(Struct, frozen=True):
     node: NodeId
 
 
+class ForgetNode(Struct, frozen=True):
+    """Forget a dead node, of which no object or actor is left."""
+
+    node: NodeId
+
+
 class EndIncarnation(Struct, frozen=True):
     """End this incarnation with its actors and workers, because the cluster considers it dead."""
 
     reason: str
 
 
-Command = Dial | StopDialling | DropMember | TakeOver | EndIncarnation
+Command = Dial | StopDialling | DropMember | TakeOver | ForgetNode | EndIncarnation
 
 
 class NodeRow(Struct, frozen=True):
@@ -143,6 +149,8 @@ class Membership:
     def table_changed(self, row: NodeRow, now: float) -> None:
         """Apply one row: a node has joined, rejoined or died."""
         if row.incarnation <= self.dead_incarnations.get(row.node, 0):
+            if not row.alive and row.incarnation == self.dead_incarnations.get(row.node):
+                self._follow_inheritance(row)
             return
         if row.alive:
             self.living[row.node] = row
@@ -169,10 +177,19 @@ class Membership:
     def _record_successor(self, row: NodeRow) -> None:
         """Record a dead node's successor. This is idempotent, because the table may be read
         again."""
-        if row.successor and self.successors.get(row.node) != row.successor:
+        if not row.successor:
+            self._follow_inheritance(row)
+        elif self.successors.get(row.node) != row.successor:
             self.successors[row.node] = row.successor
             if row.successor == self.own:
                 self.commands.append(TakeOver(row.node))
+
+    def _follow_inheritance(self, row: NodeRow) -> None:
+        """Apply a successor's INHERITANCE, which shortens a chain or releases its dead node."""
+        if row.node in self.successors and row.successor:
+            self.successors[row.node] = row.successor
+        elif self.successors.pop(row.node, None) is not None:
+            self.commands.append(ForgetNode(row.node))
 
     def owner_node_of(self, any_id: bytes) -> NodeId:
         """Return the current owner node of a process, object or actor id.
@@ -207,6 +224,8 @@ class Membership:
         self.living.pop(node, None)
         self.dead_incarnations.pop(node, None)
         self._dial_at.pop(node, None)
+        self.successors.pop(node, None)
+        self.commands.append(ForgetNode(node))
 
     def is_dead(self, node: NodeId) -> bool:
         """Return whether the GCS has declared a node dead."""

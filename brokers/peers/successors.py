@@ -35,6 +35,9 @@ class Successors:
         """Record that a node, possibly this one, has taken over dead nodes."""
         self._announced.update(dict.fromkeys(dead_nodes, node))
 
+    def forget(self, dead_node: NodeId) -> None:
+        self._announced.pop(dead_node, None)
+
     def owner_node_of(self, any_id: bytes) -> NodeId | None:
         """Return the node to ask about an id: b"" if there is none, and None if it is not known
         yet.

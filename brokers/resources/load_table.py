@@ -205,6 +205,10 @@ class LoadTable:
             self._unreported.pop(node, None)
             self._candidates = None
 
+    def forget(self, node: bytes) -> None:
+        """Forget a node that has been dead for so long that none of its rows is in transit."""
+        self._dead_incarnations.pop(node, None)
+
     def node_unreachable(self, node: bytes) -> None:
         """Remove an unreachable node. Its rows count again if it reconnects."""
         self.rows.pop(node, None)

@@ -38,6 +38,10 @@ class AutoResources:
             self._auto_classes.setdefault(name, []).append(task_class)
             task_class.scheduling_key = self._key_of(task_class)
 
+    def class_released(self, task_class: TaskClass) -> None:
+        if task_class in (classes := self._auto_classes.get(task_class.name, [])):
+            classes.remove(task_class)
+
     def client_died(self, client: bytes) -> None:
         for name, classes in list(self._auto_classes.items()):
             self._auto_classes[name] = [each for each in classes if each.client != client]

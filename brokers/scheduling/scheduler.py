@@ -47,6 +47,7 @@ from typing import TYPE_CHECKING, Any
 from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
 from zray.protocol.ids import is_external_process, node_of
+from zray.protocol.known_classes import must_start_over
 from zray.protocol.limits import (
     WORKERS_MAX,
 )
@@ -195,6 +196,13 @@ class Scheduler:
         self.auto_resources.class_declared(task_class)
         if task_class.speculates:
             self.durations.class_declared(task_class)
+
+    def release(self, client: bytes, numbers: list[int]) -> None:
+        """Handle RELEASE_TASK_SPECS. The lineage keeps the classes that it needs."""
+        for number in numbers:
+            if (task_class := self.classes.pop((client, number), None)) is not None:
+                self.auto_resources.class_released(task_class)
+                self.durations.means.pop(task_class.key, None)
 
     def submit(
         self,
@@ -623,8 +631,11 @@ class Scheduler:
         worker.outstanding.append(part)
         worker.backlog_us += count * task_class.estimate_us
         running.move_to_end(worker.process)
-        known = task_class.key in worker.known_classes
-        worker.known_classes.add(task_class.key)
+        known, is_first = task_class.key in worker.known_classes, False
+        if not known:
+            is_first = must_start_over(worker.known_classes)
+            worker.known_classes.add(task_class.key)
+            worker.had_at_most_once_tasks |= task_class.runs_once
         self.commands.append(
             Run(
                 worker.process,
@@ -634,6 +645,7 @@ class Scheduler:
                 not known,
                 worker.grant.gpu_ids if worker.grant else worker.gpu_ids,
                 send_by,
+                is_first,
             )
         )
 

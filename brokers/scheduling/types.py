@@ -401,6 +401,7 @@ class WorkerState:
         "gpu_ids",
         "grant",
         "grantor",
+        "had_at_most_once_tasks",
         "has_task_log",
         "idle_since",
         "is_being_stolen_from",
@@ -440,6 +441,8 @@ class WorkerState:
         """The number of those ranges that no ASK_RECEIVED has listed yet."""
         self.backlog_us = 0.0
         self.known_classes: set[tuple[bytes, int]] = set()
+        """It starts empty again after another sender has had the worker."""
+        self.had_at_most_once_tasks = False
         self.calls: dict[tuple[bytes, int], int] = {}
         """The number of dispatched tasks of each task class that has max_calls."""
         self.retiring = False
@@ -567,6 +570,7 @@ class Run(Struct):
     gpu_ids: tuple[str, ...]
     send_by: float = 0.0
     """The time until which the message may wait for others to the same node."""
+    is_first: bool = False
 
 
 class SampleCpuTime(Struct):

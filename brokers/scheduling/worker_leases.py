@@ -137,6 +137,7 @@ class WorkerLeases:
         state = self._state
         worker.grant = state.resources.acquire(task_class.scheduling_key.amounts)
         worker.state = LEASED
+        worker.known_classes.clear()
         worker.lessee = task_class.client
         self._lease_count += 1
         worker.lease_number = self._lease_count

@@ -75,6 +75,7 @@ class WorkerRequestQueue:
                 continue
             grant = admission.acquire(request.resources, is_recovery=request.is_recovery)
             worker.state = RUNNING
+            worker.known_classes.clear()
             worker.pooled = False
             worker.reported_at = state.now
             worker.grant = grant

@@ -363,9 +363,6 @@ class SimLocalTables:
         for key in [key for key, value in self.names.items() if value == actor]:
             del self.names[key]
 
-    def collect_code(self) -> None:
-        """Do nothing, because the simulation has too little code to collect."""
-
     def store_function(self, function: bytes, code: bytes) -> None:
         self.functions[function] = code
 

@@ -204,8 +204,10 @@ class SimWorker(SimRuntime):
         return True
 
     def _on_run(self, sender: bytes, message: Message, payloads: list[bytes]) -> None:
-        client, number, spec, first, count, low, high, mode, gpus, held = astuple(message)
+        client, number, spec, first, count, low, high, mode, gpus, held, is_first = astuple(message)
         key = (client, number)
+        if is_first:
+            self.classes.clear()
         task_class = self.classes.get(key)
         if task_class is None:
             assert spec is not None, f"{self.name} has no task spec for {key}"

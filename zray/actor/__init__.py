@@ -74,7 +74,15 @@ ActorClassInheritanceException = TypeError
 class ClassInfo:
     """The results of inspecting an actor class, shared by all its .options() variants."""
 
-    __slots__ = ("args_max", "args_min", "asynchronous", "exported", "has_catalog", "methods")
+    __slots__ = (
+        "__weakref__",
+        "args_max",
+        "args_min",
+        "asynchronous",
+        "exported",
+        "has_catalog",
+        "methods",
+    )
 
     def __init__(self, cls: type) -> None:
         self.args_min, self.args_max = positional(cls)
@@ -344,7 +352,9 @@ class ActorClass(CalledWithOptions):
         if facts.exported is None or facts.exported[0] is not runtime or lacks_catalog:
             code = script_catalog.attach(self._cls) if options.durable else self._cls
             facts.exported = (runtime, *runtime.functions.export(code))
+            runtime.functions.hold(facts)
             facts.has_catalog = bool(options.durable)
+        runtime.functions.hold(self)
         detached = options.lifetime == "detached"
         self._actor_spec = options.spec(
             self.__name__,

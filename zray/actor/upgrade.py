@@ -12,6 +12,7 @@ from zray.actor import ActorClass, ActorHandle, ActorMethod, ClassInfo
 from zray.options.table import ActorOptions
 from zray.options.timeout import FOREVER_S, seconds
 from zray.protocol import knobs
+from zray.protocol.code_ids import ids_in_text
 from zray.protocol.method_names import SHARD_CODE, UPGRADE
 from zray.protocol.specs import WORKER_DIED, UpgradeSpec
 from zray.serialization import script_catalog
@@ -60,6 +61,7 @@ def prepare_upgrade(
     # With send_modules=False, the actor keeps the snapshot that it has.
     if modules is not None and ((record := modules.for_upgrade()).is_snapshot or not in_cluster):
         spec = spec._replace(script_modules=record)
+    runtime.functions.pin([class_id, *ids_in_text(repr(spec.script_modules))])
     return spec, captured
 
 

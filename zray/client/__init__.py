@@ -13,6 +13,7 @@ CoreWorker (core_worker.py) assembles these parts. Each one is given only those 
     store_client.py        writes and reads values in the node's shared memory
     get.py                 get()
     function_table.py      exports and fetches code
+    code_holders.py        finds the code that this process still needs
     lineage_reporter.py    reports lineage that the node cannot see
     metrics.py             buffers the user's metrics
     deferred_calls.py      queues the calls that finalizers and signal handlers make

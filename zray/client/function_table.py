@@ -1,13 +1,19 @@
-"""Exports functions, classes and source text to the GCS, and fetches them, by their hash."""
+"""Exports functions, classes, source text and archives to the GCS, and fetches them, by their hash.
+
+The GCS deletes an entry that nothing names (brokers/code/collector.py). It asks this process first,
+which then forgets the upload, so that a later use uploads the entry again.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from zray.interrupts.locks import interrupt_safe
-from zray.protocol import messages
+from zray.protocol import knobs, messages
 from zray.serialization.closure_tasks import ClosureFamilies
 from zray.serialization.functions import export
 
@@ -16,16 +22,34 @@ if TYPE_CHECKING:
     from zray.client.hooks import Hooks
     from zray.client.rpc import RpcClient
 
+_PINS_MAX = knobs.rebuilds(1024, tiny=4)
+"""The classes and closures that one process stores for its job. Values that name further ones
+contain them."""
+_PINNED_BYTES_MAX = knobs.rebuilds(32 << 20)
+"""The same limit on their size."""
+
 
 class FunctionTable:
     """One process's access to the function table. It exports each entry once."""
+
+    is_code_cache = True
 
     def __init__(self, connection: Connection, rpc: RpcClient, hooks: Hooks) -> None:
         self._connection = connection
         self._rpc = rpc
         self._hooks = hooks
         self._exported: dict[bytes, bool] = {}
+        """Whether each entry was used since the collector last asked about it."""
+        self._refs: dict[bytes, Sequence[Any]] = {}
+        self._pinned: dict[bytes, None] = {}
+        self._pinned_bytes = 0
+        self._uploads: list[None] = []
+        """One item for each upload in progress, whose entries nothing names yet."""
         self._postponed: dict[bytes, bytes] = {}
+        self.holders: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        """The objects of the program that name entries for later use, such as actor classes."""
+        self.archives: dict[Any, str] = {}
+        """The names of the uploaded directories and modules of runtime_envs, by their contents."""
         self.independent: set[bytes] = set()
         """The functions that do not seem to need the job's preloaded modules."""
         self.families = ClosureFamilies()
@@ -40,28 +64,82 @@ class FunctionTable:
         """
         function_id, data, refs = export(code)
         for entry in self._postponed.items():
-            self.put(*entry)
+            self.store(*entry)
         self._postponed = {}
+        self.store(function_id, data, refs)
         if modules and not any(_mentions(data, name) for name in modules):
             self.independent.add(function_id)
-        if function_id not in self._exported:
-            with self._connection.lock:
-                for ref in refs:
-                    self._connection.session.references.share(ref.key)
-            self.put(function_id, data)
         return function_id, refs
 
-    def put(self, digest: bytes, data: bytes) -> None:
-        """Store pickled code or source text. It is sent with the next flush."""
-        if digest not in self._exported:
-            with self._connection.lock:
-                mark_exported = (partial(self._exported.__setitem__, digest, True),)
-                outbox = self._connection.session.outbox
-                outbox.call(messages.PutFunction(digest, data), then=mark_exported)
+    def store(self, digest: bytes, data: bytes, refs: Sequence[Any] = ()) -> None:
+        """Store an entry that a spec is about to name. It is sent with the next flush."""
+        with self._connection.lock:
+            if self.use(digest):
+                return
+            session = self._connection.session
+            for ref in refs:
+                session.references.share(ref.key)
+            mark_exported = partial(self._exported.__setitem__, digest, True)
+            session.outbox.call(messages.PutFunction(digest, data), then=(mark_exported,))
 
-    def put_with_next(self, digest: bytes, data: bytes) -> None:
+    def keep(self, digest: bytes, refs: Sequence[Any]) -> None:
+        """Keep objects for as long as the entry that refers to them."""
+        if refs:
+            self._refs[digest] = refs
+
+    def has(self, digest: bytes) -> bool:
+        return digest in self._exported
+
+    def use(self, digest: bytes) -> bool:
+        """Return whether an entry that this process has stored is still there, and keep it."""
+        with self._connection.lock:
+            if digest in self._exported:
+                self._exported[digest] = True
+            return digest in self._exported
+
+    def store_with_next(self, digest: bytes, data: bytes) -> None:
         """Store data before the next export. A program that only calls actors never sends it."""
         self._postponed = {**self._postponed, digest: data}
+
+    def put(self, digest: bytes, data: bytes) -> None:
+        """Store an entry that values name. It stays for as long as this process's job."""
+        if digest not in self._pinned:
+            self.store(digest, data)
+            self.pin([digest])
+            self._pinned_bytes += len(data)
+
+    def put_if_room(self, digest: bytes, data: bytes) -> bool:
+        """Do put(), unless this process has pinned too much. Return whether values may name it."""
+        if digest not in self._pinned:
+            if len(self._pinned) >= _PINS_MAX:
+                knobs.reached("_PINS_MAX")
+                return False
+            if self._pinned_bytes >= _PINNED_BYTES_MAX:
+                knobs.reached("_PINNED_BYTES_MAX")
+                return False
+            self.put(digest, data)
+        return True
+
+    def pin(self, digests: Iterable[bytes]) -> None:
+        """Keep entries for as long as this process's job."""
+        new = dict.fromkeys(each for each in digests if each not in self._pinned)
+        if new:
+            with self._connection.lock:
+                mark_pinned = partial(self._pinned.update, new)
+                self._connection.session.outbox.call(messages.PinCode([*new]), then=(mark_pinned,))
+
+    def hold(self, holder: object) -> None:
+        """Keep the entries that one of zray's objects names, for as long as that object lives."""
+        self.holders[id(holder)] = holder
+
+    @contextmanager
+    def uploading(self) -> Generator[None]:
+        """Keep all entries of this process during an upload of several."""
+        self._uploads.append(None)
+        try:
+            yield
+        finally:
+            self._uploads.pop()
 
     def fetch(self, digest: bytes, *, is_optional: bool = False) -> bytes:
         """Return the data that any process has stored under this hash."""
@@ -69,6 +147,26 @@ class FunctionTable:
         if job is not None and self._hooks.worker is not None:
             self._hooks.worker.on_job(job)
         return bytes(data)
+
+    # -- the collector's questions ---------------------------------------------------------------
+
+    def begin_watching(self, digests: set[bytes]) -> set[bytes]:
+        """Start to record the uses of these entries. Return those that an upload needs."""
+        with self._connection.lock:
+            own = digests & self._exported.keys()
+            self._exported.update(dict.fromkeys(own, False))
+            return own if self._uploads else set()
+
+    def forget_unless_used(self, digests: set[bytes]) -> set[bytes]:
+        """Forget and return those of the entries that were not used since begin_watching()."""
+        with self._connection.lock:
+            unused = {each for each in digests if not self._exported.get(each)}
+            for digest in unused:
+                self._exported.pop(digest, None)
+                self._pinned.pop(digest, None)
+                self._refs.pop(digest, None)
+            self.independent -= unused
+        return unused
 
 
 def _mentions(pickled: bytes, module: str) -> bool:

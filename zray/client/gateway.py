@@ -42,6 +42,9 @@ class _NoFunctions(FunctionTable):
     def put(self, digest: bytes, data: bytes) -> None:
         """Keep source text in this process."""
 
+    def store(self, digest: bytes, data: bytes, refs: Sequence[Any] = ()) -> None:
+        """Keep files in this process."""
+
 
 class _DataOnlyActors(ActorClient):
     sends_data_only = True

@@ -215,10 +215,11 @@ def connect(
     core_worker.error_log.is_enabled = errors_to_driver
     if not has_thread:
         core_worker.error_log.write = _log_errors
-    from zray.client import driver_logs
+    from zray.client import code_holders, driver_logs
     from zray.client.debug_state import install
 
     install(core_worker)
+    code_holders.install(core_worker)
     core_worker.connection.control_handlers.update(driver_logs.control_handlers(core_worker.job))
     if has_thread:
         core_worker.start()

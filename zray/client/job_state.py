@@ -18,8 +18,6 @@ class JobState:
         self.namespace = ""
         self.env_vars: dict[str, str] = {}
         """The runtime_env that submitted tasks and actors inherit, as environment variables."""
-        self.uploads: dict[Any, tuple[str, list[Any]]] = {}
-        """The uploaded directories and modules of runtime_envs, by their contents."""
         self.script_modules: Sequence[Any] | None = None
         """The row of the ScriptModules with which the job has started, if any."""
         self.modules: JobModules | None = None

@@ -2,8 +2,9 @@
 
 upload() archives each path once and replaces it with a content-addressed name, from which read()
 fetches the archive in any process of the job. An archive is stored as objects of the uploading
-process, so it is freed when that process exits. A detached actor outlives its driver, so persist()
-copies its archives to the GCS's function table. Ignored files are never uploaded.
+process, and an entry of the function table lists them. They are freed when that process exits, or
+when the entry is collected. A detached actor outlives its driver, so persist() copies its archives
+to the function table. Ignored files are never uploaded.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import hashlib
 import mmap
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import IO, Any
 
@@ -21,6 +22,7 @@ from zray.errors import RuntimeEnvSetupError, SerializationError
 from zray.host import archives
 from zray.host.requirements import LocalPath, Requirements
 from zray.protocol import knobs
+from zray.protocol.code_ids import ids_in_list, ids_in_text
 from zray.protocol.runtime_env import (
     FILES,
     HOOK,
@@ -37,11 +39,16 @@ _OBJECT_BYTES = knobs.tunes(16 << 20)
 """The size of an archive's parts in the object store."""
 _PART_BYTES = knobs.tunes(4 << 20, tiny=64 << 10)
 """The size of an archive's parts in the GCS. The node does other work between two parts."""
-_GCS_PREFIX = "gcs-"
+_GCS_PREFIX, _OBJECTS_PREFIX = "gcs-", "objects-"
 
 
 def persist(runtime: CoreWorker, parts: Mapping[str, Any]) -> dict[str, Any]:
     """Copy a runtime_env's archives to the GCS, and return the runtime_env with their new names."""
+    with runtime.functions.uploading():
+        return _persist(runtime, parts)
+
+
+def _persist(runtime: CoreWorker, parts: Mapping[str, Any]) -> dict[str, Any]:
     result = dict(parts)
     if "working_dir" in result:
         result["working_dir"] = _persist_archive(runtime, result["working_dir"])
@@ -66,6 +73,18 @@ def upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any
     Raises:
         RuntimeEnvSetupError: a directory, a module or the requirements cannot be read.
     """
+    with runtime.functions.uploading():
+        return _upload(runtime, runtime_env)
+
+
+def upload_for_values(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """Do upload() for a runtime_env that travels in a value, and keep its files for the job."""
+    uploaded = upload(runtime, runtime_env)
+    runtime.functions.pin(ids_in_text(repr(uploaded)))
+    return uploaded
+
+
+def _upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     result = dict(runtime_env)
     excludes = tuple(result.pop("excludes", ()))
     if "working_dir" in result:
@@ -95,7 +114,7 @@ def _upload_hook(runtime: CoreWorker, hook: Any) -> str:
         raise _setup_error(
             f"{HOOK} has refs in it, which may be freed before a worker starts: get() them"
         )
-    runtime.functions.put(function_id, data)
+    runtime.functions.store(function_id, data)
     return function_id.hex()
 
 
@@ -166,15 +185,24 @@ def _upload_contents(
 ) -> str:
     """Upload the files of a path once. With ``is_archive``, the path is a ready-made zip file."""
     key = (path, hash((is_archive, *contents)))
-    uploaded = runtime.job.uploads.get(key)
-    if uploaded is None:
+    uploads = runtime.functions.archives
+    name = uploads.get(key)
+    if name is None or not runtime.functions.use(_list_id(name)):
+        for old_key, old_name in [*uploads.items()]:
+            if not runtime.functions.has(_list_id(old_name)):
+                uploads.pop(old_key, None)
         with tempfile.TemporaryFile() if not is_archive else open(path, "rb") as file:
             if is_archive:
                 archives.validate(file, path)
             else:
                 _pack(contents, file)
-            uploaded = runtime.job.uploads[key] = _put(runtime, file)
-    return uploaded[0]
+            name = uploads[key] = _put(runtime, file)
+    return name
+
+
+def _list_id(name: str) -> bytes:
+    """Return the entry of the function table that lists the parts of an archive."""
+    return bytes.fromhex(parse_files_name(name)[1].rpartition("-")[2])
 
 
 def _pack(contents: list[archives.ArchiveEntry], file: IO[bytes]) -> None:
@@ -185,8 +213,8 @@ def _pack(contents: list[archives.ArchiveEntry], file: IO[bytes]) -> None:
     file.flush()
 
 
-def _put(runtime: CoreWorker, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]]]:
-    """Store a file as objects, and return its portable name and the references to them.
+def _put(runtime: CoreWorker, file: IO[bytes]) -> str:
+    """Store a file as objects, and return its portable name.
 
     The objects are small compared with the store, so that some can spill under memory pressure.
     """
@@ -194,30 +222,27 @@ def _put(runtime: CoreWorker, file: IO[bytes]) -> tuple[str, list[ObjectRef[Any]
 
     data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).hexdigest()
-    for name, refs in runtime.job.uploads.values():
-        if parse_files_name(name)[0] == digest:
-            return name, refs
+    for name in [*runtime.functions.archives.values()]:
+        if parse_files_name(name)[0] == digest and runtime.functions.use(_list_id(name)):
+            return name
     parts = (
         numpy.frombuffer(data, numpy.uint8, min(_OBJECT_BYTES, len(data) - start), start)
         for start in range(0, len(data), _OBJECT_BYTES)
     )
     refs = [runtime.objects.put(part, partial(ObjectRef, runtime)) for part in parts]
-    with runtime.lock:
-        for ref in refs:
-            runtime.session.references.share(ref.key)
-    return files_name(digest, ",".join(ref.hex() for ref in refs)), refs
+    list_id = _put_code(runtime, b"".join(ref.id for ref in refs), refs)
+    runtime.functions.keep(list_id, refs)
+    return files_name(digest, _OBJECTS_PREFIX + list_id.hex())
 
 
 def read(runtime: CoreWorker, name: str) -> Iterator[Any]:
     """Yield the parts of an archive as buffers. Raise a ClusterError if it is lost."""
-    location = parse_files_name(name)[1]
-    if not location.startswith(_GCS_PREFIX):
-        for object_id in location.split(","):
-            yield runtime.getter.get_one(restore(bytes.fromhex(object_id)), None)
-        return
-    names = runtime.functions.fetch(bytes.fromhex(location.removeprefix(_GCS_PREFIX)))
-    for start in range(0, len(names), _HASH_BYTES):
-        yield runtime.functions.fetch(names[start : start + _HASH_BYTES])
+    is_in_gcs = parse_files_name(name)[1].startswith(_GCS_PREFIX)
+    for part in ids_in_list(runtime.functions.fetch(_list_id(name))):
+        if is_in_gcs:
+            yield runtime.functions.fetch(part)
+        else:
+            yield runtime.getter.get_one(restore(part), None)
 
 
 def _persist_archive(runtime: CoreWorker, name: str) -> str:
@@ -233,9 +258,9 @@ def _persist_archive(runtime: CoreWorker, name: str) -> str:
     return files_name(digest, _GCS_PREFIX + _put_code(runtime, names).hex())
 
 
-def _put_code(runtime: CoreWorker, data: bytes) -> bytes:
+def _put_code(runtime: CoreWorker, data: bytes, refs: Sequence[ObjectRef[Any]] = ()) -> bytes:
     digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
-    runtime.functions.put(digest, data)
+    runtime.functions.store(digest, data, refs)
     return digest
 
 

@@ -78,7 +78,7 @@ class JobModules:
         self._runtime = runtime
         runtime.job.modules, runtime.job.script_modules = self, self.record
         if self._snapshot is not None and self._snapshot.data:
-            runtime.functions.put_with_next(self.record.code_id, self._snapshot.data)
+            runtime.functions.store_with_next(self.record.code_id, self._snapshot.data)
         imported.install()
         imported.on_load = self._on_load
         if (shell := own_modules.ipython()) is not None:
@@ -175,7 +175,7 @@ class JobModules:
     def _upload(self, snapshot: Snapshot) -> ScriptModules:
         record = self._record_of(snapshot)
         if snapshot.data:
-            self._runtime.functions.put(record.code_id, snapshot.data)
+            self._runtime.functions.store(record.code_id, snapshot.data)
         return record
 
     # -- warnings --------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     autoscaling.py        The records that the nodes and the autoscaler exchange.
     buffers.py            Byte strings that consist of several buffers.
     cancelled.py          The error of a cancelled task or call.
+    code_ids.py           Finds the ids of stored code in pickles and texts.
     codec.py              The encoding, decoding and validation of messages.
     end_reasons.py        The reasons for which an actor ends.
     deadlines.py          The deadline of a task or call, between processes.
@@ -19,6 +20,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     ids.py                The ids of nodes, processes, tasks, objects and actors.
     journal_records.py    The records from which lost actors are revived.
     knobs.py              Declares limits, and lets tests shrink them.
+    known_classes.py      Bounds the task classes that a worker remembers.
     labels.py             Label selectors for nodes.
     limits.py             All limits, timeouts and sizes.
     link_batches.py       The messages that share one packet.

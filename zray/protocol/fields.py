@@ -37,3 +37,5 @@ JobId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 
 Amounts = dict[str, Annotated[int, Meta(ge=0, le=RESOURCE_UNITS_MAX)]]
 """The units of each resource."""
+CodeId = Annotated[bytes, Meta(min_length=16, max_length=16)]
+"""The hash of an entry of the function table."""

@@ -5,6 +5,7 @@ The node's handlers are in brokers/handlers/process_rpc.py and process_messages.
 zray/session/session.py, and a worker's in actors/worker_loop.py.
 """
 
+from enum import IntEnum
 from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta, Raw
@@ -15,6 +16,7 @@ from .end_reasons import EndReason
 from .fields import (
     ActorId,
     AttemptId,
+    CodeId,
     Count,
     CountOrMinusOne,
     Integer,
@@ -104,6 +106,13 @@ class Submit(ToNode, tag=1):
     batches: list[Batch]
 
 
+class ReleaseTaskSpecs(ToNode, tag=250):
+    """Releases task classes whose tasks have finished, and that the sender can no longer submit."""
+
+    sender = "client"
+    class_numbers: list[Count]
+
+
 class SubmitBarrier(ToNode, tag=110):
     """Completes the lineage of `shares` pending results that the sender has shared. SHARE takes
     another connection, but any SUBMIT of them precedes this message. The batches are those that
@@ -159,7 +168,8 @@ class Run(ToWorker, tag=2):
 
     spec is null if the worker already has it. mode is 1 for a map; for lineage reconstruction, 2 *
     (the highest return index needed + 1) is added. transferred has the [object, outcome] pairs
-    whose references a lease holder has transferred.
+    whose references a lease holder has transferred. With is_first, the sender relies on none of
+    the specs that the worker has, so the worker may forget old ones.
     """
 
     sender = "node or lease holder"
@@ -174,6 +184,7 @@ class Run(ToWorker, tag=2):
     mode: Count
     gpus: list[str]
     transferred: list[tuple[ObjectId, bytes]]
+    is_first: bool = False
 
 
 class Call(ToWorker, tag=6):
@@ -443,6 +454,20 @@ class PutFunction(Rpc, tag=34):
     sender = "client"
     function: bytes
     code: bytes
+
+
+class PinCode(Rpc, tag=251):
+    """Keeps entries of the function table for as long as the sender's job."""
+
+    sender = "client"
+    code: list[CodeId]
+
+
+class CodeFound(Rpc, tag=252):
+    """The reply to FIND_CODE: those of the entries that the process needs."""
+
+    request: Count
+    code: list[CodeId]
 
 
 class Free(Rpc, tag=37):
@@ -1198,6 +1223,23 @@ class EventsRequest(Control, tag=90):
 
     receiver = "worker"
     request: Count
+
+
+class CodeSearch(IntEnum):
+    """Where a holder looks for the entries of the function table (brokers/code/collector.py)."""
+
+    SPECS = 0
+    VALUES = 1
+    FINAL = 2
+    """As VALUES. A process then forgets the entries that it does not need."""
+
+
+class FindCode(Control, tag=253):
+    """Asks the process which of these entries of the function table it still needs."""
+
+    request: Count
+    code: list[CodeId]
+    search: CodeSearch
 
 
 class StateRequest(Control, tag=93):

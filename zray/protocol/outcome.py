@@ -4,6 +4,8 @@ The first byte is a tag. Every pickle starts with 0x80, so the common case, a pi
 no wrapper. Nodes store and forward outcomes without unpickling them.
 """
 
+import struct
+
 from .attempts import split_attempt
 from .limits import INLINE_BYTES_MAX
 from .packing import packb, unpackb
@@ -24,6 +26,10 @@ REMOTE_OUTCOME = bytes([REMOTE])
 """The value exists, but the reader must ask its node for the location."""
 AT_NODE = bytes([REMOTE, 0])
 """The same in an argument record, for an inline value: the node replies with the value itself."""
+
+BLOB_HEADER = struct.Struct("<BBBxIQ")
+"""The tag, version, codec, buffer count and in-band length of a blob (serialization/blob.py)."""
+BLOB_ALIGNMENT_BYTES = 64
 
 DATA_PREFIX = bytes([BLOB, 1, 4])
 """The prefix of a blob in the data codec, which contains no pickle

@@ -20,6 +20,7 @@ from .fields import (
     ActorId,
     Amounts,
     AttemptId,
+    CodeId,
     Count,
     CountOrMinusOne,
     GroupId,
@@ -52,7 +53,6 @@ _STORED, _WITH_REFS = bytes((outcome.STORED,)), bytes((outcome.WITH_REFS,))
 _TCP = r"tcp://(\[[0-9A-Fa-f:.%a-z]+\]|[0-9A-Za-z._-]+):[0-9]{1,5}"
 _Address = Annotated[str, Meta(max_length=300, pattern=rf"\A{_TCP}\Z")]
 _Leader = Annotated[str, Meta(max_length=300, pattern=rf"\A({_TCP})?\Z")]
-_CodeHash = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class PeerMessage(Message):
@@ -1035,7 +1035,7 @@ class CodeRequest(PeerMessage, tag=124):
 
     senders = _NODES_AND_CLIENTS
     uses_barrier = False
-    function: _CodeHash
+    function: CodeId
     job: JobId
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
@@ -1047,7 +1047,7 @@ class Code(PeerMessage, tag=125):
 
     senders = _NODES_AND_CLIENTS
     uses_barrier = False
-    function: _CodeHash
+    function: CodeId
     code: bytes
     job: dict[str, Any] | None
 
@@ -1057,6 +1057,33 @@ class Code(PeerMessage, tag=125):
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return self.job is None or _node_of_job(self.job["job"]) in sender
+
+
+class PinCode(PeerMessage, tag=kind_of(messages.PinCode)):
+    """Keeps entries of the function table for as long as a job of the receiver."""
+
+    uses_barrier = False
+    job: JobId
+    code: list[CodeId]
+
+    def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
+        return _node_of_job(self.job) in receiver
+
+
+class FindCode(Request, tag=kind_of(messages.FindCode), kw_only=True):
+    """Asks which of these entries of the function table the receiver still needs."""
+
+    uses_barrier = False
+    code: list[CodeId]
+    search: messages.CodeSearch
+
+
+class CodeFound(Reply, tag=kind_of(messages.CodeFound), kw_only=True):
+    """The reply to FIND_CODE."""
+
+    senders = _ALL
+    uses_barrier = False
+    code: list[CodeId]
 
 
 class Lineage(PeerMessage, tag=131):

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from .code_ids import ids_in_list
 from .limits import ENVIRONMENT_SETUP_S
 
 ENVIRONMENT_VARIABLE = "ZRAY_ENVIRONMENT"
@@ -186,4 +187,4 @@ def code_ids(
     for is_archive, digest in re.findall(r'(?:(:gcs-)|")([0-9a-f]{32})"', text):
         yield (code_id := bytes.fromhex(digest))
         parts = (code_of(code_id) or b"") if is_archive else b""
-        yield from (parts[at : at + len(code_id)] for at in range(0, len(parts), len(code_id)))
+        yield from ids_in_list(parts)

@@ -51,6 +51,7 @@ from zray.errors import (
     ZrayError,
 )
 from zray.interrupts.atomic import succeeds_on_retry
+from zray.protocol import outcome
 
 from . import arrays, contained_refs
 from .pickler import Output, dump_fast, dump_with_cloudpickle
@@ -59,7 +60,7 @@ from .safe_codec import decode_data
 
 PLAIN = frozenset((int, float, bool, str, bytes, type(None)))
 """Immutable types that the standard pickler handles without running user code."""
-ALIGNMENT_BYTES = 64
+ALIGNMENT_BYTES = outcome.BLOB_ALIGNMENT_BYTES
 _DIRECT_BYTES_MIN = 64 * 1024
 """Smaller bytes objects are pickled, because a pickle is a blob without a further copy."""
 _COPYTO_BYTES_MIN = 64 * 1024
@@ -72,7 +73,7 @@ _TAG = 0x01  # zray/protocol/outcome.py recognizes a blob by this tag.
 _VERSION = 1
 _PICKLED, _NDARRAY, _BYTES, _BYTEARRAY, _DATA = range(5)
 _PICKLE_TAG = 0x80
-_HEADER = struct.Struct("<BBBxIQ")
+_HEADER = outcome.BLOB_HEADER
 _ATOMS = frozenset((int, str, float, bool, type(None)))
 register_extension_codes()
 _dumps, _loads = pickle.dumps, pickle.loads

@@ -34,10 +34,10 @@ from . import bindings, class_state, functions, sources, stored_code
 from .reducers import by_value_pickler
 from .snapshots import NotCacheableError, Snapshot, modules_by_value
 
-_ENTRIES_MAX = knobs.rebuilds(4096, tiny=1)
+_ENTRIES_MAX = knobs.rebuilds(256, tiny=1)
 """The size of each cache of classes and functions. An evicted one is pickled or loaded again."""
 _VERSIONS_MAX = knobs.tunes(16, tiny=1)
-"""The GCS never deletes code, so a class with more versions is pickled with each value."""
+"""The GCS keeps a job's classes until it ends, so further versions are pickled with each value."""
 _METACLASS_MODULES = frozenset(("builtins", "abc", "enum", "typing"))
 _CREATION_HOOKS = frozenset(("__init_subclass__", "__class_getitem__"))
 """A definition creates all its classes before it sets their attributes, so these would not run."""
@@ -93,6 +93,15 @@ sources.clear_on_new_session(_sent)
 sources.clear_on_new_session(_last_installed)
 
 
+def forget(digests: set[bytes]) -> None:
+    """Drop the loaded classes of definitions that the GCS deletes."""
+    for key in [key for key in [*_loaded] if key[: functions.FUNCTION_ID_BYTES] in digests]:
+        _loaded.pop(key, None)
+    for cls, loaded in [*_last_installed.items()]:
+        if loaded.definition.digest in digests:
+            _last_installed.pop(cls, None)
+
+
 def cache_put(cache: dict[Any, Any], key: Any, value: Any) -> None:
     """Add an entry to a bounded cache, and evict the oldest entry if the cache is full."""
     if len(cache) >= _ENTRIES_MAX and key not in cache:
@@ -113,25 +122,24 @@ class Definitions(list[Definition]):
         Args:
             inline: put the definition into the pickle, for a reader that cannot ask the GCS.
         """
+        runtime: Any = None if inline else sources.current_runtime()
+        if runtime is None and not inline:
+            raise NotCacheableError
         for earlier in self:
             for index, included in enumerate(earlier.snapshot.classes):
                 if included is cls:
                     # The reader may have evicted it by then. The pickle's memo has the data.
-                    data = (earlier.data,) if inline else ()
-                    return included_class, (earlier.digest, index, *data)
-        runtime: Any = None if inline else sources.current_runtime()
-        if runtime is None and not inline:
-            raise NotCacheableError
+                    return included_class, (
+                        earlier.digest,
+                        index,
+                        *_unless_stored(earlier, runtime),
+                    )
         definition = _definition_of(cls)
         for earlier in self:
             if earlier.conflicts_with(definition):
                 raise NotCacheableError
         self.append(definition)
-        if runtime is None:
-            return load_class, (definition.digest, definition.data)
-        runtime.functions.put(definition.digest, definition.data)
-        stored_code.add(definition.digest, definition.data)
-        return load_class, (definition.digest,)
+        return load_class, (definition.digest, *_unless_stored(definition, runtime))
 
     def is_shared_with(self, pickler: pickle.Pickler, function_ids: Collection[int] = ()) -> bool:
         """Return whether the pickler has written an object that a definition contains too."""
@@ -142,6 +150,14 @@ class Definitions(list[Definition]):
             if snapshot.data_ids and snapshot.data_ids & pickler.memo.copy().keys():
                 return True
         return False
+
+
+def _unless_stored(definition: Definition, runtime: Any) -> tuple[bytes, ...]:
+    """Store a definition in the GCS and return (), or else return the data for the pickle."""
+    if runtime is None or not runtime.functions.put_if_room(definition.digest, definition.data):
+        return (definition.data,)
+    stored_code.add(definition.digest, definition.data)
+    return ()
 
 
 def _definition_of(cls: type[Any]) -> Definition:
@@ -156,8 +172,8 @@ def _definition_of(cls: type[Any]) -> Definition:
             return definition
     if cls in _uncacheable or len(versions) >= _VERSIONS_MAX:
         raise NotCacheableError
-    if cls.__module__ != "__main__" and cls not in _seen_once:
-        _seen_once.add(cls)  # A library may create a class per value, which would fill the GCS.
+    if (cls.__module__ != "__main__" or "<locals>" in cls.__qualname__) and cls not in _seen_once:
+        _seen_once.add(cls)  # A function may create a class per value, which would fill the GCS.
         raise NotCacheableError
     try:
         definition = _define(cls)
@@ -311,6 +327,8 @@ def _cache_key(digest: bytes) -> bytes:
 def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
     """Return a class in the state of one definition. Stored pickles name this function."""
     key = _cache_key(digest)
+    if data is None and digest not in stored_code.used:
+        stored_code.fetch(digest)  # Journals need it, even if a cache has the class.
     sent = _sent_by_digest.get(key)
     if sent is not None:
         cls, snapshot = sent.snapshot.classes[0], sent.snapshot

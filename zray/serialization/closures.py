@@ -24,7 +24,7 @@ from .snapshots import NotCacheableError, global_names, is_by_reference
 _MODULE_GLOBALS = ("__name__", "__package__", "__path__", "__file__")
 """cloudpickle sends these globals with every function."""
 _VARIANTS_MAX = knobs.tunes(16, tiny=1)
-"""The GCS never deletes code, so one code object gets at most this many templates."""
+"""The GCS keeps a job's templates until it ends, so one code object gets at most this many."""
 
 _sent: dict[int, tuple[CodeType, dict[Any, tuple[int, bytes, bytes]]]] = {}
 """The sent templates by id(code), because code objects from different files may be equal."""
@@ -55,7 +55,8 @@ def reduce_function(function: FunctionType, namespace: dict[str, Any]) -> tuple[
             raise NotCacheableError
         del variables[name]
     digest, data = _template(function, modules)
-    runtime.functions.put(digest, data)
+    if not runtime.functions.put_if_room(digest, data):
+        raise NotCacheableError
     stored_code.add(digest, data)
     state = (
         variables,
@@ -106,7 +107,7 @@ def _empty_cells(code: CodeType) -> tuple[CellType, ...]:
 def make_function(digest: bytes, namespace: dict[str, Any]) -> FunctionType:
     """Return a new function from a template. Stored pickles name this function."""
     known = _templates.get(digest)
-    if known is None:
+    if known is None or digest not in stored_code.used:  # Journals need the code too.
         known = functions.load(stored_code.fetch(digest))
         class_cache.cache_put(_templates, digest, known)
     template, labels = known

@@ -20,11 +20,15 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from zray.errors import ZrayError
+from zray.protocol import knobs
 from zray.protocol.limits import FUNCTION_BYTES_WARN
 
 SOURCE_ID_BYTES = 16
 _RECHECK_S = 1.0
 """A file may be edited and run again within a session, so it is checked again after this time."""
+_FILES_MAX = knobs.rebuilds(256, tiny=2)
+"""The files of other processes whose text a process keeps. It fetches a dropped one again when it
+next loads code of that file."""
 _SHARED_NAMES = frozenset(("<string>", "<stdin>"))
 """File names that many pieces of code share, of which linecache could show only one."""
 
@@ -101,6 +105,11 @@ def install(filename: str, source_id: bytes, is_main: bool) -> None:
     """Make linecache show the text with this id for `filename`."""
     if not source_id or _fetch is None or _requested.get(filename) == source_id:
         return
+    if filename not in _requested and len(_requested) >= _FILES_MAX:
+        knobs.reached("_FILES_MAX")
+        dropped = [*_requested][_FILES_MAX // 2]  # The first files are this process's own program.
+        for cache in (_requested, _texts, linecache.cache):
+            cache.pop(dropped, None)
     _requested[filename] = source_id
     known = _texts.get(filename)
     if known is not None and known.source_id == source_id:

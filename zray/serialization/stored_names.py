@@ -27,6 +27,8 @@ class _Stored(NamedTuple):
     version: str | None
     reduction: Any
     refs: list[Any]
+    digest: bytes = b""
+    data: bytes = b""
 
 
 class StoredNames:
@@ -46,11 +48,13 @@ class StoredNames:
         """Return the reduction of a by-value class or function, or None if it has no name."""
         stored, version = self._written.get(definition), class_state.version_of(definition)
         if stored is None or stored.version != version:
-            stored = self._written[definition] = _Stored(version, *self._reduce(definition))
+            stored = self._written[definition] = self._reduce(definition, version)
+        if stored.digest:
+            stored_code.add_definition(stored.digest, stored.data, definition)
         refs += stored.refs
         return stored.reduction
 
-    def _reduce(self, definition: Any) -> tuple[Any, list[Any]]:
+    def _reduce(self, definition: Any, version: str | None) -> _Stored:
         table, name = self._table, bindings.short_name(definition)
         label = bindings.labels.get(definition) if isinstance(definition, type) else None
         if label is not None:
@@ -60,13 +64,14 @@ class StoredNames:
             found = table.find_unlabelled(name)
             has_name = found is definition or (found is None and "<" not in name.qualname)
         elif not (has_name := self._has_name(definition, name)):
-            return None, []
+            return _Stored(version, None, [])
         digest, data, refs = functions.export(definition)
-        stored_code.add(digest, data)
         if has_name and (label is not None or type(definition) is FunctionType):
-            return (named, ((*name,), digest, self._program, name in table.pinned)), refs
+            fields = (*name,), digest, self._program, name in table.pinned
+            return _Stored(version, (named, fields), refs, digest, data)
         short = (name.module, name.qualname) if has_name else None
-        return (unlabelled, (short, digest, label is not None)), refs
+        reduction = unlabelled, (short, digest, label is not None)
+        return _Stored(version, reduction, refs, digest, data)
 
     def _has_name(self, function: FunctionType, name: Name) -> bool:
         """Return whether a function is the one of its name. Each argument brings a new copy."""

@@ -27,9 +27,13 @@ SchedulingKey = tuple[tuple[str, int | str], ...]
 
 
 class TaskClass:
-    """A function with its options, and its open batch. Messages name it by its number."""
+    """A function with its options, and its open batch. Messages name it by its number.
+
+    The node keeps its own record of a class for as long as this object lives.
+    """
 
     __slots__ = (
+        "__weakref__",
         "batch_size",
         "estimate_us",
         "keepalive",

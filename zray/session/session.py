@@ -551,9 +551,9 @@ class Session:
         worker = message.worker
         if worker is not None:
             self.outbox.connect(worker, message.endpoint)
-        self.tasks.leases.on_leased(
-            self.tasks.classes[message.class_no].scheduling_key, worker, is_revoked=message.revoked
-        )
+        task_class = self.tasks.classes[message.class_no]()
+        assert task_class is not None, "a request for a lease keeps its task class"
+        self.tasks.leases.on_leased(task_class.scheduling_key, worker, is_revoked=message.revoked)
 
     def _on_located(self, message: messages.Located) -> None:
         for object_id, result, ticket in message.objects:

@@ -6,9 +6,12 @@ outcomes straight to the submitter. So after a worker has died, the session asks
 tasks it no longer has, and submits those again. The I/O layer decides when to flush and to ask.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate
+from weakref import KeyedRef
 
 import msgpack
 
@@ -43,7 +46,9 @@ class TaskSubmitter:
         self.references = references
         self.outbox = outbox
         self.next_number = 1
-        self.classes: list[TaskClass] = []
+        self.classes: dict[int, KeyedRef[int, TaskClass]] = {}
+        self._class_count = 0
+        self._dropped_classes: list[KeyedRef[int, TaskClass]] = []
         self.open: dict[int, TaskClass] = {}
         self.ready = ReadyTasks()
         self.number_blocks = TaskNumberBlocks(self.take_numbers)
@@ -57,11 +62,21 @@ class TaskSubmitter:
     # -- submitting --------------------------------------------------------------------------
 
     def register_class(self, spec: TaskSpec) -> TaskClass:
-        """Register a task class with the node under a new number."""
-        task_class = TaskClass(len(self.classes), spec)
-        register = (partial(self.classes.append, task_class),)
+        """Register a task class with the node under a new number, and release the dropped ones."""
+        if dropped := [each.key for each in self._dropped_classes]:
+            steps = [partial(self.classes.pop, number) for number in dropped]
+            taken = partial(self._dropped_classes.__delitem__, slice(len(dropped)))
+            # The message follows the last SUBMIT of these classes.
+            self.outbox.message(self.node, messages.ReleaseTaskSpecs(dropped), then=[*steps, taken])
+        self._class_count += 1
+        task_class = TaskClass(self._class_count - 1, spec)
+        ref = KeyedRef(task_class, self._dropped_classes.append, task_class.number)
+        register = (partial(self.classes.__setitem__, task_class.number, ref),)
         self.outbox.call(messages.RegisterTaskSpec(task_class.number, spec), then=register)
         return task_class
+
+    def living_classes(self) -> list[TaskClass]:
+        return [each for ref in self.classes.values() if (each := ref()) is not None]
 
     def take_numbers(self, count: int = 1) -> int:
         """Reserve `count` task numbers and return the first."""
@@ -491,7 +506,7 @@ class TaskSubmitter:
     def repair_after_interrupt(self) -> None:
         """Complete what an asynchronous exception has left half done."""
         self.close_ready()
-        for task_class in self.classes:
+        for task_class in self.living_classes():
             existing = self.batches.get(task_class.open_first) if task_class.open_calls else None
             if existing is not None and existing.task_class is task_class:
                 self._reset_open(task_class)
@@ -520,7 +535,7 @@ class TaskSubmitter:
                 "an open batch is empty or full"
             )
             assert task_class.open_first + len(task_class.open_calls) <= self.next_number
-        for task_class in self.classes:
+        for task_class in self.living_classes():
             assert bool(task_class.open_calls) == (task_class.number in self.open)
         self.leases.check()
 

@@ -39,6 +39,7 @@ from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, messages
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.ids import ProcessId
+from zray.protocol.known_classes import must_start_over
 from zray.protocol.limits import (
     BATCH_TASKS,
     LEASED_BACKLOG_US,
@@ -109,7 +110,8 @@ class WorkerLeases:
         self._batches = batches
         self._enqueue = enqueue
         self.held: dict[ProcessId, Lease] = {}
-        self.requested: dict[SchedulingKey, None] = {}
+        self.requested: dict[SchedulingKey, TaskClass] = {}
+        """The pending requests, each with the class that the reply will name."""
         self.waiting: dict[int, TaskBatch] = {}
         """The batches that wait for the reply to a lease request, in order."""
         self.is_turn_running = False
@@ -222,7 +224,7 @@ class WorkerLeases:
             )
             if self._pause or is_enough:
                 return False
-            requested = partial(self.requested.setdefault, task_class.scheduling_key)
+            requested = partial(self.requested.setdefault, task_class.scheduling_key, task_class)
             self._outbox.call(messages.Lease(task_class.number), then=(requested,))
         return True
 
@@ -237,9 +239,9 @@ class WorkerLeases:
         steps: list[Callable[[], object]] = [partial(setattr, batch, "sent", True)]
         if self.waiting:
             steps.append(partial(self.waiting.pop, batch.first, None))
-        spec = None
+        spec, is_first = None, False
         if task_class.number not in lease.known_classes:
-            spec = task_class.spec
+            spec, is_first = task_class.spec, must_start_over(lease.known_classes)
             steps.append(partial(lease.known_classes.add, task_class.number))
         transferred: list[tuple[bytes, bytes]] = []
         if batch.keepalive:
@@ -251,7 +253,7 @@ class WorkerLeases:
             steps += notify_node
         header = encode_unbounded(messages.Run(
             references.process, task_class.number, spec,
-            batch.first, batch.count, 0, batch.count, batch.mode, [], transferred,
+            batch.first, batch.count, 0, batch.count, batch.mode, [], transferred, is_first,
         ))  # fmt: skip
         row = (lease.worker, header, (batch.payload,))
         atomically(partial(self._outbox.messages.append, row), *steps)

@@ -53,7 +53,9 @@ GOOD = {
     "NODE_LIST": [10, b""],
     "FUNCTION_CHUNK": [bytes(16), 1, b"x"],
     "FUNCTION_PUT": [code_hash(b"x"), 1, b"x"],
-    "CODE_COLLECT": [],
+    "CODE_INDEX": [b""],
+    "CODE_DELETE": [bytes(16), 1],
+    "INHERITANCE": [HEIR, 1, [NODE], []],
     "FUNCTION_DROP": [[bytes(16)]],
     "FUNCTION_GET": [bytes(16), 0],
     "KV_PUT": ["n", b"k", b"v", True],
@@ -319,7 +321,6 @@ def test_a_pruned_node_rejoins_with_a_higher_incarnation(run, store):
     assert run(gcs_commands.Join(*GOOD["JOIN"])) == 2
 
 
-@pytest.mark.xfail(reason="pruning deletes the only record of a dead node's successor")
 @pytest.mark.reaches("brokers.gcs.gc.ENDED_ROWS_MAX", 0)
 def test_the_row_of_a_dead_node_stays_while_an_actor_with_its_prefix_lives(run, store):
     other = b"othr" + bytes(4)
@@ -333,6 +334,24 @@ def test_the_row_of_a_dead_node_stays_while_an_actor_with_its_prefix_lives(run, 
     prune(run, store)
     assert state_of(store, ACTOR) != "dead"
     assert store.get("nodes", NODE) is not None
+    assert store.get("nodes", other) is None
+
+
+@pytest.mark.reaches("brokers.gcs.gc.ENDED_ROWS_MAX", 0)
+def test_a_released_link_of_a_chain_of_successors_is_pruned_and_the_chain_holds(run, store):
+    middle = b"midl" + bytes(4)
+    for node in (NODE, middle, HEIR):
+        run(gcs_commands.Join(node, *GOOD["JOIN"][1:]))
+    for node, successor in ((NODE, middle), (middle, HEIR)):
+        run(gcs_commands.Successor(node, 1, successor))
+        run(gcs_commands.NodeDied(node, 1, "silence"))
+    prune(run, store)
+    assert len(store.scan("nodes").entries) == 3
+    assert not run(gcs_commands.Inheritance(HEIR, 2, [], [NODE, middle])), "a wrong incarnation"
+    run(gcs_commands.Inheritance(HEIR, 1, [NODE], [middle]))
+    prune(run, store)
+    assert store.get("nodes", middle) is None
+    assert NodeRecord.unpack(store.get("nodes", NODE).value).successor == HEIR
 
 
 def test_a_node_death_ends_only_the_actors_names_and_jobs_of_that_node(run, store):

@@ -6,10 +6,8 @@ import pytest
 
 from tests.brokers.gcs import voters_world
 from tests.knobs import shrunk
-from zray.brokers.gcs import code_gc, leader
 from zray.brokers.gcs import commands as gcs_commands
-from zray.brokers.gcs.apply_deaths import job_key
-from zray.brokers.gcs.records import code_hash
+from zray.brokers.gcs import leader
 from zray.brokers.lineage.local_tables import LocalTables
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
@@ -113,56 +111,6 @@ def test_a_node_keeps_the_latest_ended_jobs_also_across_a_restart(tmp_path):
             catalog.job_ended(job, "succeeded", 1.0)
         assert [job.job_id for job in catalog.jobs()] == [*jobs[KEPT:], b"running%d" % restart]
         catalog.close(0.0)
-
-
-@pytest.mark.parametrize("root", ["job", "named actor", "nameless actor"])
-@pytest.mark.slow
-def test_code_is_collected_only_when_nothing_can_use_it(world, monkeypatch, root):
-    monkeypatch.setattr(code_gc, "COLLECT_AFTER", KEPT)
-    node = world.client()
-    node.join(HEAD)
-
-    def change(operation, key, *value):
-        node.ask(gcs_commands.Transact([], [[operation, "cluster", key, *value]], []))
-
-    def run_job(number):
-        job, code = b"head" + number.to_bytes(4, "big"), b"class %d" % number
-        change("put", job_key(job), b"")
-        node.ask(gcs_commands.FunctionPut(code_hash(code), len(code), code))
-        change("delete", job_key(job))
-        world.settle()
-
-    key = job_key(b"headlong") if root == "job" else code_gc.detached_key(HEAD + bytes(8))
-    if root == "named actor":
-        node.ask(gcs_commands.ActorRegister(named_actor(HEAD, "service")))
-    else:
-        change("put", key, b"")
-    for number in range(10 * KEPT):
-        run_job(number)
-    assert rows(world, "functions") == 10 * KEPT
-
-    if root == "named actor":
-        node.ask(gcs_commands.ActorEnd(HEAD + bytes(8), False))
-    else:
-        change("delete", key)
-    world.passes(1.0)
-    assert rows(world, "functions") == 0
-    for number in range(3 * KEPT):
-        run_job(number)
-        assert rows(world, "functions") <= KEPT
-
-
-def test_a_node_deletes_stored_code_when_it_reaches_the_threshold(tmp_path, monkeypatch):
-    monkeypatch.setattr(code_gc, "COLLECT_AFTER", KEPT)
-    catalog = LocalTables(str(tmp_path), node=HEAD, durable=False, resources={})
-    codes = [b"class %d" % number for number in range(KEPT - 1)] + [bytes(3 << 20)]
-    for code in codes:
-        catalog.collect_code()
-        catalog.store_function(code_hash(code), code)
-    assert [catalog.code_of(code_hash(code)) for code in codes] == codes
-    catalog.collect_code()
-    assert not catalog.store.scan("functions").entries
-    catalog.close(0.0)
 
 
 @pytest.mark.reaches("brokers.storage.wal_store.ENTRIES_BYTES_MAX", 100)

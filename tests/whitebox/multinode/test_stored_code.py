@@ -1,51 +1,280 @@
-"""The tests of tests/multinode/test_stored_code.py that need zray's internals."""
+"""The collector deletes the code that nothing names on a busy cluster, and no other code."""
 
+import gc
 import os
 import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
 
+import numpy
 import pytest
 
 import zray
-from tests.multinode.test_stored_code import deploy
+from tests.knobs import shrunk
 from tests.waiting import wait_until
-from zray.brokers.gcs.backup import rows_from_parts
-from zray.launch.admin_client import AdminClient
+from zray.client import global_state
+from zray.errors import ClusterError
+from zray.serialization import stored_code
 from zray.util import state
 
-COLLECT_AT_ONCE = """
-import sys
-if "zray.brokers" in sys.orig_argv:
-    from zray.brokers.gcs import code_gc
-    code_gc.COLLECT_AFTER = 1
+PROMPTLY = {
+    "brokers.code.schedule.POLL_S": 0.1,
+    "brokers.code.schedule._PAUSE_S_MAX": 0.3,
+    "brokers.code.schedule._WORTH_BYTES": 1,
+    "brokers.code.collector._TRANSIT_S": 0.2,
+}
+
+PRELUDE = """
+import hashlib, os, sys, numpy, zray
+from zray.client import global_state
+
+def value(name, size=0):
+    '''Return an instance of a class that nothing else uses.'''
+    instance = type(name, (), {"__module__": "__main__", "describe": lambda self: name})()
+    instance.array = numpy.ones(size) if size else None
+    return instance
+
+zray.init(address=sys.argv[1], namespace="shared")
+"""
+
+SENTINEL = """
+data = os.urandom(20)
+sentinel = hashlib.blake2b(data, digest_size=16).digest()
+global_state.runtime().functions.put(sentinel, data)
+zray.get(zray.remote(os.getpid).remote())
+print(sentinel.hex())
+"""
+
+VISITOR = """
+@zray.remote(num_cpus=0)
+class Maker:
+    def make(self):
+        return value("unread")
+
+keeper = zray.get_actor("keeper")
+zray.get(keeper.keep.remote([zray.put(value("small")), zray.put(value("large", 10**6))]))
+zray.get(keeper.call.remote(Maker.remote()))
+for name in ("serial", "threaded", "async", "journaled"):
+    zray.get_actor(name).take.remote(value(name))
+"""
+
+DEPLOY = """
+import sys, zray
+
+@zray.remote(num_cpus=0, lifetime="detached", max_restarts=1, max_task_retries=1)
+class Service:
+    def read(self):
+        return open("data.txt").read()
+
+zray.init(address=sys.argv[1], namespace="shared")
+service = Service.options(name="service", runtime_env={"working_dir": sys.argv[2]}).remote()
+zray.get(service.read.remote())
 """
 
 
-@pytest.mark.parametrize("name", ["service", ""], ids=["named", "nameless"])
-def test_code_stays_while_a_detached_actor_lives(cluster, tmp_path, monkeypatch, name):
-    (tmp_path / "sitecustomize.py").write_text(COLLECT_AT_ONCE)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    first = cluster.add_node(resources={"first": 1})
+@pytest.fixture
+def promptly():
+    with shrunk(PROMPTLY):
+        yield
 
-    def stored_rows():
-        with AdminClient(first.directory) as observer:
-            place, part = observer.backup(b"")
-            parts = [part]
-            while place:
-                place, part = observer.backup(place)
-                parts.append(part)
-        return sum(row.table == "functions" for row in rows_from_parts(parts))
 
-    def living_pids():
-        alive = state.list_actors(address=first.directory, filters=[("state", "=", "ALIVE")])
-        return {row["pid"] for row in alive if row["pid"]}
+@pytest.fixture(params=["standalone", "cluster"])
+def directories(request, promptly, cluster):
+    """The directories of this process's node, and of the node for other programs."""
+    if request.param == "standalone":
+        with zray.init("local", num_cpus=2, namespace="shared"):
+            yield (global_state.runtime().directory,) * 2
+    else:
+        first, second = cluster.add_node(), cluster.add_node()
+        with zray.init(address=second.directory, namespace="shared"):
+            yield second.directory, first.directory
 
-    deploy(first, name)
-    (pid,) = living_pids()
-    os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: living_pids() - {pid}, 30, what="a restart, which needs the class")
-    assert stored_rows()
-    os.kill(*living_pids(), signal.SIGKILL)
-    wait_until(lambda: not stored_rows(), 30)
 
-    with zray.init(address=first.directory):
-        assert zray.get(zray.remote(lambda: 7).remote()) == 7
+def run(program, *arguments):
+    command = [sys.executable, "-c", program, *map(str, arguments)]
+    return subprocess.run(command, check=True, timeout=60, stdout=subprocess.PIPE, text=True).stdout
+
+
+def is_stored(code_id):
+    try:
+        return bool(global_state.runtime().functions.fetch(code_id, is_optional=True))
+    except ClusterError:
+        return False
+
+
+def await_collection(directory):
+    """Wait for a cycle that begins after this call."""
+    sentinel = bytes.fromhex(run(PRELUDE + SENTINEL, directory))
+    wait_until(lambda: not is_stored(sentinel), 60, what="the collection of an ended job's code")
+
+
+class Keeper:
+    def __init__(self):
+        self.refs = []
+
+    def keep(self, refs):
+        self.refs += refs
+
+    def call(self, maker):
+        self.refs.append(maker.make.remote())
+        zray.wait(self.refs[-1:])
+
+    def describe(self):
+        return [each.describe() for each in zray.get(self.refs)]
+
+
+class Busy:
+    taken = None
+
+    def block(self, path):
+        while not Path(path).exists():
+            time.sleep(0.05)
+
+    def take(self, value):
+        self.taken = value.describe()
+
+    def describe(self):
+        return self.taken
+
+
+class AsyncBusy(Busy):
+    async def unused(self):
+        pass
+
+
+def test_values_keep_the_classes_of_an_ended_job_wherever_they_wait(directories, tmp_path):
+    options = {"num_cpus": 0, "lifetime": "detached"}
+    keeper = zray.remote(Keeper).options(name="keeper", **options).remote()
+    kinds = {
+        "serial": zray.remote(Busy),
+        "threaded": zray.remote(max_concurrency=2)(Busy),
+        "async": zray.remote(max_concurrency=1)(AsyncBusy),
+        "journaled": zray.remote(recovery="state")(Busy),
+    }
+    actors = {name: cls.options(name=name, **options).remote() for name, cls in kinds.items()}
+    zray.get([each.describe.remote() for each in actors.values()])
+    blocked = [each.block.remote(tmp_path / "go") for each in [*actors.values()] * 2]
+    sentinel = bytes.fromhex(run(PRELUDE + VISITOR + SENTINEL, directories[1]))
+    wait_until(lambda: not is_stored(sentinel), 60, what="the collection of the job's other code")
+
+    (tmp_path / "go").touch()
+    zray.get(blocked, timeout=30)
+    assert zray.get(keeper.describe.remote(), timeout=30) == ["small", "large", "unread"]
+    for name, actor in actors.items():
+        wait_until(lambda: zray.get(actor.describe.remote(), timeout=30) == name, 30, what=name)  # noqa: B023
+
+
+def test_an_actor_keeps_its_class_and_files_and_they_go_with_it(directories, tmp_path):
+    (tmp_path / "data.txt").write_text("kept")
+    run(DEPLOY, directories[1], tmp_path)
+    service = zray.get_actor("service")
+    await_collection(directories[1])
+    (row,) = state.list_actors(filters=[("name", "=", "service")], detail=True)
+    os.kill(row["pid"], signal.SIGKILL)
+    wait_until(lambda: state.get_actor(row["actor_id"])["pid"] not in (None, 0, row["pid"]), 30)
+    assert zray.get(service.read.remote(), timeout=30) == "kept"
+    class_id = zray.get(service.__ray_call__.remote(own_class_id))
+    assert is_stored(class_id)
+    zray.kill(service)
+    wait_until(lambda: not is_stored(class_id), 60)
+
+
+def own_class_id(_instance):
+    (class_id,) = global_state.runtime().hooks.worker.context._code
+    return class_id
+
+
+def test_a_running_program_loses_only_the_code_that_it_has_dropped(directories, tmp_path):
+    def closure(payload):
+        return zray.remote(lambda: len(payload) + len(zray.get(array)))
+
+    def stored_bytes():
+        return sum(row["size_bytes"] or 0 for row in state.list_objects(limit=1000))
+
+    array = zray.put(numpy.ones(10**6))
+    kept = closure(bytes(5000))
+    assert zray.get(kept.remote()) == 10**6 + 5000
+    dormant = zray.remote(num_cpus=0, runtime_env={"working_dir": str(tmp_path)})(Busy)
+    zray.get(dormant.remote().describe.remote())
+    dropped = closure(bytes(6000))
+    zray.get(dropped.remote())
+    dropped_id = dropped._code.export.function_id
+    del dropped
+    zray.get(zray.remote(os.getpid).remote())  # A new task class releases the dropped ones.
+    wait_until(lambda: not is_stored(dropped_id), 60)
+
+    await_collection(directories[1])
+    assert zray.get(kept.options(max_calls=1).remote()) == 10**6 + 5000
+    assert zray.get(dormant.remote().describe.remote(), timeout=30) is None
+    assert zray.get(closure(bytes(6000)).options(max_calls=1).remote()) == 10**6 + 6000
+
+    assert stored_bytes() >= 8 * 10**6
+    array = kept = None
+    wait_until(
+        lambda: (
+            zray.get(zray.remote(lambda: 1).options(name=str(time.time())).remote())
+            and stored_bytes() < 10**6
+        ),
+        60,
+    )
+
+
+def test_old_versions_of_a_directory_are_freed_while_the_driver_runs(directories, tmp_path):
+    def read():
+        return Path("data.bin").read_bytes()[:1]
+
+    def stored_bytes():
+        return sum(row["size_bytes"] or 0 for row in state.list_objects(limit=1000))
+
+    def read_version(version):
+        (tmp_path / "data.bin").write_bytes(bytes([version]) + noise)
+        options = {"runtime_env": {"working_dir": str(tmp_path)}, "max_calls": 1}
+        return zray.get(zray.remote(**options)(read).remote(), timeout=30)
+
+    noise = os.urandom(2 * 10**6)
+    with shrunk({"remote_function._UPLOADS_MAX": 1}):
+        for version in range(5):
+            assert read_version(version) == bytes([version])
+    wait_until(lambda: stored_bytes() < 3 * len(noise), 60)
+    assert read_version(0) == b"\0"
+
+
+class Echo:
+    last = None
+
+    def echo(self, value):
+        self.last = value
+        return value.describe()
+
+    def describe(self):
+        return self.last.describe()
+
+    def code_count(self):
+        gc.collect()
+        return len(stored_code.used)
+
+    def pid(self):
+        return os.getpid()
+
+
+CRON = """
+echo = zray.get_actor("echo")
+for number in range(150):
+    assert zray.get(echo.echo.remote(value(f"c{number}"))) == f"c{number}"
+"""
+
+
+def test_a_journaled_service_forgets_the_classes_of_ended_jobs(directories):
+    options = {"name": "echo", "num_cpus": 0, "recovery": "state", "max_restarts": 1}
+    echo = zray.remote(Echo).options(**options).remote()
+    run(PRELUDE + CRON, directories[1])
+
+    def has_forgotten():
+        await_collection(directories[1])
+        return zray.get(echo.code_count.remote()) < 30
+
+    wait_until(has_forgotten, 40)
+    os.kill(zray.get(echo.pid.remote()), signal.SIGKILL)
+    assert zray.get(echo.describe.remote(), timeout=30) == "c149"
