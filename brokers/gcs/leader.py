@@ -83,7 +83,7 @@ replies are evidently being lost, so the node will pause its actors anyway."""
 
 _SWEEP_S = 1.0
 _STALL_S = 4 * TICK_S
-_PRUNE_CHANGES = 500
+_PRUNE_CHANGES = knobs.tunes(500)
 """Old rows are pruned after this many changes to the tables that are pruned."""
 _LOAD_TABLE = "load"
 _LEASE_EXPIRED = "it has not renewed its lease"

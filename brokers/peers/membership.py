@@ -118,6 +118,8 @@ class Membership:
         """The last dead incarnation of each node. All earlier incarnations are dead too."""
         self.successors: dict[NodeId, NodeId] = {}
         """The successor of each dead node. A successor may itself be dead and have a successor."""
+        self._represented: dict[NodeId, tuple[NodeId, ...]] = {}
+        """Caches nodes_represented_by(), which the validation of every message calls."""
         self.linked: dict[NodeId, int] = {}
         """The incarnation that each linked node gave in its handshake; 0 if it had not joined yet.
         """
@@ -148,6 +150,7 @@ class Membership:
 
     def table_changed(self, row: NodeRow, now: float) -> None:
         """Apply one row: a node has joined, rejoined or died."""
+        self._represented.clear()
         if row.incarnation <= self.dead_incarnations.get(row.node, 0):
             if not row.alive and row.incarnation == self.dead_incarnations.get(row.node):
                 self._follow_inheritance(row)
@@ -217,7 +220,12 @@ class Membership:
         """Return a node together with the dead nodes that it has taken over."""
         if not self.successors:
             return (node,)
-        return (node, *(dead for dead in self.successors if self.owner_node_of(dead) == node))
+        nodes = self._represented.get(node)
+        if nodes is None:
+            nodes = (node, *(dead for dead in self.successors if self.owner_node_of(dead) == node))
+            if node in self.living:
+                self._represented[node] = nodes
+        return nodes
 
     def row_pruned(self, node: NodeId) -> None:
         """Forget a long-dead node whose row has been pruned. Its id is never reused."""
@@ -225,6 +233,7 @@ class Membership:
         self.dead_incarnations.pop(node, None)
         self._dial_at.pop(node, None)
         self.successors.pop(node, None)
+        self._represented.clear()
         self.commands.append(ForgetNode(node))
 
     def is_dead(self, node: NodeId) -> bool:

@@ -791,7 +791,8 @@ class Scheduler:
         if worker is None or worker.pooled or worker.grant is None:
             return
         worker.pooled = True
-        worker.retiring = spent or ends_with(worker.env) in self.ended_jobs
+        # The removal of its placement group may have killed it already.
+        worker.retiring |= spent or ends_with(worker.env) in self.ended_jobs
         self._free(worker)
         self.schedule()
 

@@ -215,7 +215,7 @@ class WorkStealing:
         worker.backlog_us = max(0.0, worker.backlog_us - (high - low) * task_class.estimate_us)
         if task_class.max_calls:
             worker.calls[task_class.key] -= high - low
-            worker.retiring = False
+            worker.retiring = worker.blameless  # It may have been killed meanwhile.
         return stolen
 
 

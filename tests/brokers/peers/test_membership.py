@@ -13,6 +13,7 @@ from zray.brokers.peers.membership import (
     Dial,
     DropMember,
     EndIncarnation,
+    ForgetNode,
     Membership,
     NodeRow,
     StopDialling,
@@ -87,6 +88,16 @@ def test_ownership_of_ids_follows_the_chain_of_successors() -> None:
     membership.table_changed(dead(B, OWN), 0.0)
     assert membership.owner_node_of(actor) == OWN
     assert [each for each in taken(membership) if isinstance(each, TakeOver)] == [TakeOver(B)]
+
+
+def test_a_released_node_is_forgotten_and_the_rest_of_its_chain_stays() -> None:
+    membership = Membership(OWN)
+    membership.table_read([row(OWN), dead(A, B), dead(B, OWN)], 0.0)
+    taken(membership)
+    membership.table_changed(dead(A, OWN), 0.0)
+    membership.table_changed(dead(B, b""), 0.0)
+    assert taken(membership) == [ForgetNode(B)]
+    assert membership.nodes_represented_by(OWN) == (OWN, A)
 
 
 def test_an_id_keeps_its_owner_node_if_there_is_no_successor() -> None:

@@ -109,6 +109,9 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.JobEnded: [_job(THEIRS)],
     peer_messages.Output: [_job(OURS), [["worker 7", False, "text"]]],
     peer_messages.CodeRequest: [bytes(16), _job(OURS)],
+    peer_messages.PinCode: [_job(OURS), [bytes(16)]],
+    peer_messages.FindCode: [1, [bytes(16)], 1],
+    peer_messages.CodeFound: [1, [bytes(16)]],
     peer_messages.OwnedJob: [bytes(16), {"job": _job(THEIRS), "cwd": None, "path": []}],
     peer_messages.Code: [bytes(16), b"code", {"job": _job(THEIRS), "cwd": None, "path": []}],
     peer_messages.StoredAt: [_object(OURS), -1, _process(OURS), [], b"", False],
@@ -176,6 +179,8 @@ SPEAKS_FOR_ALL = {
     peer_messages.WorkersExited,
     peer_messages.ActorReply,  # Refers to a request that was sent to the sender.
     peer_messages.HandOverReply,
+    peer_messages.FindCode,
+    peer_messages.CodeFound,
     peer_messages.FailoverBegin,  # The GCS names the successor.
     peer_messages.Replicate,  # May concern a dead node, and only asks to store a replica.
     peer_messages.JournalPart,  # Journal replication checks the executing node.

@@ -478,6 +478,17 @@ def test_granting_a_worker_allocates_its_resources() -> None:
     assert home.scheduler.resources.available == {"CPU": ONE}
 
 
+def test_a_worker_that_is_returned_after_it_was_killed_gets_no_more_work() -> None:
+    home = Home()
+    ask(home)
+    worker = lent(home).worker
+    home.scheduler.evict([home.scheduler.workers[worker].grant.number], "its group was removed")
+    home.lending.worker_returned(OTHER, worker, spent=False)
+    home.take()
+    ask(home, 2)
+    assert worker not in [getattr(each, "worker", None) for each in home.take()]
+
+
 def test_a_busy_node_grants_no_worker() -> None:
     home = Home()
     home.submit(1)

@@ -1,0 +1,143 @@
+"""Churns every kind of operation on three nodes, and reports what grows after a warm-up.
+
+Each round runs all operations of the long-lived driver, and lets one driver, job, gateway or node
+come and go. Retention limits are tiny, so that the warm-up fills every bounded table. The exit code
+is 1 if a result is wrong or a curve is not flat.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import sys
+import time
+from collections import Counter, defaultdict
+from pathlib import Path
+from unittest import mock
+
+import zray
+from tests.knobs import shrunk
+from tests.soak import growth
+from tests.soak.operations import OPERATIONS, on
+from tests.soak.service import NAMESPACE, Service
+from tests.soak.visitors import VISITS, SoakCluster
+from zray.util import state
+
+RETENTION = {
+    "DETACHED_JOBS_KEPT": 2,
+    "EVENTS_MAX": 5000,
+    "EVENTS_UNSENT_MAX": 4096,
+    "FUNCTIONS_COUNTED_MAX": 50,
+    "LINEAGE_BYTES_MAX": 4 << 20,
+    "LOG_BYTES_MAX": 64 << 10,
+    "actors.methods.incarnations._REMEMBERED_MAX": 100,
+    "actors.methods.mailbox._EARLY_CANCELS_MAX": 100,
+    "brokers.actor_manager.manager._CLASSES_MAX": 20,
+    "brokers.actor_manager.manager._DEATHS_MAX": 100,
+    "brokers.actor_manager.recent_names._NAMES_MAX": 20,
+    "brokers.cluster._ENDED_JOBS_MAX": 10,
+    "brokers.cluster._LOST_NODES_MAX": 4,
+    "brokers.gcs.gc.ENDED_ROWS_MAX": 5,
+    "brokers.gcs.leader._PRUNE_CHANGES": 50,
+    "brokers.gcs.raft_node.HISTORY_LEN": 200,
+    "brokers.handlers.spillback._PUBLISHED_MAX": 100,
+    "brokers.lineage.local_tables._DEAD_ACTORS_MAX": 100,
+    "brokers.lineage.local_tables._DEAD_IDS_PER_GROUP": 20,
+    "brokers.lineage.local_tables._ENDED_JOBS_MAX": 5,
+    "brokers.objects.restart_pins._ENDED_MAX": 100,
+    "brokers.placement_groups.reservations._SETTLED_MAX": 20,
+    "brokers.processes.log_forwarding._RECENT_WORKERS_MAX": 10,
+    "brokers.processes.registry._RECENTLY_DEAD_MAX": 100,
+    "brokers.scheduling.group_states._REMOVED_MAX": 20,
+    "brokers.scheduling.queues._CANCELS_MAX": 20,
+    "brokers.storage.wal_store.ENTRIES_BYTES_MAX": 1 << 20,
+    "client.function_table._PINS_MAX": 64,
+    "net.peer_inbox._TOMBSTONE_S": 30.0,
+    "protocol.known_classes.KNOWN_CLASSES_MAX": 32,
+    "remote_function._VARIANTS_MAX": 32,
+    "serialization.class_cache._ENTRIES_MAX": 32,
+    "serialization.sources._FILES_MAX": 8,
+}
+_LEASE_S = 5.0
+"""Longer than that of a test cluster, because an hour on a busy machine has stalls."""
+_WARM_UP = 1 / 3
+
+
+def start_cluster(cluster):
+    with mock.patch("zray.testing.NODE_LEASE_S_MIN", _LEASE_S):
+        for number in range(3):
+            cluster.add_node(resources={f"node{number}": 10}, voter=True)
+    zray.init(cluster.address, namespace=NAMESPACE, log_to_driver=False)
+
+
+def sample(cluster):
+    yield from growth.sample_process("driver", os.getpid())
+    for number, node in enumerate(cluster.nodes):
+        yield from growth.sample_node(f"node {number}", node)
+        pid = zray.get(zray.remote(os.getpid).options(**on(number)).remote())
+        yield from growth.sample_process(f"node {number}: a task worker", pid)
+    for row in state.list_actors(filters=[("name", "=", "ledger"), ("state", "=", "ALIVE")]):
+        yield from growth.sample_process("the durable service", row["pid"])
+
+
+def churn(cluster, *, seconds, rounds, only):
+    """Run rounds. Return the samples of each curve with their times, and the operations' counts."""
+    service, began = Service(cluster), time.monotonic()
+    samples, counts = defaultdict(list), Counter()
+    visits = itertools.cycle([each for each in VISITS.items() if not only or each[0] in only])
+    operations = [each for each in OPERATIONS.items() if not only or each[0] in only]
+    for round_number in range(rounds):
+        if (now := time.monotonic() - began) > seconds:
+            break
+        for name, operation in (*operations, *itertools.islice(visits, 1)):
+            started = time.perf_counter()
+            count = operation(service, round_number)
+            samples[name, "ms"].append((now, (time.perf_counter() - started) / count * 1000))
+            counts[name] += count
+        service.check()
+        for key, value in sample(cluster):
+            samples[key].append((now, value))
+    return samples, counts
+
+
+def curves_of(samples):
+    start = _WARM_UP * max(rows[-1][0] for rows in samples.values())
+    curves = (
+        growth.Curve(name, unit, [value for at, value in rows if at >= start])
+        for (name, unit), rows in samples.items()
+    )
+    return sorted(
+        (each for each in curves if each.samples), key=lambda each: (each.unit, each.name)
+    )
+
+
+def run(*, seconds=float("inf"), rounds=sys.maxsize, only=()):
+    with shrunk(RETENTION), SoakCluster() as cluster:
+        start_cluster(cluster)
+        try:
+            return churn(cluster, seconds=seconds, rounds=rounds, only=only)
+        finally:
+            zray.shutdown()
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="scripts/soak", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=60)
+    parser.add_argument(
+        "--only", nargs="+", default=(), choices=[*OPERATIONS, *VISITS], metavar="OPERATION"
+    )
+    parser.add_argument("--samples", type=Path, help="write all samples to this JSON file")
+    options = parser.parse_args()
+    samples, counts = run(seconds=60 * options.minutes, only=options.only)
+    if options.samples:
+        options.samples.write_text(json.dumps([[*key, rows] for key, rows in samples.items()]))
+    curves = curves_of(samples)
+    print(f"{'after the warm-up':<50}{'first':>10}{'last':>10}", *curves, sep="\n")
+    print(f"\n{counts.total():,} operations:", ", ".join(f"{n:,} {k}" for k, n in counts.items()))
+    growing = [each for each in curves if not each.is_flat]
+    print(f"{len(curves) - len(growing)} of {len(curves)} curves are flat")
+    return bool(growing)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
