@@ -8,6 +8,7 @@ from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
+from tests.mutants.retention import RETENTION
 from tests.mutants.simulated import SIMULATED
 from tests.mutants.submission import SUBMISSION
 from tests.mutants.toolkit import TOOLKIT
@@ -271,4 +272,5 @@ FAULTS = (
     *VALUES,
     *VERSIONS,
     *TRANSFERS,
+    *RETENTION,
 )

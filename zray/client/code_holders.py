@@ -11,6 +11,7 @@ brokers/code/collector.py describes the whole cycle.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import logging
 import threading
@@ -21,6 +22,7 @@ from queue import Queue, SimpleQueue
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
+from zray.errors import ZrayError
 from zray.protocol import messages
 from zray.protocol.code_ids import CODE_ID_BYTES, ids_in_pickle, ids_in_text
 from zray.serialization import class_cache, stored_code
@@ -60,14 +62,13 @@ def _answer(runtime: CoreWorker, message: messages.FindCode) -> None:
             needed = asked & (named | runtime.functions.begin_watching(asked))
     except Exception:  # The node waits for the reply, which now keeps all the code.
         _log.exception("zray: the search for unused code has failed")
-    if not runtime.connection.closed:
+    with contextlib.suppress(ZrayError):  # The session may have ended meanwhile.
         runtime.sender.notify(messages.CodeFound(message.request, sorted(needed)))
 
 
 def named_by_process(runtime: CoreWorker) -> set[bytes]:
     """Return the ids in everything that zray keeps in this process (any thread)."""
-    holders = [holder() for holder in runtime.functions.holders.valuerefs()]
-    return named_by([runtime, *holders])
+    return named_by([runtime, *runtime.functions.holders()])
 
 
 def named_by(roots: Iterable[Any]) -> set[bytes]:

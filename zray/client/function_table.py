@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakValueDictionary
+from weakref import ref as weak_ref
 
 from zray.interrupts.locks import interrupt_safe
 from zray.protocol import knobs, messages
@@ -46,8 +46,10 @@ class FunctionTable:
         self._uploads: list[None] = []
         """One item for each upload in progress, whose entries nothing names yet."""
         self._postponed: dict[bytes, bytes] = {}
-        self.holders: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        """The objects of the program that name entries for later use, such as actor classes."""
+        self._holders: dict[int, weak_ref[Any]] = {}
+        """The objects of the program that name entries for later use, such as actor classes. A
+        WeakSet would run Python code when one of them dies, which could swallow a Ctrl-C."""
+        self._prune_at = 0
         self.archives: dict[Any, str] = {}
         """The names of the uploaded directories and modules of runtime_envs, by their contents."""
         self.independent: set[bytes] = set()
@@ -130,7 +132,15 @@ class FunctionTable:
 
     def hold(self, holder: object) -> None:
         """Keep the entries that one of zray's objects names, for as long as that object lives."""
-        self.holders[id(holder)] = holder
+        with self._connection.lock:
+            if len(self._holders) >= self._prune_at:
+                self._holders = {id(each): weak_ref(each) for each in self.holders()}
+                self._prune_at = 2 * len(self._holders) + 16
+            self._holders[id(holder)] = weak_ref(holder)
+
+    def holders(self) -> list[Any]:
+        living = (each() for each in [*self._holders.values()])
+        return [each for each in living if each is not None]
 
     @contextmanager
     def uploading(self) -> Generator[None]:

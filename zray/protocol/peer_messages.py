@@ -1059,7 +1059,7 @@ class Code(PeerMessage, tag=125):
         return self.job is None or _node_of_job(self.job["job"]) in sender
 
 
-class PinCode(PeerMessage, tag=kind_of(messages.PinCode)):
+class PinCode(PeerMessage, tag=247):
     """Keeps entries of the function table for as long as a job of the receiver."""
 
     uses_barrier = False
@@ -1070,7 +1070,7 @@ class PinCode(PeerMessage, tag=kind_of(messages.PinCode)):
         return _node_of_job(self.job) in receiver
 
 
-class FindCode(Request, tag=kind_of(messages.FindCode), kw_only=True):
+class FindCode(Request, tag=248, kw_only=True):
     """Asks which of these entries of the function table the receiver still needs."""
 
     uses_barrier = False
@@ -1078,7 +1078,7 @@ class FindCode(Request, tag=kind_of(messages.FindCode), kw_only=True):
     search: messages.CodeSearch
 
 
-class CodeFound(Reply, tag=kind_of(messages.CodeFound), kw_only=True):
+class CodeFound(Reply, tag=249, kw_only=True):
     """The reply to FIND_CODE."""
 
     senders = _ALL

@@ -122,7 +122,7 @@ class Keeper:
         zray.wait(self.refs[-1:])
 
     def describe(self):
-        return [each.describe() for each in zray.get(self.refs)]
+        return [zray.get(each).describe() for each in self.refs]
 
 
 class Busy:
@@ -162,8 +162,23 @@ def test_values_keep_the_classes_of_an_ended_job_wherever_they_wait(directories,
     (tmp_path / "go").touch()
     zray.get(blocked, timeout=30)
     assert zray.get(keeper.describe.remote(), timeout=30) == ["small", "large", "unread"]
-    for name, actor in actors.items():
-        wait_until(lambda: zray.get(actor.describe.remote(), timeout=30) == name, 30, what=name)  # noqa: B023
+    wait_until(lambda: zray.get([each.describe.remote() for each in actors.values()]) == [*actors])
+
+
+SPILLER = """
+refs = [zray.put(value(f"c{number}", 10**6)) for number in range(12)]
+zray.get(zray.get_actor("keeper").keep.remote(refs))
+"""
+
+
+def test_spilled_values_keep_their_classes(promptly, own_nodes, no_leaks):
+    with zray.init("local", num_cpus=1, namespace="shared", object_store_memory=40 << 20):
+        keeper = zray.remote(num_cpus=0)(Keeper).options(name="keeper").remote()
+        sentinel = bytes.fromhex(
+            run(PRELUDE + SPILLER + SENTINEL, global_state.runtime().directory)
+        )
+        wait_until(lambda: not is_stored(sentinel), 60)
+        assert zray.get(keeper.describe.remote(), timeout=30) == [f"c{n}" for n in range(12)]
 
 
 def test_an_actor_keeps_its_class_and_files_and_they_go_with_it(directories, tmp_path):

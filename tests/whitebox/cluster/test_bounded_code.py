@@ -60,20 +60,21 @@ def instance_of_new_class(number):
     return type("Note", (), {"__module__": "__main__", "number": number})()
 
 
-@pytest.mark.parametrize(
-    "limit",
-    [
-        pytest.param("count", marks=pytest.mark.reaches("client.function_table._PINS_MAX", 8)),
-        pytest.param(
-            "size", marks=pytest.mark.reaches("client.function_table._PINNED_BYTES_MAX", 20_000)
-        ),
-    ],
-)
-def test_classes_beyond_the_limit_of_a_process_travel_in_their_values(one_worker, limit):
+def echo_new_classes():
     echo = zray.remote(lambda value, function: (value, function()))
     for number in range(200):
         value, result = zray.get(echo.remote(instance_of_new_class(number), lambda n=number: n))
         assert value.number == result == number
+
+
+@pytest.mark.reaches("client.function_table._PINS_MAX", 8)
+def test_classes_beyond_the_count_of_a_process_travel_in_their_values(one_worker):
+    echo_new_classes()
+
+
+@pytest.mark.reaches("client.function_table._PINNED_BYTES_MAX", 20_000)
+def test_classes_beyond_the_bytes_of_a_process_travel_in_their_values(one_worker):
+    echo_new_classes()
 
 
 @pytest.mark.reaches("serialization.sources._FILES_MAX", 4)
