@@ -71,6 +71,9 @@ class ActorFailover:
 
     def on_actor_changed(self, actor_id: ActorId) -> None:
         """Replicate the new state or the death of an actor that this node owns."""
+        if self._node.scheduler.state.is_stopping:
+            # The exit of its worker would use a restart here, and the failover another.
+            return
         actor = self._node.actor_manager.actors.get(actor_id)
         if actor is None:
             self.spec_replication.actor_ended(actor_id)

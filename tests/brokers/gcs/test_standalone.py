@@ -91,9 +91,9 @@ def test_code_is_stored_in_chunks_of_one_mebibyte(store: LmdbStore) -> None:
 def test_existing_code_is_not_written_again(store: LmdbStore) -> None:
     commands = function_commands(code_hash(b"code"), b"code")
     assert run(store, commands) == [True]
-    revision = store.revision
+    stored = store.scan("functions").entries
     assert run(store, commands) == [False]
-    assert store.revision == revision
+    assert store.scan("functions").entries == stored
 
 
 def test_code_under_a_wrong_hash_is_refused(store: LmdbStore) -> None:

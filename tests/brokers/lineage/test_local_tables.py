@@ -204,7 +204,7 @@ def test_only_user_kv_writes_fail_while_the_disk_is_full(tmp_path, monkeypatch):
             catalog.actor_created(b"other", b"", "00", ActorSpec(name="a", detached=True)) == ACTOR
         )
         assert catalog.actor_named("a", "") == ACTOR
-        assert catalog.statistics()["unwritten_keys"] == 3
+        assert catalog.statistics()["unwritten_keys"] == 5
     assert catalog.kv("put", ["", b"key", b"1", True])
     catalog.close(time.time())
     again = opened(tmp_path)

@@ -62,3 +62,12 @@ def test_a_late_node_reaches_a_nameless_actor_whose_first_node_is_long_gone(few_
         cluster.remove_node(cluster.add_node())
         wait_until(lambda: successors(head).keys() == {first.node_id}, 60)
         assert zray.get(add.options(**on(cluster.add_node())).remote(counter), timeout=30) == 2
+
+
+def test_the_stop_of_its_node_costs_an_actor_one_restart(cluster):
+    head, first = cluster.add_node(), cluster.add_node()
+    with zray.init(head.directory):
+        counter = zray.get(create.options(**on(first)).remote())
+        assert zray.get(counter.add.remote()) == 1
+        cluster.stop_node(first)
+        assert zray.get(counter.add.remote(), timeout=30) == 2

@@ -1,13 +1,13 @@
 """Tests how the requirements of a runtime_env are read before they are uploaded."""
 
-from typing import Any, cast
+from unittest.mock import MagicMock
 
 import pytest
 
 from zray.client.runtime_env_upload import upload
 from zray.errors import RuntimeEnvSetupError
 
-NOBODY = cast(Any, None)
+NOBODY = MagicMock()
 """No runtime is needed, because these requirements upload no files."""
 
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
 import zray
+from tests.zray.serialization.code_table import runtime_with
 from zray.errors import SerializationError
 from zray.serialization import blob, class_cache, script_catalog, sources
 from zray.serialization.exception_pickler import dump_exception
@@ -188,6 +188,10 @@ class Keeper:
     def put(self, identity: bytes, data: bytes) -> None:
         if data.startswith(b"\x80"):  # Skips source texts, which are not pickles.
             self.code[identity] = data
+
+    def put_if_room(self, identity: bytes, data: bytes) -> bool:
+        self.put(identity, data)
+        return True
 
     def fetch(self, identity: bytes) -> bytes:
         return self.code[identity]
@@ -490,9 +494,7 @@ def test_each_session_publishes_the_source_text() -> None:
     texts = []
     for _ in range(2):
         kept: dict[bytes, bytes] = {}
-        sources.set_current(
-            partial(SimpleNamespace, functions=SimpleNamespace(put=kept.__setitem__))
-        )
+        sources.set_current(partial(runtime_with, kept))
         for number in range(3):
             sent(lambda number=number: number)
         texts.append([data for data in kept.values() if not data.startswith(b"\x80")])

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pickle
 import sys
 from collections.abc import Iterator
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import pytest
 
+from tests.zray.serialization.code_table import runtime_with
 from zray.serialization import sources
 from zray.serialization.closure_tasks import ClosureFamilies
 from zray.serialization.functions import export, load
@@ -58,9 +59,7 @@ def named(name):
 @pytest.fixture(autouse=True)
 def session() -> Iterator[None]:
     code: dict[bytes, bytes] = {}
-    runtime = SimpleNamespace(
-        functions=SimpleNamespace(put=code.__setitem__, fetch=code.__getitem__)
-    )
+    runtime = runtime_with(code)
     sources.set_current(lambda: runtime)
     yield
     sources.set_current(lambda: None)

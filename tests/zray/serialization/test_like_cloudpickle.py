@@ -6,12 +6,13 @@ import pickle
 import subprocess
 import sys
 from collections.abc import Iterator
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import cloudpickle
 import pytest
 
+from tests.zray.serialization.code_table import runtime_with
 from zray.serialization import blob, sources
 from zray.serialization.functions import export
 
@@ -20,6 +21,7 @@ import pickle, sys, types
 from zray.serialization import blob, sources
 sequence, code = pickle.load(sys.stdin.buffer)
 functions = types.SimpleNamespace(fetch=code.__getitem__, put=code.__setitem__)
+functions.put_if_room = lambda *entry: not functions.put(*entry)
 runtime = types.SimpleNamespace(functions=functions)
 sources.set_current(lambda: runtime)
 kept, results = [], []
@@ -34,9 +36,7 @@ IMPORTS = "import abc, collections, dataclasses, enum, functools, random, types,
 @pytest.fixture
 def code() -> Iterator[dict[bytes, bytes]]:
     stored: dict[bytes, bytes] = {}
-    runtime = SimpleNamespace(
-        functions=SimpleNamespace(put=stored.__setitem__, fetch=stored.__getitem__)
-    )
+    runtime = runtime_with(stored)
     sources.set_current(lambda: runtime)
     yield stored
     sources.set_current(lambda: None)

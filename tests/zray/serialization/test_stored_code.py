@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator
-from types import SimpleNamespace
 
 import pytest
 
+from tests.zray.serialization.code_table import runtime_with
 from zray.compat import legacy_pickles
 from zray.serialization import closure_tasks, sources
 from zray.serialization.functions import export
@@ -18,9 +18,7 @@ SCALE = 2
 @pytest.fixture
 def code() -> Iterator[dict[bytes, bytes]]:
     stored: dict[bytes, bytes] = {}
-    runtime = SimpleNamespace(
-        functions=SimpleNamespace(put=stored.__setitem__, fetch=stored.__getitem__)
-    )
+    runtime = runtime_with(stored)
     sources.set_current(lambda: runtime)
     yield stored
     sources.set_current(lambda: None)

@@ -12,6 +12,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from tests.zray.serialization.code_table import runtime_with
 from zray.errors import SerializationError
 from zray.serialization import bindings, blob, script_catalog, sources, stored_code
 from zray.serialization.instance_state import StateCodec
@@ -87,7 +88,7 @@ def test_a_name_that_is_gone_is_an_error_and_an_alias_helps(start, name):
 
 @pytest.mark.parametrize("encode", [dump_by_value, lambda step: blob.encode(step).inband])
 def test_a_pending_call_has_its_enum_members_by_name(start, encode, monkeypatch):
-    functions = SimpleNamespace(put=lambda *_code: None)
+    functions = runtime_with({}).functions
     monkeypatch.setattr(sources, "_current", lambda: SimpleNamespace(functions=functions))
     message = encode(start(SCRIPT)[0].Step.NEW)
     main, codec = start(SCRIPT.replace("NEW = 1", "DRAFT = 1; NEW = 4"))
