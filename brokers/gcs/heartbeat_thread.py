@@ -1,7 +1,8 @@
 """A helper thread that answers heartbeats while the GCS is blocked in a commit.
 
 A commit can take seconds if it is large or the disk is busy. Without heartbeat replies the nodes'
-leases would expire, so the nodes would pause their actors and eventually restart.
+leases would expire, so the nodes would pause their actors and eventually restart. Without
+Raft's heartbeats, the voters would hold one election after another.
 
 The thread runs only while the main thread is inside a commit, so the two never use the same state
 at once. If the main thread hangs in anything other than disk I/O, the thread stops answering,
@@ -10,13 +11,20 @@ because a new GCS process would then do better.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
 import time
 from collections.abc import Callable
 
-_STALL_S = 0.2
-_HANG_S = 2.0
-"""The time after which a commit that is not waiting for the disk counts as hung."""
+from ..storage.sync_timer import SyncTimer
+
+_STALL_S = 0.1
+"""The thread takes over once a commit has lasted this long, well within an election timeout."""
+_POLL_S = 0.02
+_HANG_S = 10.0
+"""The time after which a commit counts as hung, unless the process is in disk sleep. Some file
+systems, such as FUSE, wait in another state."""
 
 
 class HeartbeatThread:
@@ -28,7 +36,7 @@ class HeartbeatThread:
 
     def __init__(self, answer: Callable[[float], None]) -> None:
         self._answer = answer
-        self._commit_started_at: float | None = None
+        self.timer = SyncTimer()
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gcs-relief", daemon=True)
@@ -36,23 +44,20 @@ class HeartbeatThread:
 
     def __enter__(self) -> None:
         """Mark the start of a commit. The main thread must touch no other state until its end."""
-        self._commit_started_at = time.monotonic()
+        self.timer.__enter__()
 
     def __exit__(self, *_error: object) -> None:
         """Mark the end of the commit, and wait until a running call of `answer` has returned."""
         with self._lock:
-            self._commit_started_at = None
+            self.timer.__exit__()
 
     def _run(self) -> None:
-        while not self._stopped.wait(_STALL_S / 2):
-            since = self._commit_started_at
-            if since is None or time.monotonic() - since < _STALL_S:
-                continue
+        running_s = 0.0
+        while not self._stopped.wait(max(_POLL_S, _STALL_S - running_s)):
             with self._lock:
                 now = time.monotonic()
-                if self._commit_started_at == since and (
-                    now - since < _HANG_S or _is_in_disk_wait()
-                ):
+                running_s = self.timer.running_s(now)
+                if running_s >= _STALL_S and (running_s < _HANG_S or _is_in_disk_wait()):
                     self._answer(now)
 
     def close(self) -> None:
@@ -61,9 +66,14 @@ class HeartbeatThread:
 
 
 def _is_in_disk_wait() -> bool:
-    """Return whether the main thread is in uninterruptible disk sleep; True without /proc."""
-    try:
-        with open("/proc/self/stat", "rb") as stat:
-            return stat.read().rpartition(b")")[2].split()[0] == b"D"
-    except OSError:
-        return True
+    """Return whether any thread is in uninterruptible disk sleep; True without /proc.
+
+    The main thread may be waiting for a lock of the thread that writes checkpoints.
+    """
+    with contextlib.suppress(OSError):
+        for thread in os.listdir("/proc/self/task"):
+            with open(f"/proc/self/task/{thread}/stat", "rb") as stat:
+                if stat.read().rpartition(b")")[2].split()[0] == b"D":
+                    return True
+        return False
+    return True

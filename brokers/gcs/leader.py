@@ -32,6 +32,8 @@ The caller (raft_node.py) drives one batch at a time:
 4. flush() sends the heartbeat replies. It runs only after ReadIndex has confirmed the leadership,
    so a deposed leader extends no node's lease.
 
+If a slow disk delays the batch, the caller sends the lease renewals ahead of it (take_renewals()).
+
 No message is queued for a slow peer: clients repeat their requests, and watchers catch up from the
 history. This module does no I/O and reads no clock.
 """
@@ -268,10 +270,10 @@ class Leader:
         reply = encode(wire.Renewed(self.term, session_id, stamp, incarnation, positions, now))
         self._soft_replies.append((peer, reply))
 
-    def answer_heartbeat_during_commit(self, peer: bytes, frame: bytes, now: float) -> bytes | None:
-        """Handle a heartbeat while a commit is in progress, and return its reply.
+    def on_message_during_commit(self, peer: bytes, frame: bytes, now: float) -> bool:
+        """Handle a heartbeat while a commit is in progress. take_renewals() has the reply.
 
-        Return None, without any effect, if the message is not a heartbeat or if this commit may
+        Return False, without any effect, if the message is not a heartbeat or if this commit may
         change whether its node is alive. The caller must then pass it to on_message() after the
         commit.
 
@@ -280,17 +282,18 @@ class Leader:
         """
         message = wire.decode_to_gcs(frame)
         if isinstance(message, wire.Commands) or len(message.packed) != 1:
-            return None
+            return False
         session_id, command = message.session, _soft_command(message.packed[0])
         session = self.state_machine.sessions.get(session_id)
-        is_own_session = self._peer_of_session.get(session_id) == peer
-        if not isinstance(command, commands.Renew) or session is None or not is_own_session:
-            return None
-        if not self._is_live_session(session):
-            return None
+        if not isinstance(command, commands.Renew) or session is None:
+            return False
+        # A new leader may not have heard from the session yet.
+        is_own_session = self._peer_of_session.get(session_id, session.node) == peer
+        if not is_own_session or not self._is_live_session(session):
+            return False
+        self._record_activity(peer, session_id, now)
         self._handle_heartbeat(peer, session_id, session, replace(command, load=None), now)
-        _peer, reply = self._soft_replies.pop()
-        return reply
+        return True
 
     def _set_load(self, session: Session | None, load: bytes) -> None:
         """Store a load report under the session's node, whichever node the report itself names."""
@@ -420,6 +423,17 @@ class Leader:
         """Whether flush() has heartbeats to answer, which requires confirmed leadership."""
         return bool(self._due_replies)
 
+    def take_renewals(self) -> list[tuple[bytes, bytes]]:
+        """Remove and return the lease renewals, each with its peer. They need no commit.
+
+        The caller may send them after a ReadIndex round that starts later than this call.
+        """
+        renewals: list[tuple[bytes, bytes]] = []
+        for replies in (self._due_replies, self._soft_replies):
+            renewals += [(peer, frame) for peer, frame in replies if wire.is_renewal(frame)]
+            replies[:] = [(peer, frame) for peer, frame in replies if not wire.is_renewal(frame)]
+        return renewals
+
     def submit(self, command: Command) -> None:
         """Queue an internal command for the next batch, unless it is already queued."""
         if command not in self._internal:
@@ -506,14 +520,18 @@ class Leader:
 
     # -- timeouts --------------------------------------------------------------------------------
 
-    def _tick(self, now: float) -> None:
-        # If this process or the proxying node has stalled (SIGSTOP, a slow disk), heartbeats may
+    def on_responsive(self, now: float) -> None:
+        """Record that this process answers heartbeats, so that the time counts against leases."""
+        # If this process or the proxying node has stalled (SIGSTOP, swapping), heartbeats may
         # still be unread. That time does not count against the leases.
         stall_s = max(now - self._ran_at, self._proxy_silence_s)
         self._ran_at, self._proxy_silence_s = now, 0.0
         if stall_s > _STALL_S:
             for node in self._lease_deadlines:
                 self._lease_deadlines[node] += stall_s
+
+    def _tick(self, now: float) -> None:
+        self.on_responsive(now)
         if self._cleanups:
             self.submit(commands.NodeEnds())
         proxy_seen_at = now if self._proxy_seen_at is None else self._proxy_seen_at

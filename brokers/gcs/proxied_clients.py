@@ -45,6 +45,10 @@ PEERS_MAX = knobs.raises(16_384)
 """The nodes, gateways and remote drivers that the GCS serves at once. It refuses the messages of
 further ones, whose requests time out."""
 
+DEFERRED_BYTES_MAX = knobs.rebuilds(64 << 20)
+"""The bytes of messages that the GCS keeps while it waits for its disk. It drops further ones,
+which their senders retransmit."""
+
 VOTER = b"voter"
 """Replaces the role or the peer in a message between two GCS processes."""
 
@@ -162,6 +166,8 @@ class Peers:
         """The bytes in flight on each proxy connection."""
         self._was_proxy_active = False
         self._deferred: deque[PeerEvent] = deque()
+        self._deferred_bytes = 0
+        """The size of the frames that were deferred since the queue was last empty."""
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -172,6 +178,13 @@ class Peers:
 
     def defer(self, event: PeerEvent) -> None:
         """Queue an event for receive(), which returns it before any new one."""
+        if not self._deferred:
+            self._deferred_bytes = 0
+        if isinstance(event, ClientMessage | RaftFrame) and event.frame:
+            if self._deferred_bytes >= DEFERRED_BYTES_MAX:
+                knobs.reached("DEFERRED_BYTES_MAX")
+                return
+            self._deferred_bytes += len(event.frame)
         self._deferred.append(event)
 
     def receive(self) -> PeerEvent | None:

@@ -8,6 +8,10 @@ Reads and node heartbeats are answered only after a ReadIndex round has confirme
 sole voter skips that round. Each term gets a new Leader, built from the committed tables, so every
 node starts with a full lease.
 
+A slow disk delays batches, but no lease. If the batch in flight is late, lease renewals get
+ReadIndex rounds of their own. While a sync blocks this member, another thread calls the methods
+that end in `_during_sync`.
+
 This module also sends and installs snapshots, and promotes and demotes members. It opens no socket
 and reads no clock.
 """
@@ -41,7 +45,7 @@ from ..raft.messages import (
     decode_raft_message,
 )
 from ..raft.progress import RESEND_BYTES_PER_S, RESEND_S
-from ..raft.raft import Message, Raft
+from ..raft.raft import HEARTBEAT_INTERVAL_S, Message, Raft, is_periodic
 from ..storage.store import Change
 from ..storage.wal_store import WalStore, changes_of
 from . import commands
@@ -61,8 +65,8 @@ READY_ENTRIES = 100
 """A learner can be promoted only if it lags by at most this many entries."""
 
 UNREACHABLE_S = 30.0
-"""A voter that is silent for this long is demoted if a learner can replace it. A machine that
-merely reboots keeps its vote."""
+"""A voter that is silent or waits for its disk for this long is demoted if a learner can replace
+it. A machine that merely reboots keeps its vote."""
 
 HISTORY_LEN = knobs.rebuilds(5_000, tiny=2)
 """The changes retained for watchers that reconnect. A watcher that lacks more rereads its range."""
@@ -79,6 +83,14 @@ class _InFlight(Struct):
     index: int
     read_round: int
     has_batch: bool
+    started_at: float
+
+
+class _Renewals(Struct):
+    """Lease renewals, each with its peer, that wait for a ReadIndex round (0: none)."""
+
+    replies: list[tuple[bytes, bytes]]
+    read_round: int
 
 
 class RaftNode:
@@ -120,10 +132,14 @@ class RaftNode:
         self._leader_info_key: object = None
         self._leader_info: tuple[int, str, list[str]] = (0, "", [])
         self._now = now
+        """The latest known time. It advances during a slow sync."""
         self._leader_term = 0
         """The term for which `leader` was created."""
         self.leader: Leader | None = None
         self._in_flight: _InFlight | None = None
+        self._renewals: _Renewals | None = None
+        self._may_withdraw = False
+        """Whether a sole voter is writing a proposal that no other member has seen."""
         self._write_error = ""
         """The last write error that was logged."""
         self._snapshot_senders: dict[bytes, SnapshotSender] = {}
@@ -313,6 +329,46 @@ class RaftNode:
             self.raft.on_snapshot_installed(stored_config(self._store))
         self._send_messages([Message(leader, self.raft.term, InstallSnapshotResponse(number))])
 
+    # -- during a slow sync ----------------------------------------------------------------------
+
+    def on_message_during_sync(self, frame: bytes, now: float, sync_s: float) -> bool:
+        """Handle a frame from another member. Return False if on_message() must get it too.
+
+        Raises:
+            RemoteProtocolError: the frame is malformed. It is ignored.
+        """
+        message = decode_raft_message(frame)
+        if message.to != self.voter_id or not self._accepts(message):
+            return True
+        self._addresses[message.sender] = message.address
+        reply = self.raft.step_during_sync(message.sender, message.term, message.rpc, now, sync_s)
+        if reply is not None:
+            self._send_messages([reply])
+        return is_periodic(message.rpc)
+
+    def run_during_sync(self, now: float, sync_s: float, send: Send) -> None:
+        """Send Raft heartbeats and lease renewals, while the sync has run for `sync_s` seconds."""
+        self._now = now
+        self.raft.tick_during_sync(now, sync_s, may_withdraw=self._may_withdraw)
+        self._renew_leases(now, send)
+        self._send_messages(self.raft.take_messages())
+
+    def _renew_leases(self, now: float, send: Send) -> None:
+        """Send the lease renewals without waiting for the batch in flight."""
+        leader, raft = self.leader, self.raft
+        if leader is None or not raft.may_serve or self._leader_term != raft.term:
+            return
+        if self._renewals is None and (replies := leader.take_renewals()):
+            is_alone = raft.is_sole_voter or self._may_withdraw
+            self._renewals = _Renewals(replies, 0 if is_alone else raft.request_read_index(now))
+            self._send_messages(raft.take_messages())
+        renewals = self._renewals
+        if renewals is not None and raft.is_read_confirmed(renewals.read_round):
+            self._renewals = None
+            leader.on_responsive(now)
+            for peer, frame in renewals.replies:
+                send(peer, frame)
+
     # -- persistence -----------------------------------------------------------------------------
 
     def _persist_and_send(self, now: float) -> None:
@@ -342,9 +398,11 @@ class RaftNode:
         raft = self.raft
         raft.tick(now)
         self._persist_and_send(now)
+        now = self._now
         may_serve = raft.may_serve
         if self.leader is not None and not (may_serve and self._leader_term == raft.term):
             self.leader, self._in_flight = None, None  # This discards the batch in flight.
+            self._renewals = None
         if self._in_flight is None or self.leader is None:
             self._store.apply(raft.applicable_index)
         if may_serve and self.leader is None:
@@ -392,7 +450,11 @@ class RaftNode:
         """
         self._now = now
         self._advance(now)
+        now = self._now
         self._try_finish_batch(now, send)
+        batch = self._in_flight
+        if self._renewals or (batch and now - batch.started_at > HEARTBEAT_INTERVAL_S):
+            self._renew_leases(now, send)
         leader, raft = self.leader, self.raft
         if leader is None or self._in_flight is not None or raft.is_transferring:
             return
@@ -402,6 +464,7 @@ class RaftNode:
                 leader.flush(now, send)
             else:
                 self._start_batch(changes, now)
+                now = self._now
                 self._try_finish_batch(now, send)
         except GcsUnavailableError as error:
             leader.fail(error, send)
@@ -430,19 +493,22 @@ class RaftNode:
             # A sole voter stays the leader if its disk is too full for a configuration change.
             if was_sole_voter or raft.is_sole_voter:
                 self._persist_as_sole_voter(now)
-        read_round = 0 if raft.is_sole_voter else raft.request_read_index(now)
-        self._in_flight = _InFlight(index, read_round, changes is not None)
+        read_round = 0 if raft.is_sole_voter else raft.request_read_index(self._now)
+        self._in_flight = _InFlight(index, read_round, changes is not None, now)
         if index or read_round:
             self._persist_and_send(now)
 
     def _persist_as_sole_voter(self, now: float) -> None:
         """Write a sole voter's proposal. If the disk is full, withdraw it and remain the leader."""
         raft = self.raft
+        self._may_withdraw = True
         try:
             self._store.append(*raft.unstable())
         except GcsUnavailableError:
             raft.withdraw(now)
             raise
+        finally:
+            self._may_withdraw = False
         raft.mark_stable()
 
     def _try_finish_batch(self, now: float, send: Send) -> None:
@@ -480,7 +546,7 @@ class RaftNode:
         unreachable = {
             voter
             for voter, progress in raft.progress.items()
-            if now - progress.last_response_at >= UNREACHABLE_S
+            if now - progress.last_response_at + progress.sync_s >= UNREACHABLE_S
         }
         changed = next_configuration(config, self.voter_id, ready, unreachable)
         if changed is not None and not raft.unresponsive(changed, now):

@@ -122,7 +122,7 @@ class GcsServer:
         self._store = store
         self._node_connection = b""
         """The connection of the local node, which also carries the Raft messages."""
-        self._sent_leader_info: tuple[int, str, list[str]] | None = None
+        self._sent_leader_info: tuple[object, ...] | None = None
         self._leader_info_due_at = 0.0
         self.raft_node = RaftNode(
             store,
@@ -198,8 +198,8 @@ class GcsServer:
                 self.stop("the node that started it has ended")
 
     def _run_once(self) -> None:
-        now = time.monotonic()
-        self._receive_all(now)
+        self._receive_all(time.monotonic())
+        now = time.monotonic()  # The installation of a snapshot may have taken long.
         self.raft_node.run(now, time.time(), self._peers.send, self._peers.can_send)
         self._check_commit_failures(now)
         self._publish_leader_info(now)
@@ -218,7 +218,10 @@ class GcsServer:
                 self._log(f"refused a malformed message: {error}")
         else:
             knobs.reached("_BATCH_MESSAGES")
-        if peers.take_proxy_activity() and self.raft_node.leader is not None:
+        self._record_proxy_activity(now)
+
+    def _record_proxy_activity(self, now: float) -> None:
+        if self._peers.take_proxy_activity() and self.raft_node.leader is not None:
             self.raft_node.leader.on_proxy_activity(now)
 
     def _handle_event(self, event: PeerEvent, now: float) -> None:
@@ -244,10 +247,8 @@ class GcsServer:
         return (b"", "") if leader is None else leader.session_identity(session)
 
     def _answer_heartbeats(self, now: float) -> None:
-        """Answer heartbeats while a commit waits for the disk, and defer all other events."""
-        peers, leader = self._peers, self.raft_node.leader
-        if leader is None or not self.raft_node.raft.is_sole_voter:
-            return  # With other voters, a reply needs a ReadIndex round first.
+        """Exchange heartbeats while a commit waits for the disk, and defer all other events."""
+        peers, sync_s = self._peers, self._heartbeat_thread.timer.running_s(now)
         for disconnect in peers.poll_disconnects():
             peers.defer(disconnect)
         for _ in range(_BATCH_MESSAGES):
@@ -255,15 +256,25 @@ class GcsServer:
                 event = peers.receive_new()
                 if event is None:
                     break
-                reply = None
-                if isinstance(event, ClientMessage):
-                    reply = leader.answer_heartbeat_during_commit(event.peer, event.frame, now)
-                if isinstance(event, ClientMessage) and reply is not None:
-                    peers.send(event.peer, reply)
-                else:
+                if not self._handle_during_sync(event, now, sync_s):
                     peers.defer(event)
             except errors.RemoteProtocolError as error:
                 self._log(f"refused a malformed message: {error}")
+        self._record_proxy_activity(now)
+        self.raft_node.run_during_sync(now, sync_s, peers.send)
+        self._publish_leader_info(now)
+
+    def _handle_during_sync(self, event: PeerEvent, now: float, sync_s: float) -> bool:
+        """Return whether the event is done with, and need not wait for the end of the sync."""
+        leader = self.raft_node.leader
+        if isinstance(event, RaftFrame) and event.frame:
+            return self.raft_node.on_message_during_sync(event.frame, now, sync_s)
+        if isinstance(event, ClientMessage) and leader is not None:
+            return leader.on_message_during_commit(event.peer, event.frame, now)
+        if isinstance(event, SubscribeLeader):
+            self._handle_event(event, now)
+            return True
+        return False
 
     def _send_to_voter(self, address: str, frame: bytes) -> None:
         if self._node_connection:
@@ -273,9 +284,11 @@ class GcsServer:
         """Send [term, leader, voters] to the local node whenever it changes.
 
         A follower repeats the message periodically, because it is the node's only sign that this
-        process is alive.
+        process is alive. If the disk is slow, the seconds of its sync follow as a fourth field.
         """
-        leader_info = self.raft_node.leader_info
+        leader_info: tuple[object, ...] = self.raft_node.leader_info
+        if slow_s := self._heartbeat_thread.timer.slow_s(now):
+            leader_info += (round(slow_s, 1),)
         is_due = self.raft_node.leader is None and now >= self._leader_info_due_at
         if self._node_connection and (leader_info != self._sent_leader_info or is_due):
             self._sent_leader_info, self._leader_info_due_at = (

@@ -153,6 +153,8 @@ class GcsService:
     def on_leader(self, sender: Sender, message: peer_messages.GcsLeader) -> None:
         """Handle GCS_LEADER: another node reports the current leader."""
         member = self._cluster.members.get(sender.peer)
+        if message.is_disk_slow and member is not None and member.role is Role.NODE:
+            self._cluster.membership.on_election_delayed()
         self._update_leader(
             message.term,
             message.leader,
@@ -241,6 +243,7 @@ class GcsService:
         self._awaited = awaited
         if self._cluster.gcs_proxy is not None:
             self._cluster.gcs_proxy.process.has_other_voters = len(self.leader_tracker.voters) > 1
+        self._announce_slow_disk()
         self._list_learners()
         if self.key_list is not None and gcs.is_located:
             self.key_list.tick()
@@ -254,6 +257,15 @@ class GcsService:
         if known != self._saved_seeds:
             self._saved_seeds = known
             self._save_seeds(known)
+
+    def _announce_slow_disk(self) -> None:
+        """Tell all nodes if this voter gets no lease either, and its disk delays the election."""
+        cluster, proxy = self._cluster, self._cluster.gcs_proxy
+        if proxy and proxy.slow_sync_s and cluster.node.loop.now >= cluster.membership.lease_until:
+            cluster.membership.on_election_delayed()
+            message = peer_messages.GcsLeader(*self.leader_tracker.fields, is_disk_slow=True)
+            for member in list(cluster.members.values()):
+                cluster.members.send(member.node, message)
 
     def _list_learners(self) -> None:
         """On the leader's node, refresh the list of learners: their tables can replace lost

@@ -124,6 +124,8 @@ class GcsProxy:
         self._is_leader = False
         """Whether the process has reported that it leads. Its replies then show that it is alive.
         """
+        self.slow_sync_s = 0.0
+        """The duration of the process's current or recent sync if that is slow, and else 0."""
         self._subscribe_at = loop.now
         self._died_at: dict[NodeId, float] = {}
         """The time at which each recently dead node was found dead."""
@@ -328,7 +330,10 @@ class GcsProxy:
         else:
             self._handle_leader_info(*unpack_plain(frames[1]))
 
-    def _handle_leader_info(self, term: int, leader: str, voters: list[str]) -> None:
+    def _handle_leader_info(
+        self, term: int, leader: str, voters: list[str], slow_sync_s: float = 0.0
+    ) -> None:
+        self.slow_sync_s = slow_sync_s
         was_leader, self._is_leader = self._is_leader, leader == self._leader_tracker.own
         self._cluster.gcs_service.on_local_leader(term, leader, voters)
         if not self._is_leader or was_leader:

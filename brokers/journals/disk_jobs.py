@@ -8,6 +8,7 @@ from functools import partial
 from ..objects.spill_thread import SpillThread
 from ..processes.futures import Future
 from ..processes.loop import Loop
+from ..storage.sync_timer import SyncTimer
 
 
 class DiskJobs:
@@ -16,6 +17,7 @@ class DiskJobs:
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._thread = SpillThread()
+        self.timer = SyncTimer()
 
     async def run(self, job: Callable[[], None]) -> None:
         """Run a job after the earlier ones. Its exception propagates."""
@@ -23,7 +25,8 @@ class DiskJobs:
 
         def work() -> None:
             try:
-                job()
+                with self.timer:
+                    job()
             except Exception as error:
                 self._loop.call_from_thread(partial(finished.complete, error=error))
             else:

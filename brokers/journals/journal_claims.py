@@ -102,7 +102,7 @@ class JournalClaims:
         self._node.shared_tables.actor_died(actor, keeps_name=False)
         if not may_be_committed:
             with contextlib.suppress(OSError):
-                self._store.remove(actor)
+                self._store.remove(actor, sync=self._node.cluster is None)
 
     async def link(self, source: NodeId, manifest: Manifest) -> str:
         """Have a node do step 2. Return the text of an error, or ""."""
@@ -124,7 +124,8 @@ class JournalClaims:
             await self.repairs.run(
                 partial(store.repair, record.previous, is_durable=record.is_durable)
             )
-            store.link(manifest)
+            store.retain(manifest)  # Otherwise the collector would delete the new link.
+            await self.repairs.run(partial(store.link, manifest))
         except FileNotFoundError:
             return _MISSING
         except DamagedFileError as error:

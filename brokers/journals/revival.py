@@ -339,9 +339,25 @@ class Revival:
             if stored != manifest and (
                 stored or policy.is_usable(record, store.holder) or store.has_journal(record.actor)
             ):
-                store.write_manifest(manifest)
+                store.write_manifest(manifest, sync=self._is_stopping)
+                self._sync_later(store, record)
         except OSError as error:
             self._log_once(f"the manifest of {record.label} cannot be written: {error}")
+
+    def _sync_later(self, store: JournalStore, record: JournalRecord) -> None:
+        """Sync a manifest in a thread, because a slow disk would cost this node its lease.
+
+        No reply waits for that sync: the manifest only repeats what the catalog has committed.
+        """
+
+        async def sync() -> None:
+            try:
+                await self._node.replica_syncs.run(partial(store.sync, record.actor))
+            except OSError as error:
+                self._log_once(f"the manifest of {record.label} cannot be synced: {error}")
+
+        if record.is_durable and not self._is_stopping:
+            self._node.loop.spawn(sync())
 
     def _check_record(self, store: JournalStore, record: JournalRecord) -> None:
         node = self._node
@@ -389,7 +405,8 @@ class Revival:
         for actor, copy in list(store.manifests.items()):
             if copy.record.key == key and policy.is_obsolete(copy, seen.catalog_id, seen.record):
                 try:
-                    store.remove(actor)
+                    store.remove(actor, sync=self._is_stopping)
+                    self._sync_later(store, copy.record)
                 except OSError as error:
                     self._log_once(f"a retained journal cannot be accessed: {error}")
 

@@ -7,7 +7,8 @@ each dead node's successor, which becomes the owner node of its objects and acto
 
 If this node cannot renew its lease for the fencing time (brokers/gcs/fencing_time.py), its actors
 are paused, because other nodes may be about to replace them. The node ends its incarnation when the
-GCS declares it dead, or when the whole lease and then the grace period have passed.
+GCS declares it dead, or when the whole lease and then the grace period have passed. That time
+starts again while a slow disk delays the election of a leader.
 """
 
 from __future__ import annotations
@@ -279,6 +280,13 @@ class Membership:
     def fenced(self, reason: str) -> None:
         """End this incarnation, because the GCS has fenced it."""
         self._end(reason)
+
+    def on_election_delayed(self) -> None:
+        """Start the grace period again, because a voter is alive and waits for its disk.
+
+        This is safe: the actors stay paused, and the next leader fences this node if it is dead.
+        """
+        self._grace_used_s = 0.0
 
     def session_lost(self, now: float) -> None:
         """The GCS does not know this node's session: it lost its files, or forgot a dead node.

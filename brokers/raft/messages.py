@@ -37,9 +37,11 @@ class Heartbeat(Message, tag=3):
 
 
 class HeartbeatResponse(Message, tag=4):
-    """The response to HEARTBEAT."""
+    """The response to HEARTBEAT, and to APPEND_ENTRIES during a slow sync."""
 
     read_round: Count
+    sync_s: float = 0.0
+    """For how long the sender has been waiting for its disk."""
 
 
 class AppendEntries(Message, tag=5):

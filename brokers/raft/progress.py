@@ -33,6 +33,8 @@ class Progress(Struct):
     needs_snapshot: bool = False
     is_disconnected: bool = False
     """Whether the follower's connection has closed since its last response."""
+    sync_s: float = 0.0
+    """For how long the follower had been waiting for its disk at its last response."""
 
     def on_sent(self, index: int, nbytes: int, now: float) -> None:
         """Record that entries up to `index` are in flight, and set the retransmission deadline."""

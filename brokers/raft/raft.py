@@ -29,6 +29,12 @@ Leadership transfer. The leader stops proposing, waits until the transferee has 
 sends TIMEOUT_NOW. The transferee then skips PreVote and overrides leader stickiness. The leader
 aborts the transfer after 0.8 s.
 
+Slow disks. While a sync blocks the caller, it uses step_during_sync() and tick_during_sync(), which
+change neither the log nor the hard state. They exchange heartbeats and stop the election timer, so
+a slow sync causes no election. A vote counts whenever it arrives within its term, so an election
+succeeds however long the syncs take. If a quorum of the followers has much faster disks than the
+leader, the leader transfers the leadership.
+
 Log compaction and snapshots happen outside this module. brokers/storage/wal_store.py drops applied
 entries from the in-memory log (log.py) beyond 16 MiB. If a follower needs a dropped entry, this
 module sets Progress.needs_snapshot, and raft_node.py sends the tables with INSTALL_SNAPSHOT
@@ -75,6 +81,10 @@ leader was gone."""
 
 APPEND_BYTES_MAX = knobs.waits(1 << 20, tiny=1)
 """An APPEND_ENTRIES message ends with the entry that reaches this size."""
+
+_ELECTION_SYNCS = 4
+"""The cost of an election in consecutive syncs: the candidate's vote, the other votes, the no-op,
+and the entry that has to be proposed again."""
 
 NOOP = b"\x90"
 """The body of the entry with which a leader starts its term: an empty msgpack list."""
@@ -151,7 +161,11 @@ class Raft:
         self.role: Role = "follower"
         self.leader = b""
         self._leader_contact_at = float("-inf")
+        self._pre_votes: dict[bytes, bool] = {}
         self._votes: dict[bytes, bool] = {}
+        """The votes of this term, or none if this member cannot become its leader any more."""
+        self._followers_sync_s = 0.0
+        """During a sync: how long the followers have needed to store its entries on a quorum."""
         self.progress: dict[bytes, Progress] = {}
         self.read_round = 0
         """The number of the last ReadIndex round that this member started as the leader."""
@@ -267,6 +281,7 @@ class Raft:
         """Record that the result of unstable() is on disk."""
         self._stable_index = self._log.last_index
         self._is_hard_state_dirty = False
+        self._followers_sync_s = 0.0
         if self.role == "leader":
             self._maybe_commit()
 
@@ -317,12 +332,13 @@ class Raft:
         self.role = "follower"
         self.leader = leader
         self._transfer = None
+        self._votes = {}
         self.progress.clear()
         self._election_deadline = self._random_election_deadline(now)
 
     def _campaign(self, now: float, *, pre_vote: bool, force: bool = False) -> None:
-        # A real vote needs a disk write, which may be slow. A candidate that retried too soon would
-        # miss the responses.
+        # A real vote needs a disk write. A candidate that retried too soon would raise the term
+        # before the responses arrive.
         timeout_s = self._pre_vote_backoff_s if pre_vote else ELECTION_TIMEOUT_S
         self._election_deadline = now + timeout_s * (1 + self._random())
         if pre_vote:
@@ -335,19 +351,30 @@ class Raft:
         if not pre_vote:
             self._set_hard_state(self.term + 1, self.voter_id)
         term = self.term + pre_vote
-        self._votes = {self.voter_id: True}
+        votes = {self.voter_id: True}
+        if pre_vote:
+            self._pre_votes = votes
+        else:
+            self._votes = votes
         request = RequestVote(pre_vote, self._log.last_index, self._log.last_term, force)
         for voter in sorted(self.config.voters - {self.voter_id}):
             self._messages_after_sync.append(Message(voter, term, request))
-        self._count_votes(now)
+        self._count_votes(now, pre_vote=pre_vote)
 
-    def _count_votes(self, now: float) -> None:
+    def _handle_vote(self, sender: bytes, rpc: VoteResponse, now: float) -> None:
+        # A slow disk can delay a real vote until the candidate has begun its next PreVote.
+        if self.role == "trial" if rpc.pre_vote else self._votes:
+            (self._pre_votes if rpc.pre_vote else self._votes)[sender] = rpc.granted
+            self._count_votes(now, pre_vote=rpc.pre_vote)
+
+    def _count_votes(self, now: float, *, pre_vote: bool) -> None:
+        votes = self._pre_votes if pre_vote else self._votes
         voters = self.config.voters
         quorum = len(voters) // 2 + 1
-        granted = sum(self._votes.get(voter, False) for voter in voters)
-        rejected = sum(not self._votes.get(voter, True) for voter in voters)
+        granted = sum(votes.get(voter, False) for voter in voters)
+        rejected = sum(not votes.get(voter, True) for voter in voters)
         if granted >= quorum:
-            if self.role == "trial":
+            if pre_vote:
                 self._campaign(now, pre_vote=False)
             else:
                 self._become_leader(now)
@@ -416,9 +443,7 @@ class Raft:
             self._pre_vote_backoff_s = PRE_VOTE_RETRY_S
             self._handle_leader_message(sender, rpc, now)
         elif isinstance(rpc, VoteResponse):
-            if self.role == ("trial" if rpc.pre_vote else "candidate"):
-                self._votes[sender] = rpc.granted
-                self._count_votes(now)
+            self._handle_vote(sender, rpc, now)
         elif self.role == "leader" and sender in self.progress:
             self._handle_response(sender, rpc, now)
 
@@ -505,6 +530,7 @@ class Raft:
 
     def _become_leader(self, now: float) -> None:
         self.role, self.leader = "leader", self.voter_id
+        self._votes = {}
         self._pre_vote_backoff_s = PRE_VOTE_RETRY_S
         self.progress.clear()
         self._update_progress(now)
@@ -578,8 +604,10 @@ class Raft:
                     max(progress.match_index, 0) if progress.is_match_known else progress.sent_index
                 )
             if not self._send_entries(voter, progress, now):
-                commit_index = min(self.commit_index, progress.match_index)
-                self._send(voter, Heartbeat(commit_index, self.read_round))
+                self._send_heartbeat(voter, progress)
+
+    def _send_heartbeat(self, voter: bytes, progress: Progress) -> None:
+        self._send(voter, Heartbeat(min(self.commit_index, progress.match_index), self.read_round))
 
     def _send_entries(self, voter: bytes, progress: Progress, now: float) -> bool:
         """Send a follower its unsent entries or a probe. Return whether a message was sent."""
@@ -602,8 +630,13 @@ class Raft:
             knobs.reached("APPEND_BYTES_MAX")
 
     def _handle_response(self, sender: bytes, rpc: Rpc, now: float) -> None:
+        self._record_response(sender, rpc, now)
+        self._maybe_commit()
+
+    def _record_response(self, sender: bytes, rpc: Rpc, now: float) -> None:
         progress = self.progress[sender]
         progress.last_response_at, progress.is_disconnected = now, False
+        progress.sync_s = rpc.sync_s if isinstance(rpc, HeartbeatResponse) else 0.0
         if isinstance(rpc, HeartbeatResponse):
             progress.read_round = max(progress.read_round, rpc.read_round)
         elif isinstance(rpc, AppendEntriesResponse):
@@ -615,7 +648,6 @@ class Raft:
             elif match_index == NEEDS_SNAPSHOT or not progress.is_match_known:
                 progress.sent_index, progress.resend_at = match_index, 0.0
             self._send_entries(sender, progress, now)
-        self._maybe_commit()
 
     def _maybe_commit(self) -> None:
         """Commit the entries that a quorum has, and complete a pending leadership transfer."""
@@ -638,6 +670,60 @@ class Raft:
         if self.role == "leader":
             self._become_follower(b"", now)
 
+    # -- during a slow sync ----------------------------------------------------------------------
+
+    def step_during_sync(
+        self, sender: bytes, term: int, rpc: Rpc, now: float, sync_s: float
+    ) -> Message | None:
+        """Process what needs no disk, and return a response that can be sent at once.
+
+        The caller must also pass the message to step() after the sync, unless is_periodic(rpc).
+
+        Args:
+            sync_s: for how long the sync has been running.
+        """
+        if isinstance(rpc, Heartbeat | AppendEntries) and term >= self.term:
+            if (sender, term) == (self.leader, self.term):
+                self._leader_contact_at = now
+            # The response claims only that this member has not voted in a later term, which holds
+            # for its disk too.
+            return Message(sender, term, HeartbeatResponse(rpc.read_round, sync_s))
+        if term == self.term and sender in self.progress:
+            if isinstance(rpc, HeartbeatResponse):
+                self._record_response(sender, rpc, now)
+            elif isinstance(rpc, AppendEntriesResponse) and rpc.success:
+                self.progress[sender].on_acknowledged(rpc.match_index, rpc.read_round, now)
+        return None
+
+    def tick_during_sync(self, now: float, sync_s: float, *, may_withdraw: bool) -> None:
+        """Send the leader's heartbeats, or postpone the next election.
+
+        Args:
+            may_withdraw: whether withdraw() may follow, so that no new entry may be sent.
+        """
+        if self.role != "leader":
+            self._election_deadline = self._random_election_deadline(now)
+        elif now >= self._heartbeat_deadline and may_withdraw:
+            self._heartbeat_deadline = now + HEARTBEAT_INTERVAL_S
+            for voter, progress in self.progress.items():
+                self._send_heartbeat(voter, progress)
+        elif now >= self._heartbeat_deadline:
+            self._broadcast_heartbeat(now)
+            self._transfer_if_slowest(sync_s)
+
+    def _transfer_if_slowest(self, sync_s: float) -> None:
+        """Transfer the leadership once this sync has cost more than an election would."""
+        voters = self.config.voters
+        ahead = sorted(
+            voter
+            for voter in voters - {self.voter_id}
+            if self.progress[voter].match_index == self._log.last_index
+        )
+        if len(ahead) <= len(voters) // 2:
+            self._followers_sync_s = sync_s
+        elif sync_s > max(2 * ELECTION_TIMEOUT_S, _ELECTION_SYNCS * self._followers_sync_s):
+            self._send(ahead[0], TimeoutNow())
+
     # -- leadership transfer ---------------------------------------------------------------------
 
     def transfer_leadership(self, voter: bytes, now: float) -> None:
@@ -656,3 +742,13 @@ class Raft:
         assert self._log.compacted_index <= self.commit_index <= self._log.last_index
         assert self._stable_index <= self._log.last_index
         assert (self.role == "leader") == (self.leader == self.voter_id)
+        assert not self._votes or (self._voted_for == self.voter_id and not self.leader)
+
+
+def is_periodic(rpc: Rpc) -> bool:
+    """Return whether the sender repeats a message anyway, so that a late copy is worthless.
+
+    A late PreVote would even do harm: it would depose the candidate that the sync has voted for.
+    """
+    is_pre_vote = isinstance(rpc, RequestVote) and rpc.pre_vote
+    return is_pre_vote or isinstance(rpc, Heartbeat | HeartbeatResponse)

@@ -18,5 +18,6 @@ Files (P = pure state machine, S = does I/O):
     lmdb_env.py       S  one LMDB directory: its lock, fork guard, durability and errors
     checkpoint.py     S  keeps one LMDB state intact across a power loss
     fsync_thread.py   S  syncs files once a second in the background
+    sync_timer.py     S  times syncs, so that a health check can name a slow disk
     recovery.py       S  sets a damaged directory aside and runs salvage.py to copy its intact part
 """

@@ -8,6 +8,8 @@ from collections.abc import Callable
 
 from zray.errors import GcsError
 
+from .sync_timer import SyncTimer
+
 _log = logging.getLogger(__name__)
 
 _JOIN_TIMEOUT_S = 3.0
@@ -24,6 +26,7 @@ class FsyncThread:
     def __init__(self, *syncs: Callable[[], None], every_s: float = 1.0) -> None:
         self._syncs = syncs
         self._every_s = every_s
+        self.timer = SyncTimer()
         self._stopped = threading.Event()
         self._failing: dict[Callable[[], None], str] = {}
         self._thread = threading.Thread(target=self._run, name="gcs-sync", daemon=True)
@@ -33,7 +36,8 @@ class FsyncThread:
         while not self._stopped.wait(self._every_s):
             for sync in self._syncs:
                 try:
-                    sync()
+                    with self.timer:
+                        sync()
                 except GcsError as error:
                     if self._failing.get(sync) != str(error):
                         self._failing[sync] = str(error)

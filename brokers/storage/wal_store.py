@@ -432,7 +432,7 @@ class WalStore:
         Raises:
             GcsUnavailableError: the disk is full. Nothing was changed.
         """
-        with self._tables_lock:
+        with self.around_commit, self._tables_lock:
             first_file = self._log.file_number + 1
             metadata = _LogMetadata(term, self.hard_state, first_file)
             self._tables.replace(rows, revision, index=index, log_metadata=metadata.pack())

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim import voter_changes
+from tests.sim import slow_disks, voter_changes
 from tests.sim.voters import run_world, simulate_voters
 from tests.tiers import sweep
 
@@ -58,3 +58,26 @@ def test_voters_start_one_after_another_in_any_order() -> None:
     for seed in range(20):
         scenario = voter_changes.voters_start_one_after_another
         voter_changes.simulate_scenario(seed, 3 + seed % 2 * 2, scenario)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "sizes"),
+    [
+        (slow_disks.all_disks_are_slow, (1, 3, 5)),
+        (slow_disks.the_followers_are_slow, (3, 5)),
+        (slow_disks.a_slow_leader_hands_over, (3, 5)),
+        (slow_disks.the_leader_dies_while_all_disks_are_slow, (3, 5)),
+        (slow_disks.a_node_dies_while_all_disks_are_slow, (1, 3)),
+    ],
+)
+def test_slow_syncs_only_delay_writes(scenario, sizes) -> None:
+    for seed, voters in enumerate(sizes):
+        slow_disks.simulate_slow(seed, voters, scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", sweep((15, 300), in_ci=1))
+def test_raft_and_leases_are_safe_on_slow_disks(count: int) -> None:
+    worlds = (slow_disks.SlowChurnWorld(seed, 3 + seed % 3, check_every=8) for seed in range(count))
+    seen = [run_world(world, seed).coverage["slow syncs"] for seed, world in enumerate(worlds)]
+    assert sum(seen) > count

@@ -15,8 +15,6 @@ from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.commands import Command
 from zray.errors import GcsError
 
-_LIMIT_S = 20.0
-
 
 class ChurnWorld(VotersWorld):
     """The usual faults, and an operator who removes voters and adds them again."""
@@ -38,6 +36,8 @@ class ChurnWorld(VotersWorld):
 class ScriptedWorld(VotersWorld):
     """A reliable network on which only the scenario causes faults."""
 
+    limit_s = 20.0
+
     def __init__(self, seed: int, voters: int, scenario: Callable[[ScriptedWorld], None]) -> None:
         super().__init__(seed, voters, check_every=32)
         self.loss, self.faults_ended = 0.0, True
@@ -55,7 +55,7 @@ class ScriptedWorld(VotersWorld):
 
     def until(self, condition: Callable[[], object], what: str) -> None:
         """Run until a condition holds."""
-        limit = self.now + _LIMIT_S
+        limit = self.now + self.limit_s
         while not condition():
             assert self.now < limit, f"timed out waiting for {what}"
             self.now, _number, event = heapq.heappop(self._events)

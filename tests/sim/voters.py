@@ -193,18 +193,20 @@ class SimVoter:
         if due < float("inf"):
             self._wake_at(max(due, world.now + 0.0005))
 
+    def on_raft_frame(self, frame: bytes) -> None:
+        if self.voter is not None:
+            self.voter.on_message(frame, self.world.now)
+
+    def on_client_frame(self, node: bytes, frame: bytes) -> None:
+        if self.voter is not None and self.voter.leader is not None:
+            self.voter.leader.on_message(node, frame, self.world.now, node)
+
     # -- sending ---------------------------------------------------------------------------------
 
     def _send_to_voter(self, address: str, frame: bytes) -> None:
         world = self.world
         other = world.voters[address]
-
-        def arrives() -> None:
-            voter = other.voter
-            if voter is not None:
-                voter.on_message(frame, world.now)
-
-        world.send(self.address, address, lambda: other.enqueue(arrives))
+        world.send(self.address, address, lambda: other.enqueue(lambda: other.on_raft_frame(frame)))
 
     def _send_to_node(self, peer: bytes, frame: bytes) -> bool:
         node = self.world.nodes[peer]
@@ -263,9 +265,7 @@ class SimClient:
 
         def arrives() -> None:
             for frame in frames:
-                voter = target.voter
-                if voter is not None and voter.leader is not None:
-                    voter.leader.on_message(node, frame, world.now, node)
+                target.on_client_frame(node, frame)
 
         world.send(self.name, target.address, lambda: target.enqueue(arrives))
 
@@ -315,6 +315,8 @@ class VotersWorld:
         faults_s: the length of the period with faults.
     """
 
+    voter_class = SimVoter
+
     def __init__(
         self, seed: int, voters: int, *, check_every: int = 1, faults_s: float = 10.5
     ) -> None:
@@ -336,7 +338,7 @@ class VotersWorld:
         self.events = 0
         self.coverage: Counter[str] = Counter()
         """Coverage counters, which show whether the seeds reach the interesting events."""
-        created = [SimVoter(self, number) for number in range(voters)]
+        created = [self.voter_class(self, number) for number in range(voters)]
         self.first = created[0]
         self.voters = {one.address: one for one in created}
         for one in created:

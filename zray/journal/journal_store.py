@@ -106,12 +106,24 @@ class JournalStore:
     def is_retained(self, actor: ActorId) -> bool:
         return actor in self.manifests or self.path(actor) + MANIFEST_SUFFIX in self.unreadable
 
-    def write_manifest(self, manifest: Manifest) -> None:
+    def write_manifest(self, manifest: Manifest, *, sync: bool = True) -> None:
+        """Replace a manifest. Without `sync`, a durable actor needs a later call of sync()."""
         record = manifest.record
         path = self.path(record.actor) + MANIFEST_SUFFIX
-        write_atomically(path, pack_manifest(manifest), sync=record.is_durable)
-        self.manifests[record.actor] = manifest
-        self.unreadable.pop(path, None)
+        write_atomically(path, pack_manifest(manifest), sync=sync and record.is_durable)
+        self.retain(manifest)
+
+    def retain(self, manifest: Manifest) -> None:
+        """Record a manifest that is on the disk, or that link() is about to write."""
+        self.manifests[manifest.record.actor] = manifest
+        self.unreadable.pop(self.path(manifest.record.actor) + MANIFEST_SUFFIX, None)
+
+    def sync(self, actor: ActorId) -> None:
+        """Make the last change or the removal of an actor's manifest durable (any thread)."""
+        path = self.path(actor) + MANIFEST_SUFFIX
+        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+            os.fsync(file.fileno())
+        sync_directory(self.directory)
 
     def repair(self, actor: ActorId, *, is_durable: bool) -> None:
         """Verify a durable journal and its key database, and cut off its torn tail (any thread).
@@ -131,22 +143,23 @@ class JournalStore:
             DurableJournal(path, lambda: sync_directory(self.directory), intact=intact).close()
 
     def link(self, manifest: Manifest) -> None:
-        """Give the journal of a record's previous actor to its new actor, and keep the old name."""
+        """Give the journal of a record's previous actor to its new actor too (any thread)."""
         source, target = self.path(manifest.record.previous), self.path(manifest.record.actor)
-        self.write_manifest(manifest)
+        data, is_durable = pack_manifest(manifest), manifest.record.is_durable
+        write_atomically(target + MANIFEST_SUFFIX, data, sync=is_durable, is_shared=source == target)
         for suffix in _LINKED_SUFFIXES if source != target else ():
             if not suffix or os.path.exists(source + suffix):
                 os.link(source + suffix, target + suffix)
         sync_directory(self.directory)
 
-    def remove(self, actor: ActorId) -> None:
-        """Delete a retained journal with its manifest."""
+    def remove(self, actor: ActorId, *, sync: bool = True) -> None:
+        """Delete a retained journal with its manifest. `sync` is as in write_manifest()."""
         remove_journal(self.directory, actor)
         for suffix in (_CODE_SUFFIX, MANIFEST_SUFFIX):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self.path(actor) + suffix)
         manifest = self.manifests.pop(actor, None)
-        if manifest is not None and manifest.record.is_durable:
+        if sync and manifest is not None and manifest.record.is_durable:
             sync_directory(self.directory)
 
     def remove_all(self, key: bytes) -> None:

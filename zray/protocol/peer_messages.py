@@ -1234,7 +1234,7 @@ class GcsLeader(PeerMessage, tag=172):
 
     It is broadcast on a change, and sent to a node whose request came to the wrong place. leader is
     the address of the leader's node, or empty. voters has the addresses of all voters. The view
-    with the higher term wins.
+    with the higher term wins. is_disk_slow says that the sender's disk delays an election.
     """
 
     uses_barrier = False
@@ -1242,6 +1242,7 @@ class GcsLeader(PeerMessage, tag=172):
     term: Count
     leader: _Leader
     voters: list[_Address]
+    is_disk_slow: bool = False
 
 
 class GcsRaft(PeerMessage, tag=173):

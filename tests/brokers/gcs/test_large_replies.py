@@ -111,9 +111,10 @@ def test_a_heartbeat_is_answered_during_a_commit_and_renews_the_lease(world):
     client.session.last_received_at = world.now
     client.session.tick(world.now)
     (beat,) = client.sent
-    answer = world.replica.answer_heartbeat_during_commit(b"one", beat, world.now)
+    assert world.replica.on_message_during_commit(b"one", beat, world.now)
+    ((_peer, answer),) = world.replica.take_renewals()
     assert type(wire.decode_from_gcs(answer)) is wire.Renewed
-    assert world.replica.answer_heartbeat_during_commit(b"another", beat, world.now) is None, (
+    assert not world.replica.on_message_during_commit(b"another", beat, world.now), (
         "the session belongs to another client"
     )
     client.sent.clear()

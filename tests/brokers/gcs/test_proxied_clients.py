@@ -15,6 +15,7 @@ from zray.brokers.gcs.proxied_clients import (
     Disconnected,
     FlowAck,
     Peers,
+    RaftFrame,
     Unlinked,
 )
 from zray.errors import RemoteProtocolError
@@ -216,3 +217,13 @@ def test_a_peer_beyond_the_limit_is_refused_until_another_has_left(world: World)
         world.says(OTHER, b"node", b"x")
     world.says(b"", encode(Unlinked(NODE, False)))
     assert world.says(OTHER, b"node", b"x") == ClientMessage(OTHER, Role.NODE, OTHER, b"x")
+
+
+@pytest.mark.reaches("brokers.gcs.proxied_clients.DEFERRED_BYTES_MAX", 10)
+def test_a_hung_disk_defers_only_so_many_frames_but_every_disconnect() -> None:
+    peers = Peers(Link())
+    frame, closed = RaftFrame(NODE, bytes(10)), RaftFrame(NODE, b"")
+    for _round in range(2):
+        for event in (frame, frame, closed):
+            peers.defer(event)
+        assert list(iter(peers.receive, None)) == [frame, closed]

@@ -152,7 +152,7 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.GcsRaft: ["tcp://10.0.0.2:1", 0, 10],
     peer_messages.GcsReplica: [True],
     peer_messages.Transfer: [b"header"],
-    peer_messages.GcsLeader: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"]],
+    peer_messages.GcsLeader: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"], False],
     peer_messages.Query: [1, "tasks", {"limit": 3}],
     peer_messages.QueryRows: [1, [["row"]], 0, None, 1.5, 2],
     peer_messages.QueryNext: [1, 1],
