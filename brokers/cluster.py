@@ -565,7 +565,8 @@ class Cluster:
                 self.inbox.end(stream)
         self.losses[peer] += 1
         if member.role is Role.NODE:  # The loss of a remote driver is routine.
-            row = LostNode(node.clock(), peer, reason, member.address, member.details)
+            nodes_before = len(self.members.nodes) + 1
+            row = LostNode(node.clock(), peer, reason, member.address, member.details, nodes_before)
             if len(self.lost_nodes) == _LOST_NODES_MAX:
                 knobs.reached("_LOST_NODES_MAX")
             self.lost_nodes.append(row)

@@ -107,8 +107,10 @@ from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
 from .state_api.autoscaler_status import AutoscalerStatus
 from .state_api.deadlock_monitor import DeadlockMonitor
+from .state_api.health import event_totals
 from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
+from .state_api.recent_counts import SAMPLE_S, RecentCounts
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -285,6 +287,8 @@ class Node:
         self.process_queries = ProcessQueries(self.processes, self.sender, self.loop)
         self.queries = PeerQueries(self)
         self.autoscaler = AutoscalerStatus()
+        self.recent_events = RecentCounts(partial(event_totals, self))
+        self.loop.call_every(SAMPLE_S, self.recent_events.sample)
         self.deadlock_detector = DeadlockMonitor(self)
 
         preloading.start_for_node(self, self.settings.get("preload"))

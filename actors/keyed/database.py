@@ -32,7 +32,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import chain, islice
 from zlib import crc32
@@ -78,6 +78,8 @@ class StateDatabase:
         self, path: str, anchor: DatabaseAnchor, *, is_durable: bool, must_exist: bool = False
     ) -> None:
         self._path, self.anchor, self._is_durable = path, anchor, is_durable
+        self.on_unusable: Callable[[str], None] | None = None
+        """Called before an error that will recur for as long as the file stays open."""
         is_verified, anchor.is_verified = anchor.is_verified, False
         try:
             if anchor.version is None:
@@ -96,6 +98,8 @@ class StateDatabase:
             raise self._error(error) from None
 
     def _error(self, cause: Exception) -> errors.DurabilityError:
+        if self.on_unusable and isinstance(cause, DamagedFileError | lmdb.PanicError):
+            self.on_unusable(str(cause))
         text = f"{self._path} can't be used ({cause}): free or repair the disk"
         if isinstance(cause, DamagedFileError):
             advice = "close the KeyedActors, and create them again without their state"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray.client import global_state
@@ -138,9 +139,12 @@ class ShardStore(StateStore):
                 self.codec.decode(state)
 
     def start(self, actors: ActorExecutor, instance: Instance, /) -> ShardExecutor:
+        from ..recovery.output_commit import restart_from_copies
         from .shard_executor import ShardExecutor  # A driver imports this module too.
         from .subscriptions import KeySubscriptions
 
+        if instance.spec.survives_node:
+            self._database.on_unusable = partial(restart_from_copies, instance.description)
         self.executor = ShardExecutor(actors, instance, self)
         self.subscriptions = KeySubscriptions(self.executor)
         self.subscriptions.start()

@@ -10,6 +10,7 @@ journal's start moves, and the preamble is written again, only after enough stal
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 from collections.abc import Iterable
@@ -206,10 +207,11 @@ class Checkpointer:
         try:
             store_of(self._instance.value).after_checkpoint(self._sync_copies)
         except errors.DurabilityError as error:
-            if self._durability is not None:
+            if self._durability is not None and not self._durability.is_replicated:
                 self._durability.abort(str(error))
             if not self._has_store_failed:  # The state is still in the checkpoint.
-                print(f"{self._instance.description}: {error}", file=sys.stderr)
+                with contextlib.suppress(OSError):  # The log may be on the same disk.
+                    print(f"{self._instance.description}: {error}", file=sys.stderr)
             self._has_store_failed = True
 
     def _end_at_last_number(self) -> None:

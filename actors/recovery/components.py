@@ -11,7 +11,19 @@ from threading import get_ident
 
 from zray import errors
 from zray.journal.checkpoints import DatabaseAnchor
-from zray.journal.journal import DATABASE_SUFFIX, Journal, is_partial, journal_exists, journal_path
+from zray.journal.journal import (
+    DATABASE_SUFFIX,
+    DISK_FULL,
+    LOST_STATE_ADVICE,
+    DamagedFileError,
+    Journal,
+    is_installing,
+    is_partial,
+    journal_exists,
+    journal_path,
+)
+from zray.journal.journal_copy import verify_files
+from zray.protocol import messages
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE, NodeId, node_of
 from zray.serialization import earlier_run
 
@@ -39,6 +51,7 @@ from .timer_table import TimerTable
 
 _DISK_FULL_STATUS = "nothing: its disk has no room for its journal"
 _DISK_FULL_RETRY_S = 0.5
+_INSTALL_POLL_S = 0.005
 
 
 class Components:
@@ -146,7 +159,33 @@ def _needs_replica(instance: Instance, node: NodeId) -> bool:
 def _open_journal(
     context: ExecutionContext, instance: Instance
 ) -> tuple[Journal, Durability | None]:
-    """Open or create the actor's journal. Unless it is durable, writes block on a full disk."""
+    """Open or create the actor's journal. If it is damaged, fetch the other copy first."""
+    connection, has_copy = context.runtime.connection, instance.spec.survives_node
+    directory = connection.welcome.get("journal_directory") or connection.directory
+    path, wait_for_space = journal_path(directory, instance.actor), _space_waiter(context, instance)
+    while True:
+        while is_partial(path) or is_partial(path + DATABASE_SUFFIX):
+            if is_installing(path):
+                time.sleep(_INSTALL_POLL_S)
+            else:  # The node has no space for the rest of the replica.
+                wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
+        try:
+            return _open_files(context, instance, path, wait_for_space)
+        except OSError as error:
+            if error.errno not in DISK_FULL:
+                raise
+            wait_for_space(error)
+        except errors.ReplayError as error:
+            if not (has_copy and instance.lifecycle.has_journal):
+                raise
+            has_copy = False
+            if problem := context.runtime.rpc.request(messages.RepairJournal(instance.actor)):
+                text, actor_id = f"{error.args[0]} ({problem})", instance.actor.hex()
+                raise type(error)(text, actor_id=actor_id, reason=error.reason) from None
+
+
+def _space_waiter(context: ExecutionContext, instance: Instance) -> Callable[[OSError], None]:
+    """Return the function that reports a full disk, and pauses before the next attempt."""
     is_reported = False
 
     def wait_for_space(error: OSError) -> None:
@@ -160,22 +199,37 @@ def _open_journal(
         time.sleep(_DISK_FULL_RETRY_S)
         instance.running.name = name
 
-    connection = context.runtime.connection
-    directory = connection.welcome.get("journal_directory") or connection.directory
-    path = journal_path(directory, instance.actor)
-    while is_partial(path) or is_partial(path + DATABASE_SUFFIX):
-        # The node has no space for the rest of the replica.
-        wait_for_space(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path))
+    return wait_for_space
+
+
+def _open_files(
+    context: ExecutionContext, instance: Instance, path: str, on_full: Callable[[OSError], None]
+) -> tuple[Journal, Durability | None]:
+    """Writes wait on a full disk, unless the actor is durable and has no replica.
+
+    Raises:
+        ReplayError: a file is missing, damaged or unreadable.
+        OSError: the disk is full, or the journal cannot be created.
+    """
     if durable := instance.spec.durable:
         durability = Durability(context, instance, durable, path)
+        if durability.is_replicated:
+            durability.journal.on_full = on_full
         return durability.journal, durability
     has_journal = instance.lifecycle.has_journal
     # Without that flag, an earlier incarnation may have died before it created the file.
     exists = (has_journal or instance.incarnation > 0) and journal_exists(path)
-    if has_journal and not exists:
-        reason = f"its journal {path} is missing"
-        text = f"{instance.description} can't be recovered: {reason}"
-        raise errors.ReplayError(text, actor_id=instance.actor.hex(), reason=reason)
-    journal = Journal(path, create=not exists)
-    journal.on_full = wait_for_space
+    try:
+        if has_journal and not exists:
+            raise DamagedFileError(f"its journal {path} is missing")
+        if exists and instance.spec.survives_node:
+            verify_files(path)  # Later it would be too late for the other copy.
+            instance.info.database.is_verified = True
+        journal = Journal(path, create=not exists)
+    except (DamagedFileError, OSError) as error:
+        if isinstance(error, OSError) and (error.errno in DISK_FULL or not exists):
+            raise
+        text = f"{instance.description} can't be recovered: {error}. To go on, {LOST_STATE_ADVICE}"
+        raise errors.ReplayError(text, actor_id=instance.actor.hex(), reason=str(error)) from None
+    journal.on_full = on_full
     return journal, None

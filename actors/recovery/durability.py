@@ -1,7 +1,7 @@
 """Opens, locks and syncs the journal of a durable actor. output_commit.py says when it syncs.
 
 If the disk fails or is full, the actor ends with DurabilityError. Its files then hold the state
-behind every reply that has left.
+behind every reply that has left. An actor with a replica instead waits for space, or restarts.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zray import errors
 from zray.client.core_worker import CoreWorker
 from zray.journal import durable_directory, durable_files
 from zray.journal.durable_journal import DurableJournal
-from zray.journal.journal import DamagedFileError
+from zray.journal.journal import DISK_FULL, DamagedFileError
 from zray.journal.output_hold import OutputHold
 from zray.protocol import messages, outcome
 from zray.protocol.codec import encode
@@ -25,7 +25,7 @@ from zray.serialization.exceptions import encode_exception
 
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
-from .output_commit import SyncGate
+from .output_commit import SyncGate, restart_from_copies
 
 _EXIT_WAIT_S = 1.0
 """The node must learn why the actor has ended before it sees the worker's exit."""
@@ -39,6 +39,7 @@ class Durability:
 
     Raises:
         DurabilityError: the journal is in use, damaged or missing, or the disk fails.
+        OSError: the disk is full, and the actor has a replica. The caller should try again.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class Durability:
         self._context, self._instance, self._spec = context, instance, spec
         self._directory = spec.directory or os.path.dirname(node_path)
         self._is_locked = False
+        self.is_replicated = instance.spec.survives_node and not spec.directory
         try:
             self.journal = self._open(node_path)
         except BaseException as error:
@@ -79,6 +81,8 @@ class Durability:
         except DamagedFileError as error:
             raise self.damage_error(str(error)) from None
         except OSError as error:
+            if self.is_replicated and error.errno in DISK_FULL:
+                raise
             raise self.error(f"{path} can't be written ({error})", _DISK_ADVICE) from None
         instance.info.database.is_verified = True
         if spec.directory:
@@ -126,6 +130,8 @@ class Durability:
 
     def abort(self, reason: str, advice: str = "") -> NoReturn:
         """End the actor, because its state cannot be stored (any thread)."""
+        if self.is_replicated and not advice:
+            restart_from_copies(self._instance.description, reason)
         abort_actor(
             self._context.runtime, self._instance, self.error(reason, advice or _DISK_ADVICE)
         )

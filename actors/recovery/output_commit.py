@@ -16,12 +16,13 @@ Without either option, an output leaves with the worker's next flush.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 from weakref import WeakValueDictionary
 
 from zray.client.core_worker import CoreWorker
@@ -40,6 +41,16 @@ if TYPE_CHECKING:
 _POLL_S = 0.5
 _NAMES_OBJECTS = frozenset((outcome.STORED, outcome.REMOTE, outcome.WITH_REFS))
 """The tags of outcomes that are in the node's memory, or refer to objects that are."""
+
+
+def restart_from_copies(description: str, reason: str) -> NoReturn:
+    """End the worker of a replicated actor whose files have become unusable (any thread).
+
+    The next incarnation verifies the files, and fetches the replica if they are damaged.
+    """
+    with contextlib.suppress(OSError):  # The log may be on the same disk.
+        os.write(2, f"{description} restarts: {reason}\n".encode(errors="replace"))
+    os._exit(1)
 
 
 class SyncGate:
@@ -67,6 +78,8 @@ class _AckRouter(WeakValueDictionary[ActorId, "OutputCommit"]):
 
     def __call__(self, ack: messages.JournalAck) -> None:
         commit = self.get(ack.actor)
+        if commit is not None and ack.damage:
+            restart_from_copies(f"actor {ack.actor.hex()}", ack.damage)
         if commit is not None:  # Otherwise the actor has ended.
             commit.on_ack(ack.calls, ack.started, ack.request)
 

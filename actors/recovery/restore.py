@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
-from zray.journal.journal import DamagedJournalError
+from zray.journal.journal import LOST_STATE_ADVICE, DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
 from zray.protocol.ids import number_of, owner_of
 from zray.protocol.packing import packb
@@ -87,7 +87,9 @@ class Restorer:
         except DamagedJournalError as error:
             if parts.durability is not None:
                 raise parts.durability.damage_error(str(error)) from None
-            raise self._error(f"can't be recovered: {error}", str(error)) from None
+            raise self._error(
+                f"can't be recovered: {error}. To go on, {LOST_STATE_ADVICE}", str(error)
+            ) from None
         self._replayer = Replayer(self._error, self._contents, parts)
         self._hook = HookRunner(context.runtime.call_timers, instance, parts)
         parts.checkpointer.fencing.load(self._contents)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from zray import errors
+from zray.journal.journal import LOST_STATE_ADVICE
 from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId
@@ -112,6 +113,20 @@ def journal_lost_error(actor: Actor, journal_node: NodeId) -> errors.ReplayError
         advice += ", and zray.get_actor() finds the actor again if that node returns"
     text = f"{description} ({actor.actor.hex()}) can't be recovered: {reason}; {advice}"
     return errors.ReplayError(text, actor_id=actor.actor.hex(), reason=reason)
+
+
+def journal_damaged_error(actor: Actor, reason: str) -> errors.ReplayError:
+    """Return the error for an actor that cannot move, because no copy of its journal is intact."""
+    description = describe_actor(actor.spec.class_name, actor.spec.name or "")
+    is_durable = actor.spec.durable is not None
+    advice = (
+        "start the node with the other copy, or see what `zray-node state` can salvage"
+        if is_durable
+        else LOST_STATE_ADVICE
+    )
+    text = f"{description} ({actor.actor.hex()}) can't be recovered: {reason}. To go on, {advice}"
+    kind = errors.DurabilityError if is_durable else errors.ReplayError
+    return kind(text, actor_id=actor.actor.hex(), reason=reason)
 
 
 def describe_actor(class_name: str, name: str) -> str:

@@ -201,6 +201,7 @@ class Actor:
         "load_failures",
         "moves_from",
         "owner",
+        "previous_node",
         "reason",
         "reported_crash",
         "restart_at",
@@ -243,6 +244,8 @@ class Actor:
         """The node that has the actor's journal, or b"". The actor restarts there."""
         self.moves_from: NodeId = b""
         """The previous journal_node, until the new one has confirmed the journal's transfer."""
+        self.previous_node: NodeId = b""
+        """The node with the journal of the last incarnation, until the next one has started."""
         self.has_replica = False
         """With survives="node": the owner node's copy of the journal covers every reply. The file
         alone does not prove that, because it may be left from an earlier placement."""
@@ -608,6 +611,7 @@ class ActorManager:
         if actor.spec.is_journaled:
             executing_node = node_of(worker)
             source = actor.moves_from or actor.journal_node
+            actor.previous_node = source
             if actor.moves_from or source not in (b"", executing_node):
                 self.commands.append(TransferJournal(actor.actor, executing_node, source))
                 actor.moves_from = source if actor.has_replica else b""
@@ -631,6 +635,7 @@ class ActorManager:
         if (change := actor.code_change).stage == ROLLBACK and not change.failure:
             actor.code_change = change._replace(stage=NEW)  # The next restart tries the files.
         actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
+        actor.previous_node = b""
         actor.load_failures = None
         self._release_killed(actor_id)
         if actor.spec.is_journaled and not actor.spec.survives_node:

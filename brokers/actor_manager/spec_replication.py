@@ -101,6 +101,9 @@ class SpecReplication:
         """Record that this node has a complete replica of the owner node's copy of a journal."""
         self._journals.setdefault(owner_node, set()).add(actor_id)
 
+    def has_journal(self, owner_node: NodeId, actor_id: ActorId) -> bool:
+        return actor_id in self._journals.get(owner_node, ())
+
     def store_replica(self, owner_node: NodeId, row: peer_messages.ReplicateActor) -> Actor | None:
         """Handle REPLICATE_ACTOR: store a replica, and return the one that it replaces."""
         actor_id = row.actor

@@ -82,6 +82,7 @@ class GcsService:
         self.local_replica: ReplicaControl | None = None
         """None if this node cannot run a GCS process."""
         cluster.members.on(peer_messages.GcsReplica, self.on_replica_request)
+        cluster.members.on(peer_messages.ElectionDelayed, self._on_election_delayed)
         # The GCS decides membership, so its traffic must be possible before that.
         cluster.members.on_any_peer(peer_messages.GcsLeader, self.on_leader)
         cluster.members.on_any_peer(peer_messages.GcsRequest, self._on_request)
@@ -153,8 +154,6 @@ class GcsService:
     def on_leader(self, sender: Sender, message: peer_messages.GcsLeader) -> None:
         """Handle GCS_LEADER: another node reports the current leader."""
         member = self._cluster.members.get(sender.peer)
-        if message.is_disk_slow and member is not None and member.role is Role.NODE:
-            self._cluster.membership.on_election_delayed()
         self._update_leader(
             message.term,
             message.leader,
@@ -263,9 +262,11 @@ class GcsService:
         cluster, proxy = self._cluster, self._cluster.gcs_proxy
         if proxy and proxy.slow_sync_s and cluster.node.loop.now >= cluster.membership.lease_until:
             cluster.membership.on_election_delayed()
-            message = peer_messages.GcsLeader(*self.leader_tracker.fields, is_disk_slow=True)
             for member in list(cluster.members.values()):
-                cluster.members.send(member.node, message)
+                cluster.members.send(member.node, peer_messages.ElectionDelayed())
+
+    def _on_election_delayed(self, _voter: NodeId, _message: peer_messages.ElectionDelayed) -> None:
+        self._cluster.membership.on_election_delayed()
 
     def _list_learners(self) -> None:
         """On the leader's node, refresh the list of learners: their tables can replace lost

@@ -460,8 +460,12 @@ def _transfer_journal(node: Node, command: manager.TransferJournal) -> None:
         return
     path = journal_path(node.journal_directory, actor.actor)
     is_missing = actor.lifecycle.has_journal and not journal_exists(path)
-    if actor.can_change_node and not is_missing:
-        node.cluster.journals.transfer(command.actor, command.executing_node)
+    has_other_copy = command.journal_node in node.cluster.members
+    if actor.can_change_node and (has_other_copy or not is_missing):
+        has_journal = actor.lifecycle.has_journal
+        node.cluster.journals.transfer(
+            command.actor, command.executing_node, must_exist=has_journal
+        )
         if command.executing_node == node.node_id:
             node.actor_manager.journal_transferred(node.node_id, command.actor)
         return

@@ -525,6 +525,14 @@ def _has_durable_state(node: Node, process: Process, rpc: messages.HasDurableSta
     _reply_with(node, process, node.journaled_names.has_state(rpc.namespace, rpc.name))
 
 
+@_handles(messages.RepairJournal)
+def _repair_journal(node: Node, process: Process, rpc: messages.RepairJournal) -> None:
+    if node.cluster is None:
+        node.sender.reply(process, "no other node has a copy")
+    else:
+        _reply_with(node, process, node.cluster.journals.repair(rpc.actor))
+
+
 @_handles(messages.DeleteDurableState)
 def _delete_durable_state(node: Node, process: Process, rpc: messages.DeleteDurableState) -> None:
     _reply_with(node, process, node.journaled_names.delete_state(rpc.namespace, rpc.name))

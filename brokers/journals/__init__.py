@@ -5,6 +5,7 @@ zray/journal/ has the formats of the files, and actors/recovery/ writes them.
 Files (P = pure state machine, S = does I/O):
     journal_replication.py  S  replicates the journals of actors to a second node
     journal_copies.py       P  restores the second copy of a journal, and reports missing copies
+    journal_repair.py       S  replaces a damaged journal with its other copy
     journal_gc.py           S  deletes the journals of dead actors
     revival.py              S  revives named detached actors that no live node knows any more
     revival_policy.py       P  decides which copy of a journal is usable, and which is obsolete

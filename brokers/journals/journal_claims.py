@@ -24,7 +24,7 @@ from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
-from zray.protocol.journal_records import JournalRecord, Manifest
+from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.runtime_env import code_ids
 
 from .disk_jobs import DiskJobs
@@ -47,6 +47,8 @@ class Claim(Struct, frozen=True):
     """The new entry."""
     source: NodeId
     """The node with the journal of record.previous, or b"" if the journal is new."""
+    others: tuple[tuple[NodeId, Holder], ...] = ()
+    """The nodes with a copy to use if that one is damaged. The claimed record has the holder."""
 
 
 class JournalClaims:
@@ -76,6 +78,11 @@ class JournalClaims:
         record, previous, problem = claim.record, claim.seen.record, ""
         if claim.source:
             problem = await self.link(claim.source, Manifest(claim.seen.catalog_id, record))
+        for node, holder in claim.others if problem else ():
+            other = record._replace(holders=(holder,))
+            if not await self.link(node, Manifest(claim.seen.catalog_id, other)):
+                problem, record = "", other
+                break
         if problem == _MISSING and previous and may_lack_journal(previous):
             lifecycle = replace(record.lifecycle, has_journal=False)
             problem, record = "", record._replace(lifecycle=lifecycle, holders=())

@@ -11,17 +11,21 @@ key database (zray/journal/journal_copy.py).
 
 The replica of a durable journal is synced before it is acknowledged. The owner node also delays an
 acknowledgement until the journal catalog lists the nodes that have the part
-(brokers/journals/in_sync_sets.py).
+(brokers/journals/in_sync_sets.py). Every sync runs in a thread, so a slow disk costs no lease.
+
+A replica that turns out to be damaged is sent again from its beginning. If the primary copy is
+damaged, the actor restarts from the replica (journal_repair.py).
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -30,33 +34,39 @@ from msgspec import Struct
 from zray.host.fsync import sync_directory
 from zray.journal.durable_journal import mark_synced, stage_durable_part, sync_replica
 from zray.journal.journal import (
+    DATABASE_SUFFIX,
     DURABLE_MAGICS,
     DamagedFileError,
-    DamagedJournalError,
     is_partial,
     journal_path,
     read_journal,
+    staged_database_path,
 )
 from zray.journal.journal_copy import CopyCursor
 from zray.journal.journal_files import (
+    DatabaseChange,
     JournalPart,
+    check_replica,
     drop_partial,
-    install,
     read_progress,
     sync_database,
     write_part,
 )
 from zray.journal.journal_reader import PINNED_OBJECTS
 from zray.net.peer_router import Payload
-from zray.protocol import knobs, messages, peer_messages
+from zray.protocol import knobs, messages, outcome, peer_messages
 from zray.protocol.ids import ActorId, NodeId, ObjectId, ProcessId
 from zray.protocol.packing import unpackb
+from zray.serialization.exceptions import encode_exception
 
+from ..actor_manager.death_notices import journal_damaged_error
 from ..actor_manager.manager import Actor, Start
+from .journal_repair import JournalRepair
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
 
+_log = logging.getLogger(__name__)
 
 _PART_BYTES = knobs.waits(1 << 20, tiny=4096)
 """The size of one part of a journal on its way to another node. The next part takes the rest."""
@@ -65,6 +75,11 @@ _BURST_PARTS = knobs.tunes(4, tiny=1)
 _BURST_PAUSE_S = 0.002
 _NOT_PLACED_HERE = "that node does not know that the actor runs here"
 _SYNC_FAILED = "syncing the copy has failed"
+_DAMAGED = "the copy is damaged"
+_UNUSABLE = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EIO)
+"""The errors of a file that a new file in its place would not have."""
+_READ_ATTEMPTS = 5
+"""One failure to read a journal may be a race with a commit of its shard."""
 _JOURNAL_NAME = re.compile(r"([0-9a-f]{32})\.journal(?:\.copy)?")
 
 
@@ -72,7 +87,6 @@ class _Transfer(Struct):
     """A journal on its way to the node where its actor restarts."""
 
     node: NodeId
-    parts: Iterator[JournalPart]
     delayed: tuple[int, ProcessId | None] | None = None
     """The incarnation and the worker of the Start command that waits for the last part."""
 
@@ -93,6 +107,8 @@ class _Replica(Struct):
     """All objects that the worker has named up to this request are on two nodes."""
     error: str = ""
     """The reason why the replica node lacks the last part."""
+    failed_reads: int = 0
+    """The failures to read the journal since the replica's last commit."""
 
 
 class JournalReplication:
@@ -109,6 +125,11 @@ class JournalReplication:
         self._unwritten: dict[ActorId, tuple[int, str]] = {}
         """The actors that are to restart here but whose journal could not be written: the bytes
         that it needs, and the error."""
+        self._restoring: dict[ActorId, JournalPart] = {}
+        """The last parts of journals for a restart, while their syncs run."""
+        self._installing: set[ActorId] = set()
+        """The copies whose new journal is in place, and whose key database has yet to follow."""
+        self._repair = JournalRepair(cluster, self)
         cluster.members.on(peer_messages.ReplicateJournal, self.on_replicate_journal)
         cluster.members.on(peer_messages.JournalPart, self.on_part)
         cluster.members.on(peer_messages.JournalPartAck, self.on_ack)
@@ -131,7 +152,10 @@ class JournalReplication:
 
     def start(self, actor: ActorId) -> None:
         """Keep a replica of a journal, although no reply waits for it."""
-        if actor not in self._replicas and not is_partial(journal_path(self._directory, actor)):
+        is_arriving = actor in self._repair.fetches or actor in self._installing
+        if actor in self._replicas or is_arriving:
+            return
+        if not is_partial(journal_path(self._directory, actor)):
             self._replicas[actor] = replica = _Replica(self._new_cursor(actor))
             self._send_next_part(actor, replica)
 
@@ -159,6 +183,10 @@ class JournalReplication:
         replica.worker, replica.is_dirty = worker, True
         self._send_next_part(actor, replica)
 
+    async def repair(self, actor: ActorId) -> str:
+        """Handle REPAIR_JOURNAL."""
+        return await self._repair.fetch(actor, self._replica_node(actor))
+
     def _replica_node(self, actor: ActorId) -> NodeId | None:
         owner_node = self._cluster.successors.owner_node_of(actor)
         return (
@@ -178,23 +206,38 @@ class JournalReplication:
         path = journal_path(self._directory, actor)
         try:
             if replica_node is None:
-                replica.is_dirty = False
-                self._commit(actor, replica, [self._node_id], *read_progress(path))
+                progress, replica.is_dirty = read_progress(path), False
+                self._commit(actor, replica, [self._node_id], *progress)
                 self._cluster.actor_failover.on_journal_replicated(
                     actor, self._node_id
                 )  # The actor needs no second copy.
                 return
             part = replica.cursor.read()
-        except FileNotFoundError:
-            del self._replicas[actor]  # The actor has ended.
-            return
-        except DamagedFileError as error:
-            replica.error = str(error)  # The replica keeps its last commit, and tick() retries.
+        except (OSError, DamagedFileError) as error:
+            self._on_read_failed(actor, replica, error)
             return
         # If the node is unreachable, tick() retries.
         if self._send(replica_node, peer_messages.JournalPart, actor, part):
             # The journal may have grown while a commit has waited for its pages.
             replica.in_flight, replica.is_dirty = part, not part.page or bool(part.change)
+
+    def _on_read_failed(self, actor: ActorId, replica: _Replica, error: Exception) -> None:
+        """The replica keeps its last commit. If tick() fails too, the worker must restart."""
+        replica.error = str(error)
+        replica.failed_reads += _is_damage(error)
+        is_missing = isinstance(error, FileNotFoundError)
+        if is_missing:
+            del self._replicas[actor]
+        if replica.worker and (is_missing or replica.failed_reads >= _READ_ATTEMPTS):
+            worker, replica.worker = replica.worker, b""
+            if not self._has_ended(actor):
+                self._node.sender.notify(worker, messages.JournalAck(actor, 0, 0, 0, str(error)))
+
+    def _has_ended(self, actor: ActorId) -> bool:
+        owner_node = self._cluster.successors.owner_node_of(actor)
+        if owner_node == self._node_id:
+            return actor not in self._node.actor_manager.actors
+        return owner_node == b"" or actor in self._node.restart_pins.remote_ended
 
     def _commit(
         self, actor: ActorId, replica: _Replica, nodes: list[NodeId], done: int, begun: int
@@ -266,9 +309,9 @@ class JournalReplication:
             replica.is_complete = True
             self._cluster.actor_failover.on_journal_replicated(actor, self._node_id)
             if not replica.worker:  # Otherwise the worker names the objects in JOURNALED.
-                with contextlib.suppress(OSError, DamagedJournalError):
-                    self._node.objects.replication.replicate(self.objects_of(actor))
+                self._node.objects.replication.replicate(self.objects_of(actor))
         if part.page:
+            replica.failed_reads = 0
             self._commit(actor, replica, [self._node_id, replica_node], ack.done, ack.started)
         self._send_next_part(actor, replica)
 
@@ -281,8 +324,10 @@ class JournalReplication:
         replica = self._replicas.get(actor)
         if replica is not None and replica.node == peer:
             replica.in_flight, replica.is_dirty, replica.error = None, True, reason
-            if reason.startswith(_SYNC_FAILED):
-                replica.cursor.rewind()  # Any unsynced part may be lost.
+            if reason.startswith((_SYNC_FAILED, _DAMAGED)):
+                replica.cursor.rewind()  # Earlier parts may be lost.
+            if reason.startswith(_DAMAGED):
+                replica.is_complete = False
             is_from_owner = (
                 reason == _NOT_PLACED_HERE and peer == self._cluster.successors.owner_node_of(actor)
             )
@@ -325,29 +370,43 @@ class JournalReplication:
         """Delete the journal of a dead actor."""
         self._replicas.pop(actor, None)
         self._unacknowledged.pop(actor, None)
+        self._restoring.pop(actor, None)
         self._node.revival.remove_journal(actor)
 
     # -- on the owner node or its successor ------------------------------------------------------
 
     def objects_of(self, actor: ActorId) -> list[ObjectId]:
-        """Return the objects that the local journal of an actor refers to. A restart needs them."""
-        path = journal_path(self._directory, actor)
-        if not os.path.exists(path):
+        """Return the objects that the local journal of an actor refers to. A restart needs them.
+
+        The list of a damaged journal ends at the damage, which the restart then reports.
+        """
+        path, named = journal_path(self._directory, actor), dict[ObjectId, None]()
+        try:
+            for _kind, data in read_journal(path, kind=PINNED_OBJECTS):
+                named.update(dict.fromkeys(unpackb(data)))
+        except FileNotFoundError:
             return []
-        named = [unpackb(data) for _kind, data in read_journal(path, kind=PINNED_OBJECTS)]
-        return list(dict.fromkeys(object_id for each in named for object_id in each))
+        except (OSError, DamagedFileError) as error:
+            _log.warning(f"the journal of actor {actor.hex()} cannot be read: {error}")
+        return list(named)
 
     def on_part(
         self, executing_node: NodeId, message: peer_messages.JournalPart, *payloads: Payload
     ) -> None:
         """Handle JOURNAL_PART: append to the replica and acknowledge."""
-        actor, part = message.actor, _part_of(message, *payloads)
+        actor, part = message.actor, self.part_of(message, *payloads)
         if not self._is_source(executing_node, actor):
             # Either the actor has restarted on another node and this part is stale, or this node
             # does not know of a failover of its owner node yet.
             self._refuse(executing_node, actor, _NOT_PLACED_HERE)
             return
         path = journal_path(self._directory, actor)
+        try:
+            self._finish_install(actor)
+            check_replica(path, part)
+        except (OSError, DamagedFileError) as error:
+            self._refuse(executing_node, actor, _reason_of(error))
+            return
         self._unacknowledged[actor] = executing_node, part
         if part.page.startswith(DURABLE_MAGICS):
             self._node.loop.spawn(self._sync(actor, part))
@@ -356,7 +415,7 @@ class JournalReplication:
             write_part(path, part)
         except OSError as error:  # The file's length is unchanged, so the part can be resent.
             del self._unacknowledged[actor]
-            self._refuse(executing_node, actor, str(error))
+            self._refuse(executing_node, actor, _reason_of(error))
             return
         self._on_stored(actor, part)
 
@@ -396,15 +455,35 @@ class JournalReplication:
                 return
             mark_synced(staged, part.end)
             if staged != path:
-                install(path, staged, part, self._sync_directory)
+                await self._install(actor, staged, part)
                 await disk.run(self._sync_directory)
         except OSError as error:
             if source := self._source_of(actor, part):
                 del self._unacknowledged[actor]
-                self._refuse(source, actor, f"{failure}{error}")
+                self._refuse(source, actor, failure + _reason_of(error))
             return
         if self._source_of(actor, part):
             self._on_stored(actor, part)
+
+    async def _install(self, actor: ActorId, staged: str, commit: JournalPart) -> None:
+        """Do as journal_files.install() does, but sync in the thread."""
+        os.replace(staged, journal_path(self._directory, actor))
+        if commit.change == DatabaseChange.REPLACE:
+            self._installing.add(actor)
+            try:
+                await self._node.replica_syncs.run(self._sync_directory)
+            finally:
+                self._finish_install(actor, is_synced=True)
+
+    def _finish_install(self, actor: ActorId, *, is_synced: bool = False) -> None:
+        """Put a pending key database in place. Whatever else changes the copy calls this first."""
+        if actor in self._installing:
+            self._installing.remove(actor)
+            path = journal_path(self._directory, actor)
+            if not is_synced:
+                self._sync_directory()
+            with contextlib.suppress(FileNotFoundError):  # The actor has ended.
+                os.replace(staged_database_path(path), path + DATABASE_SUFFIX)
 
     def _on_stored(self, actor: ActorId, part: JournalPart) -> None:
         def acknowledge() -> None:
@@ -425,18 +504,20 @@ class JournalReplication:
             node in self._members and node not in self._cluster.draining.others
         )
 
-    def transfer(self, actor: ActorId, executing_node: NodeId) -> None:
+    def transfer(self, actor: ActorId, executing_node: NodeId, *, must_exist: bool = False) -> None:
         """Send the replica to the node where the actor restarts, ahead of START_ACTOR.
 
         If there is no replica, no reply of an earlier incarnation was released, so the actor starts
-        fresh. The caller checks that (Lifecycle.has_journal).
+        fresh. `must_exist` rules that out (Lifecycle.has_journal).
         """
         path, previous = journal_path(self._directory, actor), self._transfers.pop(actor, None)
         self._unacknowledged.pop(actor, None)
+        with contextlib.suppress(OSError):  # The restart reports files that do not match.
+            self._finish_install(actor)
         if executing_node == self._node_id:
             drop_partial(path)  # The node that was to complete the copy is dead.
-        elif os.path.exists(path):
-            transfer = _Transfer(executing_node, iter(self._new_cursor(actor)))
+        elif must_exist or os.path.exists(path):
+            transfer = _Transfer(executing_node)
             if previous is not None and previous.node == executing_node:
                 transfer.delayed = previous.delayed
             self._transfers[actor] = transfer
@@ -451,74 +532,131 @@ class JournalReplication:
 
     async def _run_transfer(self, actor_id: ActorId, transfer: _Transfer) -> None:
         manager = self._node.actor_manager
+
+        def is_current() -> bool:
+            return self._transfers.get(actor_id) is transfer and actor_id in manager.actors
+
+        send = partial(
+            self.send_copy, transfer.node, peer_messages.JournalRestore, actor_id, is_current
+        )
         try:
-            for count, part in enumerate(transfer.parts, 1):
-                self._send(transfer.node, peer_messages.JournalRestore, actor_id, part)
-                is_paused = count % _BURST_PARTS == 0 and not part.page
-                while is_paused:
-                    await self._node.loop.sleep(_BURST_PAUSE_S)
-                    member = self._members.get(transfer.node)
-                    is_current = self._transfers.get(actor_id) is transfer
-                    if member is None or not is_current or actor_id not in manager.actors:
-                        return
-                    is_paused = self._members.is_congested(member.link)
+            try:
+                is_sent = await send()
+            except (OSError, DamagedFileError) as error:
+                if problem := await self._repair.fetch(actor_id):
+                    raise DamagedFileError(f"{error}, and {problem}") from None
+                is_sent = is_current() and await send()
         except (OSError, DamagedFileError) as error:
-            reason = f"its journal can't be sent to another node: {error}"
-            manager.kill(actor_id, reason, no_restart=True, lost=True)
+            if is_current():
+                damage = journal_damaged_error(manager.actors[actor_id], str(error))
+                cause = outcome.error(encode_exception(damage, where="node"))
+                manager.kill(actor_id, cause, no_restart=True, lost=True)
         else:
             actor = manager.actors.get(actor_id)
-            if actor is not None and transfer.delayed == (actor.incarnation, actor.worker):
+            if is_sent and actor and transfer.delayed == (actor.incarnation, actor.worker):
                 manager.commands.append(Start(actor_id))
         finally:
             if self._transfers.get(actor_id) is transfer:
                 del self._transfers[actor_id]
+
+    async def send_copy(
+        self,
+        node: NodeId,
+        kind: type[peer_messages.JournalData],
+        actor: ActorId,
+        is_wanted: Callable[[], bool],
+    ) -> bool:
+        """Send a whole journal. Return False if the node is gone, or it is not wanted any more.
+
+        Raises:
+            DamagedFileError, OSError: the local copy is unusable.
+        """
+        self._unacknowledged.pop(actor, None)
+        self._finish_install(actor)
+        for count, part in enumerate(self._new_cursor(actor), 1):
+            self._send(node, kind, actor, part)
+            is_paused = count % _BURST_PARTS == 0 and not part.page
+            while is_paused:
+                await self._node.loop.sleep(_BURST_PAUSE_S)
+                member = self._members.get(node)
+                if member is None or not is_wanted():
+                    return False
+                is_paused = self._members.is_congested(member.link)
+        return True
 
     def on_transferred_part(
         self, owner_node: NodeId, message: peer_messages.JournalRestore, *payloads: Payload
     ) -> None:
         """Handle JOURNAL_RESTORE: store a part of the journal of an actor that is to restart
         here."""
-        actor, part = message.actor, _part_of(message, *payloads)
+        actor, part = message.actor, self.part_of(message, *payloads)
+
+        async def store() -> None:
+            try:
+                is_complete = await self.restore_part(actor, part)
+            except OSError as error:
+                self._unwritten[actor] = part.end, str(error)
+            else:
+                if is_complete:
+                    self._members.send(owner_node, peer_messages.JournalRestored(actor))
+
         if part.is_first:
             self._unwritten.pop(actor, None)
-            self._unacknowledged.pop(actor, None)
-            self.stop(actor)  # The progress of an earlier incarnation no longer applies.
         elif actor in self._unwritten:
             return  # An earlier part is missing.
+        self._node.loop.spawn(store())
+
+    async def restore_part(self, actor: ActorId, part: JournalPart) -> bool:
+        """Write a part of a journal for a restart, and return whether the journal is complete.
+
+        The worker waits until the journal is in place, and syncs it when it opens it.
+        """
+        path, disk = journal_path(self._directory, actor), self._node.replica_syncs
+        if part.is_first:
+            self._unacknowledged.pop(actor, None)
+            self._restoring.pop(actor, None)
+            self.stop(actor)  # The progress of an earlier incarnation no longer applies.
+            self._finish_install(actor)
+        if not part.page.startswith(DURABLE_MAGICS):
+            write_part(path, part)
+            return bool(part.page)
+        staged = stage_durable_part(path, part)
+        self._restoring[actor] = part
         try:
-            _restore_part(journal_path(self._directory, actor), part)
-        except OSError as error:
-            self._unwritten[actor] = part.end, str(error)
-        else:
-            if part.page:
-                self._members.send(owner_node, peer_messages.JournalRestored(actor))
+            if part.change:
+                await disk.run(partial(sync_database, path, part, self._sync_directory))
+            if os.path.exists(path):  # The catalog may count on the copy that this one replaces.
+                await disk.run(partial(sync_replica, staged))
+        except OSError:
+            if self._restoring.get(actor) is part:
+                del self._restoring[actor]
+                raise
+        if self._restoring.get(actor) is not part:
+            return False  # Another transfer has begun, or the actor has ended.
+        del self._restoring[actor]
+        mark_synced(staged, part.end)
+        await self._install(actor, staged, part)
+        return True
 
     def on_journal_restored(self, peer: NodeId, message: peer_messages.JournalRestored) -> None:
         self._node.actor_manager.journal_transferred(peer, message.actor)
 
-
-def _part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:
-    place = (message.file, message.is_first, message.start)
-    content = (bytes(data), bytes(page), message.done, message.started)
-    fields = (*place, *content, message.change, message.numbers)
-    return JournalPart(*fields)
+    @staticmethod
+    def part_of(message: peer_messages.JournalData, data: Payload, page: Payload) -> JournalPart:
+        place = (message.file, message.is_first, message.start)
+        content = (bytes(data), bytes(page), message.done, message.started)
+        fields = (*place, *content, message.change, message.numbers)
+        return JournalPart(*fields)
 
 
 def _ack_of(actor: ActorId, part: JournalPart) -> peer_messages.JournalPartAck:
     return peer_messages.JournalPartAck(actor, part.file, part.end, part.done, part.started)
 
 
-def _restore_part(path: str, part: JournalPart) -> None:
-    """Write a part of a journal for a restart. The worker syncs the journal when it opens it."""
-    sync = partial(sync_directory, os.path.dirname(path))
-    if not part.page.startswith(DURABLE_MAGICS):
-        write_part(path, part)
-        if part.numbers:  # One sync of a whole database would block the event loop for too long.
-            sync_database(path, part, sync)
-        return
-    sync_database(path, part, sync)
-    staged = stage_durable_part(path, part)
-    if os.path.exists(path):
-        sync_replica(staged)  # The catalog may count on the copy that this one replaces.
-    mark_synced(staged, part.end)
-    install(path, staged, part, sync)
+def _is_damage(error: Exception) -> bool:
+    return not isinstance(error, OSError) or error.errno in _UNUSABLE
+
+
+def _reason_of(error: Exception) -> str:
+    """Return the reason for refusing a part. That of a damaged copy asks for a new one."""
+    return f"{_DAMAGED}: {error}" if _is_damage(error) else str(error)

@@ -14,6 +14,7 @@ from zray import errors
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import (
     ENDED,
+    Holder,
     JournalRecord,
     catalog_key_of,
     is_node_durable,
@@ -128,13 +129,22 @@ class JournaledNames:
                     holder=revival.present().get(source),
                 )
                 assert revival.claims is not None
-                claimed = await revival.claims.claim(Claim(seen, record, source))
+                others = self._other_copies(seen.record, source)
+                claimed = await revival.claims.claim(Claim(seen, record, source, others))
                 if claimed is not None:
                     revival.track(claimed)
+                    source = next((node for node, at in others if at in claimed.holders), source)
                 revival.changed.notify_all()
                 return None if claimed is None else (source, claimed.lifecycle)
         is_free = await self._node.shared_tables.register_actor(actor, class_id, job, spec)
         return (b"", lifecycle) if is_free else None
+
+    def _other_copies(
+        self, record: JournalRecord | None, source: NodeId
+    ) -> tuple[tuple[NodeId, Holder], ...]:
+        present = self._revival.present()
+        nodes = policy.usable_nodes(record, present) if record and source else []
+        return tuple((node, present[node]) for node in nodes if node != source)
 
     def _why_not_durable(self, spec: ActorSpec) -> str:
         node, store = self._node, self._revival.store

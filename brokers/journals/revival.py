@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -523,7 +524,8 @@ class Revival:
         if store is None:
             return
         for path, reason in store.unreadable.items():
-            yield f"{path} cannot be read, so its journal is kept but not used: {reason}"
+            if os.path.lexists(path):
+                yield f"{path} cannot be read, so its journal is kept but not used: {reason}"
         for copy in self.foreign_copies():
             if not self.can_adopt(copy.record.key):
                 yield why_foreign(copy.record)

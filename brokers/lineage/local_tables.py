@@ -562,6 +562,10 @@ class LocalTables:
         else:
             knobs.reached("_LOGGED_FAILURES_MAX")
 
+    def slow_sync_s(self, now: float) -> float:
+        """Return the duration of a slow sync that is running or has just ended, or else 0."""
+        return 0.0 if self._fsync_thread is None else self._fsync_thread.timer.slow_s(now)
+
     def statistics(self) -> dict[str, Any]:
         """Return sizes for status and metrics."""
         events = self.events.statistics()

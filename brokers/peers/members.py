@@ -67,6 +67,8 @@ class LostNode(Struct):
     reason: str
     address: str
     details: NodeDetails
+    nodes_before: int
+    """The number of full nodes among the members just before the loss."""
 
 
 class Members(dict[NodeId, Member]):

@@ -24,6 +24,7 @@ Files (P = pure state machine, S = does I/O):
     usage.py             S  The CPU time and memory of processes and of the host.
     node_status.py       S  The status of a node, and other local INSPECT queries.
     health.py            S  Health checks of a node and its cluster.
+    recent_counts.py     P  A sliding window over the counters that health checks report.
     stalled_actors.py    S  Finds the actors whose waiting calls do not advance.
     explain.py           S  Explains one step of why something is waiting.
     pending_reasons.py   S  Explains why a task or an actor has no worker.

@@ -2,15 +2,21 @@
 
 The checks cover the scheduler, the store, the peer links and the GCS, as this node sees them. The
 status of a cluster combines the results of all nodes.
+
+A problem is either a present state, or an event of the last 30 s (recent_counts.py). No check may
+report a lifetime counter, because the alert would then never clear.
 """
 
 from __future__ import annotations
 
+import contextlib
+import shutil
 import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from zray.host.paths import printable
 from zray.protocol import knobs
 from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.roles import Role
@@ -20,6 +26,7 @@ from zray.protocol.units import RESOURCE_UNITS
 from ..actor_manager.death_notices import describe_actor
 from ..resources.node_selection import why_infeasible, why_unreachable
 from ..scheduling.exiting_workers import EXIT_TIMEOUT_S
+from .recent_counts import RECENT_S, Totals
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
@@ -28,6 +35,7 @@ if TYPE_CHECKING:
 
 _LOSS_SHOWN_S = 600.0
 _CLOCK_AHEAD_S = 0.5
+_FULL_DISK_BYTES = 1 << 20
 _GCS_SILENT_S = 2.0
 _LINK_QUEUED_BYTES = 16 * 1024 * 1024
 _ACTORS_SHOWN = knobs.counts(5)
@@ -36,6 +44,17 @@ _KINDS_SHOWN = knobs.counts(4)
 """A problem names this many functions or reasons, and counts the others."""
 _STUCK_S = 1.0
 """If a busy worker has not reported for this long, the check tests whether it is stopped."""
+
+_EVENTS = {
+    "malformed": "{count} malformed messages or connections were refused {when}: see node.log",
+    "memory": "memory ran short {when}, and tasks were stopped to run again alone ({names}): set"
+    ' memory="auto", or start fewer at a time',
+    "writes": "lineage or events could not be written {count} times {when}: is the disk full?"
+    " See node.log",
+    "connections": "{count} connections of other machines were refused {when}: {names}",
+    "messages": "{count} messages of other nodes were refused {when}: see node.log",
+    "restarts": "the GCS process was restarted {count} times {when}",
+}
 
 
 def problems(node: Node, *, not_repeatable: int) -> Iterator[str]:
@@ -51,14 +70,13 @@ def problems(node: Node, *, not_repeatable: int) -> Iterator[str]:
     )
     yield from _work(node)
     yield from _store(node)
+    yield from _disks(node)
+    yield from _events(node)
     if not_repeatable:
         yield (
             f"{not_repeatable} objects can't be reconstructed if their node is lost:"
             " lineage is at its cap"
         )
-    malformed = node.malformed()
-    if malformed:
-        yield f"{malformed} malformed messages or connections were refused: see node.log"
     if node.fork_error is not None:
         yield f"the node cannot start the workers that it needs: {node.fork_error.strerror}"
     if node.workers.zygote_died:
@@ -68,6 +86,39 @@ def problems(node: Node, *, not_repeatable: int) -> Iterator[str]:
         yield from _cluster(node, node.cluster)
         yield from _journals(node.cluster)
         yield from _python(node)
+
+
+# -- recent events ---------------------------------------------------------------------------------
+
+
+def event_totals(node: Node) -> Totals:
+    """Return the lifetime counts of the events that are problems while they are recent."""
+    cluster = node.cluster
+    totals = {
+        "malformed": Counter(all=node.malformed()),
+        "memory": node.scheduler.oom_policy.kill_counts.copy(),
+        "writes": Counter(all=node.local_tables.write_failures),
+    }
+    if cluster is not None:
+        # Each remote driver probes the port before it connects, and so do load balancers.
+        refused = totals["connections"] = cluster.inbox.refused.copy()
+        del refused["handshake broken off"]
+        del refused["handshake refused"]  # A valid peer tries the key of each node in turn.
+        totals["messages"] = Counter(all=cluster.refused)
+        bans = cluster.rejections.rows()
+        totals["bans"] = Counter(f"{each['node']} is shut out: {each['reason']}" for each in bans)
+        if cluster.gcs_proxy is not None:
+            totals["restarts"] = Counter(all=max(0, cluster.gcs_proxy.process.starts - 1))
+    return totals
+
+
+def _events(node: Node) -> Iterator[str]:
+    recent = node.recent_events.counts()
+    yield from recent.pop("bans", ())
+    for kind, counts in recent.items():
+        if counts:
+            when = f"in the last {RECENT_S:.0f} s"
+            yield _EVENTS[kind].format(count=counts.total(), names=_counted(counts), when=when)
 
 
 # -- this node -------------------------------------------------------------------------------------
@@ -93,17 +144,10 @@ def _work(node: Node) -> Iterator[str]:
                 f" processes of worker {worker_id.hex()}, which SIGKILL does not end: check the"
                 " device's driver, and processes of other users"
             )
-    stopped = scheduler.oom_policy.kill_counts
-    if stopped:
-        names = _counted(stopped)
-        yield (
-            f"memory ran short, and tasks were stopped to run again alone ({names}): set"
-            ' memory="auto", or start fewer at a time'
-        )
     if is_stuck and counts["pending_actors"]:
         yield f"{counts['pending_actors']} actors wait for resources"
     yield from _crash_loops(node)
-    if scheduler.failed_starts > 1:
+    if scheduler.failed_starts > 1 and node.loop.now < scheduler.next_fork_at + RECENT_S:
         yield f"the last {scheduler.failed_starts} workers died while they started: see node.log"
     for worker_id, worker in scheduler.workers.items():
         late = worker.outstanding and node.loop.now - worker.reported_at > _STUCK_S
@@ -165,7 +209,7 @@ def _infeasible(node: Node) -> Iterator[str]:
 
 
 def _store(node: Node) -> Iterator[str]:
-    store, gcs = node.store.statistics(), node.local_tables.statistics()
+    store = node.store.statistics()
     if store["waiting_allocations"]:
         yield (
             f"{store['waiting_allocations']} puts wait for space in the object store: drop"
@@ -173,13 +217,21 @@ def _store(node: Node) -> Iterator[str]:
         )
     if store["spill_bytes"]:
         yield f"the object store is too small: {store['spill_bytes']} bytes are on disk"
-    if gcs["events_dropped"]:
-        yield f"{gcs['events_dropped']} events were dropped: the ring is full"
-    if gcs["write_failures"]:
-        yield (
-            f"lineage or events could not be written {gcs['write_failures']} times: is the disk"
-            " full? See node.log"
-        )
+
+
+def _disks(node: Node) -> Iterator[str]:
+    now, proxy = node.loop.now, None if node.cluster is None else node.cluster.gcs_proxy
+    own_s = max(node.local_tables.slow_sync_s(now), 0.0 if proxy is None else proxy.slow_sync_s)
+    slow_s = {node.journal_directory: node.replica_syncs.timer.slow_s(now)}
+    slow_s[node.directory] = max(own_s, slow_s.get(node.directory, 0.0))
+    for directory, sync_s in slow_s.items():
+        disk = f"the disk of {printable(directory)}"
+        if sync_s:
+            yield f"{disk} is slow: a write has waited {sync_s:.1f} s for its syncs"
+        with contextlib.suppress(OSError):  # A write reports a directory that is gone.
+            usage = shutil.disk_usage(directory)
+            if usage.total and usage.free < _FULL_DISK_BYTES:
+                yield f"{disk} is full: free some space"
 
 
 # -- the cluster ---------------------------------------------------------------------------------
@@ -195,8 +247,6 @@ def _admission(cluster: Cluster) -> Iterator[str]:
     key_list = cluster.gcs_service.key_list
     if key_list is not None and key_list.error:
         yield f"key changes on this node have not reached the other nodes yet: {key_list.error}"
-    for refused_node in cluster.rejections.rows():
-        yield f"{refused_node['node']} is shut out: {refused_node['reason']}"
 
 
 def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
@@ -206,7 +256,8 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
         has_returned = lost.node in cluster.members
         is_ephemeral = EPHEMERAL_LABEL in lost.details.labels
         is_routine = is_ephemeral or lost.node in cluster.draining.stopped
-        if now - lost.at < _LOSS_SHOWN_S and not (has_returned or is_routine):
+        is_replaced = len(cluster.members.nodes) >= lost.nodes_before
+        if now - lost.at < _LOSS_SHOWN_S and not (has_returned or is_routine or is_replaced):
             yield f"node {lost.node.hex()} was lost in the last 10 minutes: {lost.reason}"
     for member in cluster.members.values():
         _messages, queued = cluster.members.links.queued(member.link)
@@ -217,7 +268,7 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
     if node.role is Role.NODE:
         yield from cluster.remote_objects.closed_ports().values()
         yield from cluster.remote_objects.lane_problems()
-    if node.loop.now - cluster.rejections.no_room_at < _LOSS_SHOWN_S:
+    if node.loop.now - cluster.rejections.no_room_at < RECENT_S:
         yield "it has refused a peer at its limit of open files: raise the hard limit (ulimit -Hn)"
     for other, row in cluster.membership.living.items():
         is_awaited = row.role is Role.NODE and other not in (
@@ -226,16 +277,6 @@ def _cluster(node: Node, cluster: Cluster) -> Iterator[str]:
         )
         if is_awaited and cluster.membership.is_partitioned(other):
             yield f"node {other.hex()} is alive, and there is no link to it"
-    # Each remote driver probes the port before it connects, and so do load balancers.
-    refused = cluster.inbox.refused.copy()
-    del refused["handshake broken off"]
-    del refused["handshake refused"]  # A valid peer tries the key of each node in turn.
-    if refused.total():
-        reasons = _counted(refused)
-        yield f"{refused.total()} connections of other machines were refused: {reasons}"
-    refused_messages = cluster.refused
-    if refused_messages:
-        yield f"{refused_messages} messages of other nodes were refused: see node.log"
     for other, clock in node.queries.clocks.items():
         if clock.is_significant and abs(clock.ahead_s) > _CLOCK_AHEAD_S:
             yield (
@@ -294,9 +335,6 @@ def _gcs(node: Node, cluster: Cluster, gcs: GcsConnection) -> Iterator[str]:
             " joined before the head was given new values"
         )
     yield from _voters(cluster, gcs)
-    relay = cluster.gcs_proxy
-    if relay is not None and relay.process.starts > 1:
-        yield f"the GCS process was restarted {relay.process.starts - 1} times"
 
 
 def _voters(cluster: Cluster, gcs: GcsConnection) -> Iterator[str]:

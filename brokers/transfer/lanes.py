@@ -41,6 +41,8 @@ BACKOFF_S_MAX = knobs.tunes(300.0)
 long."""
 
 _FAILURES_TO_REPORT = 3
+_REPORTED_S = 30.0
+"""A failure is reported for this long after the last ASK. Only a transfer could show its end."""
 
 LANES_PER_THREAD = knobs.tunes(4, tiny=1)
 """With this many lanes for each I/O thread, a node gives further peers only one lane each."""
@@ -238,9 +240,11 @@ class OutboundLanes:
                     del self.routes[peer]
 
     def problems(self, now: float) -> dict[Peer, str]:
-        """Return a description of the failure for each peer whose lanes are unusable now."""
+        """Return a description of the failure for each peer whose transfers lack their lanes."""
         problems = {}
         for peer, route in self.routes.items():
+            if now - route.asked_at >= _REPORTED_S:
+                continue
             if route.is_blocked:
                 problems[peer] = "do not connect"
             elif route.failures >= _FAILURES_TO_REPORT and now < route.retry_at:

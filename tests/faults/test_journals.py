@@ -1,9 +1,10 @@
-"""Tests journal replicas on full disks: replies and restarts wait, and nothing is lost."""
+"""Tests journal replicas on full and slow disks: replies and restarts wait, and nothing is lost."""
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -62,3 +63,62 @@ def test_a_restart_waits_for_free_space_for_the_journal(cluster: Cluster, faults
     wait_until(lambda: "no room for its journal" in str(state.why(late)), 20)
     faults.heal()
     assert zray.get([late, log.all.remote()], timeout=20) == [3, [0, 1, 2, 3]]
+
+
+class Padded:
+    count = 0
+
+    def __init__(self, _key: object = None) -> None:
+        self.padding = b""
+
+    def add(self) -> int:
+        self.count += 1
+        self.padding = bytes(300_000)
+        return self.count
+
+
+REPLICATED: dict[str, Any] = {"durable": True, "survives": "node", "resources": {"there": 0.1}}
+
+
+def durable_counter() -> Any:
+    options = {"name": "counter", "lifetime": "detached", "recovery": "state", "num_cpus": 0}
+    return zray.remote(**options, **REPLICATED)(Padded).remote()
+
+
+@pytest.mark.parametrize("call", ["room", pytest.param("sync", marks=pytest.mark.long)])
+def test_a_durable_actor_with_a_replica_outlasts_its_full_disk(
+    cluster: Cluster, faults: Faults, call: str
+) -> None:
+    """The actor waits if it cannot reserve space, and restarts if a sync fails."""
+    counter = durable_counter()
+    assert zray.get(counter.add.remote(), timeout=20) == 1
+    faults.fail(call, error=errno.ENOSPC, program="actors zygote", under=cluster.nodes[1].directory)
+    late = [counter.add.remote() for _ in range(10)]
+    wait_until(lambda: faults.failed >= 3, 20)
+    faults.heal()
+    assert zray.get(late, timeout=20) == list(range(2, 12))
+
+
+def test_durable_keys_with_a_replica_outlast_a_database_that_cannot_grow(
+    cluster: Cluster, faults: Faults
+) -> None:
+    keys: Any = zray.KeyedActors(Padded, name="keys", shards=1, **REPLICATED)
+    assert zray.get(keys[0].add.remote(), timeout=20) == 1
+    (database,) = Path(cluster.nodes[1].directory).rglob("*.keys")
+    faults.fail("write", error=errno.ENOSPC, under=database)
+    assert [zray.get(keys[key].add.remote(), timeout=20) for key in range(1, 6)] == [1] * 5
+    assert faults.failed
+    faults.heal()
+    assert zray.get([keys[key].add.remote() for key in range(6)], timeout=20) == [2] * 6
+
+
+def test_a_slow_disk_blocks_no_node_and_is_named_in_the_status(
+    cluster: Cluster, faults: Faults
+) -> None:
+    head, counter = cluster.nodes[0], durable_counter()
+    assert zray.get(counter.add.remote(), timeout=20) == 1
+    faults.fail("sync", delay_s=600, program=NODE, under=head.directory)
+    zray.kill(counter)  # This changes the manifest.
+    named = f"the disk of {head.directory} is slow"
+    wait_until(lambda: named in str(state.ask("status")["problems"]), 20)
+    cluster.kill_node(head)

@@ -30,8 +30,8 @@ DURABLE = (
     Fault(
         "backup: a journal is read beyond its mark",
         "zray/journal/journal_files.py",
-        "page = page or read_first_page(descriptor)",
-        "page = read_first_page(descriptor)",
+        "page = page or read_first_page(path, descriptor)",
+        "page = read_first_page(path, descriptor)",
         _CUT + "after_its_cut",
     ),
     Fault(

@@ -146,8 +146,9 @@ HOMES = (
     Fault(
         "a journal segment is acknowledged although the disk is full",
         "brokers/journals/journal_replication.py",
-        "            self._refuse(executing_node, actor, str(error))\n            return\n",
-        "            pass\n",
+        "            self._refuse(executing_node, actor, _reason_of(error))\n            return\n"
+        "        self._on_stored",
+        "            pass\n        self._on_stored",
         _COPIES + "test_a_part_is_resent_after_a_full_disk",
     ),
     Fault(

@@ -167,7 +167,9 @@ def a_node_dies_while_all_disks_are_slow(world: SlowWorld) -> None:
     world.cut |= {(node.name, voter) for voter in world.voters}
     for _ in range(4):
         world.write()
-    assert world.leader().voter.leader.state_machine.alive.keys() == world.nodes.keys() - {node.node}
+    assert world.leader().voter.leader.state_machine.alive.keys() == world.nodes.keys() - {
+        node.node
+    }
 
 
 def simulate_slow(seed: int, voters: int, scenario: Callable[[SlowWorld], None]) -> VotersWorld:

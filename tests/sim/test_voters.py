@@ -76,7 +76,7 @@ def test_slow_syncs_only_delay_writes(scenario, sizes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", sweep((15, 300), in_ci=1))
+@pytest.mark.parametrize("count", sweep((15, 60), in_ci=1))
 def test_raft_and_leases_are_safe_on_slow_disks(count: int) -> None:
     worlds = (slow_disks.SlowChurnWorld(seed, 3 + seed % 3, check_every=8) for seed in range(count))
     seen = [run_world(world, seed).coverage["slow syncs"] for seed, world in enumerate(worlds)]

@@ -18,7 +18,7 @@ from zray.cli.status import format_size
 from zray.journal import durable_directory, durable_files
 from zray.journal.cells import DONE, END, START
 from zray.journal.durable_journal import IntactJournal
-from zray.journal.journal import DATABASE_SUFFIX, PAGE_BYTES
+from zray.journal.journal import DATABASE_SUFFIX, records_begin
 from zray.journal.journal_reader import JournalContents
 from zray.journal.lmdb_pages import PageFile
 from zray.protocol.packing import packb
@@ -131,7 +131,8 @@ def _verify(actor: StoredActor, intact: IntactJournal, *, has_all_records: bool)
     """Check what a listing does not read. A replica lacks the records before its start."""
     if has_all_records:
         obsolete: list[str] = []
-        intact_records(actor.path, PAGE_BYTES, intact.seal.cells[START], obsolete)
+        start = intact.seal.cells[START]
+        intact_records(actor.path, min(start, records_begin(actor.path)), start, obsolete)
         actor.problems += (f"{each}, in a record that no resume needs" for each in obsolete)
     with noting(actor.problems):
         durable_files.check_database(actor.path, intact)

@@ -29,7 +29,13 @@ from zray.journal.cells import DIGESTS, DIGESTS_MAX, DONE, END, START
 from zray.journal.checkpoints import DatabaseVersion
 from zray.journal.durable_journal import DurableJournal, Seal, read_seals
 from zray.journal.durable_manifest import MANIFEST_FILE, Entry, label, pack_manifest
-from zray.journal.journal import DATABASE_SUFFIX, PAGE_BYTES, DamagedFileError, Record
+from zray.journal.journal import (
+    DATABASE_SUFFIX,
+    PAGE_BYTES,
+    DamagedFileError,
+    Record,
+    records_begin,
+)
 from zray.journal.journal_reader import CHECKPOINT, JournalContents
 from zray.journal.lmdb_pages import KeyRange, Meta, PageFile, Row
 from zray.protocol import knobs
@@ -212,8 +218,11 @@ def _newest_seal(actor: StoredActor) -> Seal | None:
 
 def _good_records(path: str, seal: Seal | None) -> tuple[list[Record], bool]:
     """Return the longest usable run of records, and whether it has all that the seal covers."""
-    start, end = (seal.cells[START], seal.cells[END]) if seal else (PAGE_BYTES, sys.maxsize)
-    for begin in (start, PAGE_BYTES):  # The dead prefix has earlier checkpoints.
+    first = PAGE_BYTES
+    with contextlib.suppress(OSError):  # intact_records() reports that.
+        first = records_begin(path)
+    start, end = (seal.cells[START], seal.cells[END]) if seal else (first, sys.maxsize)
+    for begin in (start, first):  # The dead prefix has earlier checkpoints.
         damage: list[str] = []
         records = intact_records(path, begin, end, damage)
         if any(kind == CHECKPOINT for kind, _data in records):

@@ -10,8 +10,8 @@ soon as append() returns, usually without a system call. To survive the loss of 
 journal is replicated. To survive a reboot, it is synced (durable_journal.py). Disk space is
 reserved before it is mapped, so a full disk raises OSError instead of SIGBUS.
 
-Format. The first page is an array of 8-byte cells. Each is updated by one atomic store, so a kill
-never tears it.
+Format. The first page has 4 KiB on every host. It is an array of 8-byte cells.
+Each is updated by one atomic store, so a kill never tears it.
 
     0       The magic number, written last when the file is created.
     1, 2    The offsets of the first live record and of the end of the last record.
@@ -40,13 +40,14 @@ import os
 import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from zray.errors import ZrayError
 from zray.host.syscalls import copy_file_range
 from zray.protocol import knobs
 from zray.protocol.ids import ActorId
 
-from .cells import DONE, END, FATAL, FATAL_COUNT, RUNNING, SENT, START
+from .cells import DONE, END, FATAL, FATAL_COUNT, FILE_ID, REPLAYING, RUNNING, SENT, START
 
 _MAGIC = b"zrjrnl\x00\x01"
 DURABLE_MAGIC = b"zrjrnl\x00\x03"
@@ -55,7 +56,10 @@ DURABLE_MAGICS = (b"zrjrnl\x00\x02", DURABLE_MAGIC)
 """The durable formats that this release reads."""
 DATABASE_SUFFIX = ".keys"
 """A shard of KeyedActors has such a file beside its journal."""
-PAGE_BYTES = mmap.PAGESIZE
+PAGE_BYTES = 4096
+_EARLIER_PAGE_BYTES = (16 << 10, 64 << 10)
+"""Up to release 0.3, the first page had the size of its host's pages, and zeros filled the rest."""
+_MAP_ALIGNMENT = mmap.ALLOCATIONGRANULARITY
 MANIFEST_SUFFIX = ".manifest"
 """A journal with such a file beside it outlives its node (zray/journal/journal_store.py)."""
 _HEADER = struct.Struct("<IBxxxI")
@@ -66,9 +70,10 @@ _LARGE_BYTES = 1 << 20
 """A reader gets a view of a record of this size or more, because a copy would dominate its time."""
 _FIRST_STEP_BYTES = 4 * PAGE_BYTES
 """A new journal reserves less, because thousands of actors may share a worker."""
-_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 _COMPACT_BYTES = knobs.tunes(16 << 20, tiny=16 << 10)
 """The size of the dead prefix above which the journal is compacted."""
+LOST_STATE_ADVICE = "create the actor again, which starts without that state"
 Record = tuple[int, bytes | memoryview]
 """(kind, data)."""
 
@@ -91,7 +96,8 @@ def remove_journal(directory: str, actor: ActorId) -> None:
     path = journal_path(directory, actor)
     keys = (path + DATABASE_SUFFIX, f"{path}{DATABASE_SUFFIX}.new", staged_database_path(path))
     for each in (*keys, path, _compacted_path(path), partial_path(path)):
-        with contextlib.suppress(FileNotFoundError):  # Never created, or removed with the node.
+        # A file that cannot be deleted does no harm, because no other actor gets this id.
+        with contextlib.suppress(OSError):
             os.unlink(each)
 
 
@@ -109,6 +115,15 @@ def staged_database_path(path: str) -> str:
     return partial_path(path + DATABASE_SUFFIX)
 
 
+def is_installing(path: str) -> bool:
+    """Return whether a new replica has arrived whole, and only waits for its syncs."""
+    try:
+        with open(partial_path(path), "rb") as file:
+            return file.read(len(_MAGIC)) in DURABLE_MAGICS
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+
+
 def is_partial(path: str) -> bool:
     """Return whether a new replica of the journal is being received and is incomplete."""
     return os.path.exists(partial_path(path))
@@ -121,6 +136,8 @@ def journal_exists(path: str) -> bool:
             header = file.read(PAGE_BYTES + 1)
     except FileNotFoundError:
         return False
+    except OSError:
+        return True  # Whoever opens the file next reports the error.
     return len(header) > PAGE_BYTES or header[: len(_MAGIC)] > bytes(len(_MAGIC))
 
 
@@ -159,6 +176,8 @@ class Journal:
             cells = struct.pack("=QQ40xQ", PAGE_BYTES, PAGE_BYTES, number)
             os.pwrite(self._descriptor, cells, 8 * START)
             os.pwrite(self._descriptor, self.magic, 0)  # Last, because it makes the file valid.
+        else:
+            read_first_page(self.path, self._descriptor)
         self._open_cells()
         self._map_window(self.cells[END], 0)
 
@@ -171,7 +190,7 @@ class Journal:
 
     def _map_window(self, end: int, nbytes: int) -> None:
         """Map the file from offset ``end`` on, with at least ``nbytes`` of reserved space."""
-        base = end // PAGE_BYTES * PAGE_BYTES
+        base = end // _MAP_ALIGNMENT * _MAP_ALIGNMENT
         step = min(max(_FIRST_STEP_BYTES, base), _STEP_BYTES)
         capacity = ((end - base + nbytes) // step + 1) * step
         os.posix_fallocate(self._descriptor, base, capacity)
@@ -183,7 +202,7 @@ class Journal:
             try:
                 self._map_window(end, nbytes)
             except OSError as error:
-                if self.on_full is None or error.errno not in _DISK_FULL:
+                if self.on_full is None or error.errno not in DISK_FULL:
                     raise
                 self.on_full(error)
             else:
@@ -356,7 +375,7 @@ def _abandon_file(error: OSError, partial: str) -> bool:
     """Delete an unfinished file. Return False if the disk was full, and raise otherwise."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(partial)
-    if error.errno not in _DISK_FULL:
+    if error.errno not in DISK_FULL:
         raise error
     return False
 
@@ -395,17 +414,54 @@ def read_journal(path: str, *, whole: bool = False, kind: int = 0) -> Iterator[R
         DamagedJournalError: the file is not a journal, or a record is corrupt.
     """
     with open(path, "rb") as file:
-        header = file.read(PAGE_BYTES)
-        if header[: len(_MAGIC)] not in (_MAGIC, *DURABLE_MAGICS):
-            raise DamagedJournalError(f"{path} is not a journal of this release")
-        start, end = struct.unpack_from("=QQ", header, 8 * START)
-        yield from read_records(path, file.fileno(), PAGE_BYTES if whole else start, end, kind=kind)
+        start, end = struct.unpack_from("=QQ", read_first_page(path, file.fileno()), 8 * START)
+        begin = min(start, records_begin(path)) if whole else start
+        yield from read_records(path, file.fileno(), begin, end, kind=kind)
+
+
+def read_first_page(path: str, descriptor: int) -> bytes:
+    """Return the first page of a journal, whose worker may be writing to it.
+
+    Raises:
+        DamagedJournalError: the file is not a journal, or is shorter than the page says.
+    """
+    # Read the progress cells before the end offset, so that the range covers every finished
+    # call.
+    page = os.pread(descriptor, PAGE_BYTES, 0)
+    page = page[: 8 * START] + os.pread(descriptor, 16, 8 * START) + page[8 * END + 8 :]
+    if len(page) < PAGE_BYTES:
+        raise DamagedJournalError(f"{path} is shortened: it ends within its first page")
+    if not page.startswith((_MAGIC, *DURABLE_MAGICS)):
+        raise DamagedJournalError(f"{path} is damaged, or is not a journal of this release")
+    cells = memoryview(page).cast("Q")
+    _check_range(path, descriptor, cells[START], cells[END])
+    if max(cells[DONE], cells[FILE_ID], cells[RUNNING] & ~REPLAYING) >= REPLAYING:
+        raise DamagedJournalError(f"{path} is damaged in its first page")
+    return page
+
+
+def _check_range(path: str, descriptor: int, start: int, end: int) -> None:
+    is_empty = start == end and start in _EARLIER_PAGE_BYTES  # A replica lacks the padding.
+    if not (is_empty or PAGE_BYTES <= start <= end <= os.fstat(descriptor).st_size):
+        raise DamagedJournalError(
+            f"{path} is damaged: its header gives the invalid range of bytes {start} to {end}"
+        )
+
+
+def records_begin(path: str) -> int:
+    """Return the offset of a journal's first record, live or dead."""
+    with open(path, "rb") as file:
+        data = file.read(max(_EARLIER_PAGE_BYTES))
+    for size in reversed(_EARLIER_PAGE_BYTES):
+        if data[PAGE_BYTES:size] == bytes(size - PAGE_BYTES):
+            return size
+    return PAGE_BYTES
 
 
 def first_record(path: str, kind: int) -> bytes | memoryview | None:
     """Return the data of a journal's first live record if it is of this kind."""
     with open(path, "rb", buffering=0) as file:
-        start, end = struct.unpack("=QQ", os.pread(file.fileno(), 16, 8 * START))
+        start, end = struct.unpack_from("=QQ", read_first_page(path, file.fileno()), 8 * START)
         _nbytes, first_kind, _checksum = _read_header(os.pread(file.fileno(), _HEADER_BYTES, start))
         if start == end or first_kind != kind:
             return None
@@ -416,13 +472,10 @@ def read_records(
     path: str, descriptor: int, start: int, end: int, *, kind: int = 0
 ) -> Iterator[Record]:
     """Yield (kind, data) for each record between two offsets of an open journal."""
-    base = start // PAGE_BYTES * PAGE_BYTES
+    base = start // _MAP_ALIGNMENT * _MAP_ALIGNMENT
+    _check_range(path, descriptor, start, end)
     if start == end:
         return
-    if not PAGE_BYTES <= start < end <= os.fstat(descriptor).st_size:
-        raise DamagedJournalError(
-            f"{path} is damaged: its header gives the invalid range of bytes {start} to {end}"
-        )
     # The mapping is removed when its last view is gone.
     content = mmap.mmap(descriptor, end - base, prot=mmap.PROT_READ, offset=base)
     view = memoryview(content)
@@ -439,3 +492,30 @@ def read_records(
             raise DamagedJournalError(f"{path} is damaged at byte {base + at}")
         at += _HEADER_BYTES + nbytes
         yield record_kind, data
+
+
+class RecordVerifier(NamedTuple):
+    """Verifies the records in consecutive ranges of bytes, which may end within a record."""
+
+    header: bytes = b""
+    """As much of the current record's header as there was."""
+    left: int = 0
+    """The bytes of its data that have yet to come."""
+    checksum: int = 0
+
+    def after(self, path: str, data: bytes) -> RecordVerifier:
+        """Return the state after the next range. Raises DamagedJournalError."""
+        (header, left, checksum), view = self, memoryview(data)
+        while view:
+            if missing := _HEADER_BYTES - len(header):
+                header, view = header + view[:missing], view[missing:]
+                left, checksum, _expected = _read_header(header)
+            if len(header) == _HEADER_BYTES:
+                piece, view = view[:left], view[left:]
+                left, checksum = left - len(piece), _crc32(piece, checksum)
+                if not left:
+                    _nbytes, kind, expected = _read_header(header)
+                    if not kind or checksum != expected:
+                        raise DamagedJournalError(f"{path} is damaged in one of its records")
+                    header = b""
+        return RecordVerifier(header, left, checksum)

@@ -10,6 +10,8 @@ pages are free in the generation that the copy's journal still names (lmdb_pages
 
 The source keeps two generations, so a shard commits only after its replica has the latest
 checkpoint. A copy that falls further behind starts over.
+
+A new copy is verified while it is read, so a damaged file never replaces an intact copy.
 """
 
 from __future__ import annotations
@@ -27,10 +29,18 @@ from msgspec.structs import replace
 from .cells import START
 from .checkpoints import DatabaseVersion, unpack_checkpoint
 from .durable_journal import verify_journal
-from .journal import DATABASE_SUFFIX, DamagedFileError, read_records, staged_database_path
+from .journal import (
+    DATABASE_SUFFIX,
+    DamagedFileError,
+    DamagedJournalError,
+    RecordVerifier,
+    read_first_page,
+    read_records,
+    staged_database_path,
+)
 from .journal_files import DatabaseChange, JournalPart, is_durable, read_open_part
 from .journal_reader import CHECKPOINT
-from .lmdb_pages import PAGE_BYTES, PageFile, RunningChecksum
+from .lmdb_pages import PageFile, RunningChecksum
 
 
 class _PageCopy(Struct):
@@ -66,6 +76,8 @@ class CopyCursor:
         self._planned: _PageCopy | None = None
         """This follows the part that read() has returned last."""
         self._pages: _PageCopy | None = None
+        self._verified = self._verified_next = RecordVerifier()
+        """The state before and after the part that read() has returned last."""
 
     def __iter__(self) -> Iterator[JournalPart]:
         """Yield the parts up to the next commit."""
@@ -80,7 +92,7 @@ class CopyCursor:
 
         Raises:
             FileNotFoundError: the journal does not exist.
-            DamagedFileError: the database does not match the journal. The cursor has rewound.
+            DamagedFileError: a file is damaged, or the two do not match. The cursor has rewound.
         """
         try:
             return self._read_records() if self._pages is None else self._read_pages(self._pages)
@@ -93,6 +105,7 @@ class CopyCursor:
         pages = self._pages
         if pages is None:
             self._file, self._end, self._pages = part.file, part.end, self._planned
+            self._verified = self._verified_next
         elif part.page:
             self._version, self._pages = pages.version, None
         else:
@@ -106,8 +119,9 @@ class CopyCursor:
         self._planned = None
         with open(self._path, "rb", buffering=0) as journal:
             part = read_open_part(
-                journal.fileno(), self._file, self._end, self._part_bytes, self._page
+                self._path, journal.fileno(), self._file, self._end, self._part_bytes, self._page
             )
+            self._verify(part)
             self._is_shard = self._is_shard or has_database(self._path)
             if not (part.page and self._is_shard):
                 return part
@@ -131,15 +145,26 @@ class CopyCursor:
                 return self._read_records()
         return replace(part, page=b"", done=0, started=0)
 
+    def _verify(self, part: JournalPart) -> None:
+        committed_file, _end = self._committed
+        if part.file == committed_file:
+            return  # The worker has just written these records.
+        is_next = not part.is_first and part.begin == self._end  # Dead records are skipped.
+        verifier = self._verified if is_next else RecordVerifier()
+        self._verified_next = verifier.after(self._path, part.data)
+        if part.page and self._verified_next.header:
+            raise DamagedJournalError(f"{self._path} is damaged: its last record is incomplete")
+
     def _read_pages(self, pages: _PageCopy) -> JournalPart:
-        numbers, commit = [*pages.left[: max(1, self._part_bytes // PAGE_BYTES)]], pages.commit
-        if not numbers:
+        commit = pages.commit
+        if not pages.left:
             if pages.checksum is not None:
                 pages.checksum.verify()  # A damaged database must not replace an intact copy.
             return commit
         with closing(PageFile(self._path + DATABASE_SUFFIX)) as database:
+            numbers = [*pages.left[: max(1, self._part_bytes // database.page_bytes)]]
             data = database.read_pages(pages.version, numbers)
-        begin = numbers[0] * PAGE_BYTES
+        begin = numbers[0] * database.page_bytes
         return JournalPart(commit.file, False, begin, data, b"", 0, 0, commit.change, numbers)
 
 
@@ -167,12 +192,19 @@ def _verify_database(path: str, database_path: str) -> bool:
         version = verify_journal(path).database
     else:
         with open(path, "rb") as file:
-            page = file.read(PAGE_BYTES).ljust(PAGE_BYTES, b"\0")
+            page = read_first_page(path, file.fileno())
+            start, end = struct.unpack_from("=QQ", page, 8 * START)
+            deque(read_records(path, file.fileno(), start, end), maxlen=0)
             version = _named_version(path, file.fileno(), page, 0)
     if version is not None:
         with closing(PageFile(database_path)) as database:
             database.verify(version)
     return version is not None
+
+
+def verify_files(path: str) -> None:
+    """Verify a journal that is not open, and its key database. Raises DamagedFileError."""
+    _verify_database(path, path + DATABASE_SUFFIX)
 
 
 def recover_staged_database(path: str) -> None:

@@ -19,7 +19,7 @@ from enum import IntEnum
 from msgspec import Struct
 
 from . import lmdb_pages
-from .cells import END, FILE_ID, REPLAYING, RUNNING, START
+from .cells import FILE_ID, REPLAYING, RUNNING, START
 from .journal import (
     DATABASE_SUFFIX,
     DURABLE_MAGICS,
@@ -27,6 +27,7 @@ from .journal import (
     DamagedJournalError,
     is_partial,
     partial_path,
+    read_first_page,
     staged_database_path,
     write_at,
 )
@@ -51,7 +52,7 @@ def is_durable(path: str) -> bool:
 def drop_partial(path: str) -> None:
     """Delete an incomplete replica."""
     for each in (staged_database_path(path), partial_path(path)):
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(OSError):  # The actor waits for a file that stays.
             os.unlink(each)
 
 
@@ -86,16 +87,8 @@ class JournalPart(Struct, frozen=True):
         return self.begin + len(self.data)
 
 
-def read_first_page(descriptor: int) -> bytes:
-    """Return the first page of a journal, whose worker may be writing to it."""
-    # Read the progress cells before the end offset, so that the range covers every finished
-    # call.
-    page = os.pread(descriptor, PAGE_BYTES, 0)
-    return page[: 8 * START] + os.pread(descriptor, 16, 8 * START) + page[8 * END + 8 :]
-
-
 def read_open_part(
-    descriptor: int, file: int, end: int, nbytes_max: int, page: bytes = b""
+    path: str, descriptor: int, file: int, end: int, nbytes_max: int, page: bytes = b""
 ) -> JournalPart:
     """Return the next part for a replica. The worker may be writing to the journal.
 
@@ -105,7 +98,7 @@ def read_open_part(
         nbytes_max: the maximum size of the part's data.
         page: an earlier first page of this file, up to which to read.
     """
-    page = page or read_first_page(descriptor)
+    page = page or read_first_page(path, descriptor)
     start, journal_end = struct.unpack_from("=QQ", page, 8 * START)
     # The inode would not identify the file, because a replacement may reuse an earlier inode.
     (file_id,) = struct.unpack_from("=Q", page, 8 * FILE_ID)
@@ -114,7 +107,7 @@ def read_open_part(
     data = os.pread(descriptor, min(nbytes_max, journal_end - begin), begin)
     is_complete = begin + len(data) == journal_end
     if not (data or is_complete):
-        raise DamagedJournalError(f"a journal is shortened: it ends before byte {journal_end}")
+        raise DamagedJournalError(f"{path} is shortened: it ends before byte {journal_end}")
     page = page if is_complete else b""
     started, done = struct.unpack_from("=QQ", page, 8 * RUNNING) if is_complete else (0, 0)
     # The flag exceeds the range of a message's counts, and the receiver would ban this node.
@@ -124,8 +117,24 @@ def read_open_part(
 def read_progress(path: str) -> tuple[int, int]:
     """Return the number of finished calls and the number of the running call."""
     with open(path, "rb", buffering=0) as journal:
-        started, done = struct.unpack("=QQ", os.pread(journal.fileno(), 16, 8 * RUNNING))
-        return done, started
+        page = read_first_page(path, journal.fileno())
+    started, done = struct.unpack_from("=QQ", page, 8 * RUNNING)
+    return done, started
+
+
+def check_replica(path: str, part: JournalPart) -> None:
+    """Raise DamagedFileError or OSError if a part would be added to files that are not there.
+
+    The check reads only the headers, so it finds a file that is missing, shortened or replaced.
+    """
+    if part.numbers and part.change == DatabaseChange.UPDATE:
+        with contextlib.closing(lmdb_pages.PageFile(path + DATABASE_SUFFIX)) as database:
+            database.latest()
+    elif not (part.is_first or part.numbers or is_partial(path)):
+        with open(path, "rb", buffering=0) as file:
+            page = read_first_page(path, file.fileno())
+        if struct.unpack_from("=Q", page, 8 * FILE_ID) != (part.file,):
+            raise DamagedJournalError(f"{path} is the copy of another file")
 
 
 def write_part(path: str, part: JournalPart) -> None:
@@ -171,7 +180,7 @@ def _write_pages(path: str, part: JournalPart) -> str:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)  # See PageFile.locked().
         for number, page in lmdb_pages.split_pages(part.numbers, part.data):
-            write_at(descriptor, page, number * lmdb_pages.PAGE_BYTES)
+            write_at(descriptor, page, number * len(page))
     except BlockingIOError:
         raise OSError(f"a backup is reading {database}") from None
     finally:

@@ -15,9 +15,9 @@ import struct
 
 from .cells import START
 from .durable_journal import is_from_this_boot
-from .journal import DATABASE_SUFFIX, DamagedJournalError
+from .journal import DATABASE_SUFFIX, DamagedJournalError, is_partial, read_first_page
 from .journal_copy import CopyCursor, has_database
-from .journal_files import JournalPart, read_first_page
+from .journal_files import JournalPart
 from .lmdb_pages import PageFile
 
 
@@ -46,6 +46,8 @@ class JournalMark:
 
     def _mark(self, path: str) -> bytes:
         # The lock comes first, so that the database has the generation that the page names.
+        if is_partial(path + DATABASE_SUFFIX) and not is_partial(path):
+            raise BlockingIOError(f"{path} is getting a new key database")
         if has_database(path):
             self._database = PageFile(path + DATABASE_SUFFIX)
             self._database.lock_for_backup()
@@ -57,7 +59,7 @@ class JournalMark:
                 raise BlockingIOError(f"{path} is being replaced") from None
             raise
         with open(self._link, "rb", buffering=0) as journal:
-            page = read_first_page(journal.fileno())
+            page = read_first_page(path, journal.fileno())
         if self._database is None and has_database(path):
             raise BlockingIOError(f"{path} is getting its key database")
         if not is_from_this_boot(self._link):

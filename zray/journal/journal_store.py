@@ -32,7 +32,7 @@ from .journal import (
     remove_journal,
     staged_database_path,
 )
-from .journal_copy import recover_staged_database
+from .journal_copy import recover_staged_database, verify_files
 from .journal_files import is_open
 
 _EXIT_WAIT_S = 3.0
@@ -75,11 +75,12 @@ class JournalStore:
                 self._load_manifest(os.path.join(self.directory, name))
             elif name.endswith(_STAGED_SUFFIX):
                 journal = name.removesuffix(_STAGED_SUFFIX)
-                recover_staged_database(os.path.join(self.directory, journal))
+                with contextlib.suppress(OSError):  # The actor's next start reports the error.
+                    recover_staged_database(os.path.join(self.directory, journal))
 
     def _load_id(self) -> str:
         path = os.path.join(self.directory, ID_FILE)
-        with contextlib.suppress(FileNotFoundError), open(path) as file:
+        with contextlib.suppress(FileNotFoundError), open(path, errors="replace") as file:
             return file.read()
         new_id = os.urandom(16).hex()
         try:
@@ -126,7 +127,7 @@ class JournalStore:
         sync_directory(self.directory)
 
     def repair(self, actor: ActorId, *, is_durable: bool) -> None:
-        """Verify a durable journal and its key database, and cut off its torn tail (any thread).
+        """Verify a journal and its key database, and cut off a torn tail (any thread).
 
         Raises:
             FileNotFoundError: there is no journal.
@@ -141,12 +142,18 @@ class JournalStore:
         if is_durable:
             check_database(path, intact := verify_journal(path))
             DurableJournal(path, lambda: sync_directory(self.directory), intact=intact).close()
+        elif journal_exists(path):
+            verify_files(path)
+        else:
+            raise FileNotFoundError(path)
 
     def link(self, manifest: Manifest) -> None:
         """Give the journal of a record's previous actor to its new actor too (any thread)."""
         source, target = self.path(manifest.record.previous), self.path(manifest.record.actor)
         data, is_durable = pack_manifest(manifest), manifest.record.is_durable
-        write_atomically(target + MANIFEST_SUFFIX, data, sync=is_durable, is_shared=source == target)
+        write_atomically(
+            target + MANIFEST_SUFFIX, data, sync=is_durable, is_shared=source == target
+        )
         for suffix in _LINKED_SUFFIXES if source != target else ():
             if not suffix or os.path.exists(source + suffix):
                 os.link(source + suffix, target + suffix)
@@ -176,5 +183,5 @@ class JournalStore:
         try:
             with open(self.path(actor) + _CODE_SUFFIX, "rb") as file:
                 return dict(unpackb(file.read()))
-        except (FileNotFoundError, ValueError):
+        except (FileNotFoundError, ValueError, TypeError):
             return {}

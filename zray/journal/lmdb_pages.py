@@ -19,7 +19,8 @@ import fcntl
 import mmap
 import os
 import struct
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 from zlib import crc32
 
@@ -30,6 +31,10 @@ from .checkpoints import DatabaseVersion
 from .journal import DamagedFileError
 
 PAGE_BYTES = min(mmap.PAGESIZE, 32 << 10)
+"""The page size of the files that LMDB creates on this host. A file keeps its size on any host."""
+_PAGE_SIZES = (4 << 10, 8 << 10, 16 << 10, 32 << 10)
+_PAGE_SIZE_FIELD = struct.Struct("=16xI20xI")
+"""The magic number and the page size in a meta page."""
 _META = struct.Struct("=16xII16x40xQ32xQQQQ")
 """Magic, data version, the free list's root, the table's rows and root, last page, generation."""
 _MAGIC, _DATA_VERSION, _META_PAGES = 0xBEEFC0DE, 1, 2
@@ -40,6 +45,9 @@ _NODE = struct.Struct("=IHH")
 _WORD = struct.Struct("=Q")
 _BRANCH, _LEAF, _OVERFLOW_NODE = 1, 2, 1
 _NO_PAGE = 2**64 - 1
+_UNWRITTEN_PAGES = 1 << 22
+"""A file may end before its last pages if they are free. With more missing, the number is damaged,
+and a reader that trusted it would run out of memory."""
 _READ_PAGES = knobs.tunes(64, tiny=1)
 """The pages that one system call reads for a checksum."""
 _DEFERRED_BYTES_MAX = knobs.waits(16 << 20, tiny=64)
@@ -81,6 +89,19 @@ class PageFile:
     def close(self) -> None:
         os.close(self._descriptor)
 
+    @cached_property
+    def page_bytes(self) -> int:
+        """The file's page size. One intact meta page is enough."""
+        for slot in (1, 0):
+            for size in _PAGE_SIZES:
+                data = os.pread(self._descriptor, _PAGE_SIZE_FIELD.size, slot * size)
+                if len(data) == _PAGE_SIZE_FIELD.size and _PAGE_SIZE_FIELD.unpack(data) == (
+                    _MAGIC,
+                    size,
+                ):
+                    return size
+        return PAGE_BYTES
+
     def last_change(self) -> tuple[int, int]:
         """Return a value that changes when any process writes to the file."""
         status = os.fstat(self._descriptor)
@@ -106,11 +127,14 @@ class PageFile:
     # -- Generations -----------------------------------------------------------------------------
 
     def meta_in(self, slot: int) -> Meta:
-        data = self._read(slot * PAGE_BYTES, _META.size)
+        data = self._read(slot * self.page_bytes, _META.size)
         magic, version, *fields = _META.unpack(data)
         if (magic, version) != (_MAGIC, _DATA_VERSION):
             raise self._damaged(slot)
-        return Meta._make((*fields, data))
+        meta = Meta._make((*fields, data))
+        if meta.last_page > _UNWRITTEN_PAGES:
+            self._read((meta.last_page - _UNWRITTEN_PAGES) * self.page_bytes, 1)
+        return meta
 
     def latest(self) -> Meta:
         return max(map(self.meta_in, range(_META_PAGES)), key=lambda meta: meta.generation)
@@ -130,7 +154,7 @@ class PageFile:
         slot, data = (generation + 1) % _META_PAGES, self.meta_of(generation).data
         older = _WORD.pack(slot) + data[_WORD.size : -_WORD.size] + _WORD.pack(generation - 1)
         with self.locked(), open(self.path, "r+b", buffering=0) as file:
-            os.pwrite(file.fileno(), older, slot * PAGE_BYTES)
+            os.pwrite(file.fileno(), older, slot * self.page_bytes)
 
     # -- Checksums -------------------------------------------------------------------------------
 
@@ -144,8 +168,10 @@ class PageFile:
         for end in (*sorted(self._free_pages(meta)), meta.last_page + 1):
             for start in range(first, end, _READ_PAGES):
                 count = min(_READ_PAGES, end - start)
-                view = memoryview(self._read(start * PAGE_BYTES, count * PAGE_BYTES))
-                pages = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)]
+                view = memoryview(self._read(start * self.page_bytes, count * self.page_bytes))
+                pages = [
+                    view[at : at + self.page_bytes] for at in range(0, len(view), self.page_bytes)
+                ]
                 checksum += sum(map(crc32, pages, range(start, end)))
             first = end + 1
         return DatabaseVersion(meta.generation, checksum, meta.rows)
@@ -166,7 +192,9 @@ class PageFile:
 
     def _checksum(self, pages: Iterable[int]) -> int:
         descriptor = self._descriptor
-        return sum(crc32(os.pread(descriptor, PAGE_BYTES, at * PAGE_BYTES), at) for at in pages)
+        return sum(
+            crc32(os.pread(descriptor, self.page_bytes, at * self.page_bytes), at) for at in pages
+        )
 
     def _free_pages(self, meta: Meta) -> set[int]:
         free: set[int] = set()
@@ -176,6 +204,8 @@ class PageFile:
                     raise self._damaged(meta.free_root)
                 words = memoryview(value).cast("Q")
                 free.update(words[1 : 1 + words[0]])
+        if max(free, default=0) > meta.last_page:
+            raise self._damaged(meta.free_root)
         return free
 
     # -- Copies ----------------------------------------------------------------------------------
@@ -191,9 +221,11 @@ class PageFile:
 
     def read_pages(self, version: DatabaseVersion, numbers: Iterable[int]) -> bytes:
         """Return pages of a version, while another process may commit."""
-        pages = [os.pread(self._descriptor, PAGE_BYTES, at * PAGE_BYTES) for at in numbers]
+        pages = [
+            os.pread(self._descriptor, self.page_bytes, at * self.page_bytes) for at in numbers
+        ]
         self.meta_of(version.generation)  # LMDB replaces this page before it reuses the others.
-        return b"".join(page.ljust(PAGE_BYTES, b"\0") for page in pages)
+        return b"".join(page.ljust(self.page_bytes, b"\0") for page in pages)
 
     def lock_for_backup(self) -> None:
         """Keep all writers out until close(). Raises BlockingIOError during a write."""
@@ -282,14 +314,14 @@ class PageFile:
 
     def carve(self) -> Iterator[Row]:
         """Yield the rows of every page that looks like a leaf, including the free pages."""
-        for number in range(_META_PAGES, os.fstat(self._descriptor).st_size // PAGE_BYTES):
+        for number in range(_META_PAGES, os.fstat(self._descriptor).st_size // self.page_bytes):
             with contextlib.suppress(DamagedFileError):
                 _children, rows = self._parse(number)
                 yield from rows
 
     def _parse(self, number: int) -> tuple[list[tuple[bytes, int]], list[Row]]:
         """Return the children of a branch page with their first keys, or the rows of a leaf."""
-        page = self._read(number * PAGE_BYTES, PAGE_BYTES)
+        page = self._read(number * self.page_bytes, self.page_bytes)
         own_number, kind, end = _PAGE_HEADER.unpack_from(page)
         if own_number != number or kind not in (_BRANCH, _LEAF) or end % 2:
             raise self._damaged(number)
@@ -303,7 +335,9 @@ class PageFile:
                     children.append((key, nbytes | flags << 32))
                 elif flags == _OVERFLOW_NODE:
                     (first,) = _WORD.unpack_from(page, at)
-                    rows.append((key, self._read(first * PAGE_BYTES + _PAGE_HEADER.size, nbytes)))
+                    rows.append(
+                        (key, self._read(first * self.page_bytes + _PAGE_HEADER.size, nbytes))
+                    )
                 else:
                     rows.append((key, page[at : at + nbytes]))
         except struct.error:
@@ -320,7 +354,7 @@ class RunningChecksum:
         self._path, self._missing = file.path, version.checksum - crc32(meta.data)
         self._skipped = file._free_pages(meta).union(range(_META_PAGES))
 
-    def add(self, numbers: Iterable[int], data: bytes) -> None:
+    def add(self, numbers: Sequence[int], data: bytes) -> None:
         for number, page in split_pages(numbers, data):
             if number not in self._skipped:
                 self._missing -= crc32(page, number)
@@ -330,8 +364,8 @@ class RunningChecksum:
             raise DamagedFileError(f"{self._path} is damaged: the checksum of its pages is wrong")
 
 
-def split_pages(numbers: Iterable[int], data: bytes) -> Iterator[tuple[int, memoryview]]:
+def split_pages(numbers: Sequence[int], data: bytes) -> Iterator[tuple[int, memoryview]]:
     """Yield each page of a result of read_pages() with its number."""
-    view = memoryview(data)
+    view, size = memoryview(data), len(data) // len(numbers)
     for index, number in enumerate(numbers):
-        yield number, view[index * PAGE_BYTES : (index + 1) * PAGE_BYTES]
+        yield number, view[index * size : (index + 1) * size]

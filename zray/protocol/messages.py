@@ -1018,6 +1018,14 @@ class HasDurableState(Request, tag=77):
     name: str
 
 
+class RepairJournal(Request, tag=196):
+    """Asks to replace the damaged journal of an actor that is starting with its other copy. The
+    reply is the reason why that has failed, or empty.
+    """
+
+    actor: ActorId
+
+
 class DeleteDurableState(Request, tag=78):
     """Deletes all copies of the journal of a named actor that is not running, including those on
     nodes that return later. The reply is null.
@@ -1172,7 +1180,8 @@ class ReleaseActor(Control, tag=106):
 class JournalAck(Control, tag=95):
     """A second node has the actor's journal, and the objects that JOURNALED named.
 
-    calls and started count the finished and the started calls in that copy.
+    calls and started count the finished and the started calls in that copy. If damage is not empty,
+    it says why the node cannot read the journal, and the message acknowledges nothing.
     """
 
     receiver = "worker"
@@ -1180,6 +1189,7 @@ class JournalAck(Control, tag=95):
     calls: int
     started: int
     request: int
+    damage: str = ""
 
 
 class IncarnationsEnded(Control, tag=94):

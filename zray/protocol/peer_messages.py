@@ -745,8 +745,23 @@ class LinkJournal(Request, tag=191, kw_only=True):
         return node_of(self.actor) in sender
 
 
+class FetchJournal(Request, tag=194, kw_only=True):
+    """Asks for the receiver's copy of a journal, because the sender's is damaged.
+
+    is_primary says that the actor has last run on the receiver. The handler checks that the sender
+    owns or runs the actor.
+    """
+
+    actor: ActorId
+    is_primary: bool
+
+
+class JournalCopy(JournalData, tag=195):
+    """A part of the journal that the receiver has asked the sender for with FETCH_JOURNAL."""
+
+
 class JournalLinked(Reply, tag=192, kw_only=True):
-    """The reply to LINK_JOURNAL. The error is empty if the journal is ready."""
+    """The reply to LINK_JOURNAL and FETCH_JOURNAL. The error is empty if the journal is ready."""
 
     error: str
 
@@ -1234,7 +1249,7 @@ class GcsLeader(PeerMessage, tag=172):
 
     It is broadcast on a change, and sent to a node whose request came to the wrong place. leader is
     the address of the leader's node, or empty. voters has the addresses of all voters. The view
-    with the higher term wins. is_disk_slow says that the sender's disk delays an election.
+    with the higher term wins.
     """
 
     uses_barrier = False
@@ -1242,7 +1257,15 @@ class GcsLeader(PeerMessage, tag=172):
     term: Count
     leader: _Leader
     voters: list[_Address]
-    is_disk_slow: bool = False
+
+
+class ElectionDelayed(PeerMessage, tag=197):
+    """The sender's GCS process waits for a slow disk, and there is no leader to renew leases. The
+    receiver starts its grace period again.
+    """
+
+    uses_barrier = False
+    lane = Lane.GCS
 
 
 class GcsRaft(PeerMessage, tag=173):

@@ -98,6 +98,7 @@ class _Others:
     def __init__(self, world: World, node: bytes) -> None:
         self._world = world
         self.on = world.handlers.setdefault(node, {}).__setitem__
+        self.on_request = Mock()
 
     def send(self, node: bytes, message: Any, payloads: tuple[Any, ...] = ()) -> bool:
         if not self._world.is_cut_off:

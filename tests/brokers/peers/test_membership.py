@@ -195,6 +195,16 @@ def test_a_stall_of_the_node_does_not_use_up_its_grace_period() -> None:
     assert [type(each) for each in taken(membership)] == [EndIncarnation]
 
 
+def test_an_election_on_slow_disks_does_not_use_up_the_grace_period() -> None:
+    membership = joined_with(2.0, 10.0)
+    for start in range(0, 60, 5):
+        run(membership, start, start + 5, 2.0)
+        membership.on_election_delayed()
+    assert not membership.must_end
+    run(membership, 60, 71, 2.0)
+    assert membership.must_end
+
+
 def test_a_renewal_restores_the_whole_grace_period() -> None:
     membership = joined_with(2.0, 5.0)
     run(membership, 100.0, 106.0, 102.0)

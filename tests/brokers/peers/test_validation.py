@@ -104,6 +104,8 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.JournalPartAck: [_object(THEIRS), 1, 5000, 7, 8],
     peer_messages.JournalRefused: [_object(THEIRS), "No space left on device"],
     peer_messages.LinkJournal: [1, _object(THEIRS), "catalog", b"record"],
+    peer_messages.FetchJournal: [1, _object(THEIRS), False],
+    peer_messages.JournalCopy: [_object(OURS), 1, True, 4096, 7, 8, 1, [2]],
     peer_messages.JournalLinked: [1, ""],
     peer_messages.ProbeConsumer: [_process(OURS), 5, _process(THEIRS)],
     peer_messages.JobEnded: [_job(THEIRS)],
@@ -152,7 +154,8 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.GcsRaft: ["tcp://10.0.0.2:1", 0, 10],
     peer_messages.GcsReplica: [True],
     peer_messages.Transfer: [b"header"],
-    peer_messages.GcsLeader: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"], False],
+    peer_messages.GcsLeader: [3, "tcp://10.0.0.2:1", ["tcp://10.0.0.2:1"]],
+    peer_messages.ElectionDelayed: [],
     peer_messages.Query: [1, "tasks", {"limit": 3}],
     peer_messages.QueryRows: [1, [["row"]], 0, None, 1.5, 2],
     peer_messages.QueryNext: [1, 1],
@@ -179,6 +182,8 @@ SPEAKS_FOR_ALL = {
     peer_messages.FailoverBegin,  # The GCS names the successor.
     peer_messages.Replicate,  # May concern a dead node, and only asks to store a replica.
     peer_messages.JournalPart,  # Journal replication checks the executing node.
+    peer_messages.FetchJournal,  # The handler checks that the sender owns or runs the actor.
+    peer_messages.JournalCopy,  # Refers to a request that was sent to the sender.
     peer_messages.FailoverReport,  # Concerns objects of the dead nodes that it names.
     peer_messages.FailoverDone,
     peer_messages.Drain,
@@ -189,6 +194,7 @@ SPEAKS_FOR_ALL = {
     peer_messages.GcsRequest,
     peer_messages.GcsReply,
     peer_messages.GcsRaft,
+    peer_messages.ElectionDelayed,  # Only keeps the receiver's actors paused for longer.
     peer_messages.GcsLeader,  # The term decides which report wins.
     peer_messages.Lineage,  # Concerns any job with tasks submitted on the sender.
     peer_messages.LineageAck,
@@ -210,7 +216,7 @@ WITH_PAYLOADS = (
     peer_messages.GcsReply,
     peer_messages.GcsRaft,
 )
-WITH_TWO = (peer_messages.JournalPart, peer_messages.JournalRestore)
+WITH_TWO = (peer_messages.JournalPart, peer_messages.JournalRestore, peer_messages.JournalCopy)
 ANYTHING_GOES = [
     ("stamp", 1.5),
     ("lease_s", 1.5),

@@ -200,6 +200,15 @@ def test_a_blocked_lane_costs_no_time_and_is_reported_until_one_connects():
     assert pair.source.lanes.count(PULLER) == 4
 
 
+def test_a_blocked_lane_is_no_problem_while_nothing_moves():
+    pair = Pair(LaneTerms(4, True), fault=lambda _lane: "blocked")
+    pair.move(200)
+    pair.wait(40)
+    assert pair.problem is None
+    pair.move(200)
+    assert pair.problem == "do not connect"
+
+
 @pytest.mark.parametrize("fault", ["stalled", "swallowing"])
 def test_lanes_that_keep_failing_cost_less_and_less_and_are_reported(fault):
     pair = Pair(fault=lambda _lane: fault)

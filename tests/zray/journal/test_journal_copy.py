@@ -140,3 +140,12 @@ def test_a_node_does_not_revive_a_shard_from_a_damaged_database(tmp_path, damage
     damage(f"{shard.path}.keys")
     with pytest.raises(DamagedFileError, match=r"aa\.journal\.keys"):
         JournalStore(str(tmp_path)).repair(b"\xaa", is_durable=True)
+
+
+def test_a_damaged_page_count_starts_no_endless_copy(shard):
+    with open(f"{shard.path}.keys", "r+b") as file:
+        for slot in range(2):
+            os.pwrite(file.fileno(), b"\x7f" * 8, slot * PAGE_BYTES + 136)
+    shard.cursor.rewind()
+    with pytest.raises(DamagedFileError, match="shortened or damaged"):
+        shard.cursor.read()
