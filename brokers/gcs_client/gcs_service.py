@@ -82,6 +82,7 @@ class GcsService:
         self.local_replica: ReplicaControl | None = None
         """None if this node cannot run a GCS process."""
         cluster.members.on(peer_messages.GcsReplica, self.on_replica_request)
+        cluster.members.on(peer_messages.ElectionDelayed, self._on_election_delayed)
         # The GCS decides membership, so its traffic must be possible before that.
         cluster.members.on_any_peer(peer_messages.GcsLeader, self.on_leader)
         cluster.members.on_any_peer(peer_messages.GcsRequest, self._on_request)
@@ -241,6 +242,7 @@ class GcsService:
         self._awaited = awaited
         if self._cluster.gcs_proxy is not None:
             self._cluster.gcs_proxy.process.has_other_voters = len(self.leader_tracker.voters) > 1
+        self._announce_slow_disk()
         self._list_learners()
         if self.key_list is not None and gcs.is_located:
             self.key_list.tick()
@@ -254,6 +256,17 @@ class GcsService:
         if known != self._saved_seeds:
             self._saved_seeds = known
             self._save_seeds(known)
+
+    def _announce_slow_disk(self) -> None:
+        """Tell all nodes if this voter gets no lease either, and its disk delays the election."""
+        cluster, proxy = self._cluster, self._cluster.gcs_proxy
+        if proxy and proxy.slow_sync_s and cluster.node.loop.now >= cluster.membership.lease_until:
+            cluster.membership.on_election_delayed()
+            for member in list(cluster.members.values()):
+                cluster.members.send(member.node, peer_messages.ElectionDelayed())
+
+    def _on_election_delayed(self, _voter: NodeId, _message: peer_messages.ElectionDelayed) -> None:
+        self._cluster.membership.on_election_delayed()
 
     def _list_learners(self) -> None:
         """On the leader's node, refresh the list of learners: their tables can replace lost

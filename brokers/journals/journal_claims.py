@@ -24,7 +24,7 @@ from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId
-from zray.protocol.journal_records import JournalRecord, Manifest
+from zray.protocol.journal_records import Holder, JournalRecord, Manifest
 from zray.protocol.runtime_env import code_ids
 
 from .disk_jobs import DiskJobs
@@ -47,6 +47,8 @@ class Claim(Struct, frozen=True):
     """The new entry."""
     source: NodeId
     """The node with the journal of record.previous, or b"" if the journal is new."""
+    others: tuple[tuple[NodeId, Holder], ...] = ()
+    """The nodes with a copy to use if that one is damaged. The claimed record has the holder."""
 
 
 class JournalClaims:
@@ -76,6 +78,11 @@ class JournalClaims:
         record, previous, problem = claim.record, claim.seen.record, ""
         if claim.source:
             problem = await self.link(claim.source, Manifest(claim.seen.catalog_id, record))
+        for node, holder in claim.others if problem else ():
+            other = record._replace(holders=(holder,))
+            if not await self.link(node, Manifest(claim.seen.catalog_id, other)):
+                problem, record = "", other
+                break
         if problem == _MISSING and previous and may_lack_journal(previous):
             lifecycle = replace(record.lifecycle, has_journal=False)
             problem, record = "", record._replace(lifecycle=lifecycle, holders=())
@@ -102,7 +109,7 @@ class JournalClaims:
         self._node.shared_tables.actor_died(actor, keeps_name=False)
         if not may_be_committed:
             with contextlib.suppress(OSError):
-                self._store.remove(actor)
+                self._store.remove(actor, sync=self._node.cluster is None)
 
     async def link(self, source: NodeId, manifest: Manifest) -> str:
         """Have a node do step 2. Return the text of an error, or ""."""
@@ -124,7 +131,8 @@ class JournalClaims:
             await self.repairs.run(
                 partial(store.repair, record.previous, is_durable=record.is_durable)
             )
-            store.link(manifest)
+            store.retain(manifest)  # Otherwise the collector would delete the new link.
+            await self.repairs.run(partial(store.link, manifest))
         except FileNotFoundError:
             return _MISSING
         except DamagedFileError as error:
