@@ -9,6 +9,8 @@ import argparse
 import gc
 import sys
 
+from zray.host import installation
+
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m zray.actors")
@@ -16,7 +18,9 @@ def main() -> int:
     parser.add_argument("--fd", type=int, required=True)
     parser.add_argument("--dir", required=True)
     parser.add_argument("--begun-fd", type=int, default=-1)
+    parser.add_argument("--snapshot", default="")
     arguments = parser.parse_args()
+    installation.use_snapshot(arguments.snapshot)
     if arguments.what == "worker":
         from .process.after_exec import resume
 

@@ -15,15 +15,21 @@ import json
 import os
 import signal
 import sys
+import threading
+from typing import Any
 
 from zray import errors
-from zray.host import log_stream, node_directory
+from zray.host import installation, log_stream, node_directory
 from zray.host.malloc_tuning import retain_freed_memory
 from zray.host.paths import journal_directory
 from zray.host.thread_excepthook import install_thread_excepthook
 from zray.net import fds
+from zray.store.memfd import memory_file
 
 from .restart import exec_restart, unblock_signals
+
+_SNAPSHOT_DELAY_S = 2.0
+"""A node that ends with its program copies zray's source only after this time."""
 
 
 def main() -> int:
@@ -39,7 +45,9 @@ def main() -> int:
     parser.add_argument("--address", default="")
     parser.add_argument("--node", type=bytes.fromhex, default=b"")
     parser.add_argument("--begin", action="store_true")
+    parser.add_argument("--snapshot", default="")
     arguments = parser.parse_args()
+    installation.use_snapshot(arguments.snapshot)
     log_stream.install()
     install_thread_excepthook()
     retain_freed_memory()
@@ -71,6 +79,13 @@ def main() -> int:
     try:
         lock = _lock_directory(arguments.dir, arguments.lock_fd)
         _remove_stale_files(arguments.dir)
+        if os.path.realpath(cluster.get("keys") or "/") != os.path.realpath(arguments.dir):
+            # The writers of a key directory need its exclusive lock.
+            node_directory.protect_from_tmpfiles(arguments.dir)
+        if (snapshot := installation.inherited_snapshot()) is None:
+            snapshot = memory_file("zray-source")
+        os.set_inheritable(snapshot, False)
+        installation.use_snapshot(f"/proc/{os.getpid()}/fd/{snapshot}")
         # Start the zygote first, so that its 0.2 s of imports overlap with the node's.
         environment = zygote_environment(arguments.dir, cluster)
         zygote = Zygote(arguments.dir, environment) if runs_work else NoZygote()
@@ -82,6 +97,8 @@ def main() -> int:
     from .node_process import serve
 
     log_stream.log_to_stdout()
+    if installation.inherited_snapshot() is None:
+        _take_snapshot(snapshot, arguments.settings)
     gc.freeze()
     gc.enable()
     status, restart_settings = serve(arguments.dir, arguments.settings, arguments.ready_fd, zygote)
@@ -89,10 +106,26 @@ def main() -> int:
     sys.stderr.flush()
     if restart_settings is not None:
         fds.set_soft_limit(user_limit)
+        os.set_inheritable(snapshot, installation.is_replaced())
         exec_restart(arguments.dir, restart_settings, lock)
     os.close(lock)  # Last, so that the next holder of the lock finds everything else finished.
     # Skip interpreter cleanup. Freeing ten thousand records one by one would take 0.15 s.
     os._exit(status)
+
+
+def _take_snapshot(descriptor: int, settings: dict[str, Any]) -> None:
+    def write() -> None:
+        try:
+            installation.write_snapshot(descriptor)
+        except OSError as error:
+            print(f"this node has no copy of zray's source: {error}", flush=True)
+
+    if "parent" in settings:
+        timer = threading.Timer(_SNAPSHOT_DELAY_S, write)
+        timer.daemon = True
+        timer.start()
+    else:
+        write()
 
 
 def _remove_stale_files(directory: str) -> None:

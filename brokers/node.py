@@ -640,6 +640,7 @@ class Node:
             self.processes.driver_joined(process)
             self.shared_tables.job_started(process_id, pid, details, now)
         else:
+            self.workers.failed_starts.started()
             self.scheduler.worker_ready(process_id)
 
     def _read_control_channel(self, process: Process) -> None:

@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.host import node_directory, node_port, resources
+from zray.host import installation, node_directory, node_port, resources
 from zray.host.slurm_allocation import Allocation
 from zray.journal.journal_store import JournalStore
 from zray.net import node_sockets, tokens, unix_stream
@@ -236,6 +236,7 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
         "role": node.role,
         "release": release_name(),
         "protocol": PROTOCOL_VERSION,
+        "snapshot": installation.snapshot_path(),
         "address": None if node.cluster is None else node.cluster.inbox.address,
     }
     with open(os.path.join(node.directory, "node.json"), "w") as file:

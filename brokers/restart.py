@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from zray.host import installation
 from zray.protocol import knobs
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def exec_restart(directory: str, settings: dict[str, Any], lock: int) -> NoRetur
     for descriptor in (devnull, lock):
         os.set_inheritable(descriptor, True)
     command = [
-        *(sys.executable, "-P", "-m", "zray.brokers", "node", "--dir", directory),
+        *(sys.executable, *installation.run_module("zray.brokers"), "node", "--dir", directory),
         *("--ready-fd", str(devnull), "--settings", json.dumps(settings)),
         *("--lock-fd", str(lock)),
     ]

@@ -43,6 +43,8 @@ class WorkerStart(NamedTuple):
     """A template's stream to the zygote."""
     device_variables: Mapping[str, Sequence[str]] = {}
     """The variables that list the node's devices, by vendor."""
+    exec_error: str = ""
+    """The reason why the last workers with these variables have died, or "" to allow an exec()."""
 
 
 def import_everything() -> None:

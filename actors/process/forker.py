@@ -195,6 +195,7 @@ class Forker:
             region=request.region,
             imports=command.imports,
             setup_error=command.error,
+            exec_error=request.exec_error,
         )
         try:
             pid = os.fork() or self._become(start, request)

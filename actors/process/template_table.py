@@ -49,6 +49,7 @@ class ForkRequest(NamedTuple):
     variables: dict[str, str]
     region: int
     outputs: tuple[int, int]
+    exec_error: str = ""
 
 
 @dataclass(eq=False, slots=True)

@@ -101,7 +101,11 @@ class _Zygote:
         descriptors = self._channel.descriptors
         if isinstance(message, messages.Fork):
             outputs = descriptors.popleft(), descriptors.popleft()
-            self._forker.request(ForkRequest(message.process, message.env, message.region, outputs))
+            self._forker.request(
+                ForkRequest(
+                    message.process, message.env, message.region, outputs, message.exec_error
+                )
+            )
         elif isinstance(message, messages.StartTemplate):
             self._forker.table.prepare(message.env_vars)
         elif isinstance(message, messages.SetDeviceVariables):

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from zray.alias.activation import follow_driver
 from zray.errors import RuntimeEnvSetupError, UserError
+from zray.host import installation
 from zray.host.paths import from_portable
 from zray.protocol.ids import CODE_VARIABLE, JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.runtime_env import (
@@ -278,6 +279,10 @@ def activate(start: Mapping[str, Any]) -> str:
     has_packages = not has_interpreter and not are_installed(parts)
     if not (changed or has_packages or has_interpreter):
         return ""
+    if start.get("exec_error"):
+        return f"no worker can start in the new interpreter of a runtime_env: {start['exec_error']}"
+    if has_interpreter and installation.is_replaced():
+        return f"py_executable can't be used, because {installation.replaced_text()}"
     # The new interpreter must find zray where the node has found it. It restores both variables.
     original = {name: os.environ.get(name) for name in ("PYTHONPATH", "PYTHONUSERBASE")}
     os.environ.setdefault("PYTHONUSERBASE", user_base)
@@ -356,7 +361,7 @@ def _probe(python: str, variables: Mapping[str, str], changed: list[str]) -> Non
     slot = slice(digest[0] * _DIGEST_BYTES, (digest[0] + 1) * _DIGEST_BYTES)
     if _probed[slot] == digest:
         return
-    done = subprocess.run([python, "-P", "-c", PROBE], capture_output=True, check=False)
+    done = subprocess.run([python, *installation.run_code(PROBE)], capture_output=True, check=False)
     if done.returncode:
         raise RuntimeEnvSetupError(
             f"no worker can start with the env_vars {', '.join(changed)} of a runtime_env (status"
@@ -374,5 +379,8 @@ def _exec(python: list[str], request: ExecRequest) -> NoReturn:
         file.seek(0)
         for descriptor in (*request.descriptors, file.fileno()):
             os.set_inheritable(descriptor, True)
-        command = [*python, entry_script.__file__, "zray.actors", "worker"]
+        entry = [entry_script.__file__, "zray.actors"]
+        if installation.is_replaced():
+            entry = installation.run_module("zray.actors")
+        command = [*python, *entry, "worker", "--snapshot", installation.snapshot_path()]
         os.execv(command[0], [*command, "--fd", str(file.fileno()), "--dir", directory])

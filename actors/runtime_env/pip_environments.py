@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from zray.errors import RuntimeEnvSetupError
+from zray.host import installation
 from zray.host.archives import unpack
 from zray.host.requirements import ROOT_URL, LocalPath
 from zray.protocol import knobs
@@ -139,7 +140,7 @@ class VirtualEnvironment:
         if "check" in self._options:
             self._run(name, check, until)
         # The packages may have replaced something that a worker needs in order to start.
-        self._run("a worker with them", [self.python, "-P", "-c", PROBE], until)
+        self._run("a worker with them", [self.python, *installation.run_code(PROBE)], until)
 
     def _link(self, link: str, files: LocalFiles, until: float) -> None:
         """Link to a local path of the submitter, or to a copy if this node sees other files."""

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zray import errors
+from zray.host import installation
 from zray.protocol.detached_jobs import NAMESPACE, RETRY_PREFIX
 
 from ..processes.loop import SWEEP_S
@@ -32,7 +33,7 @@ _BACKOFF_S = 10.0
 
 def spawn_restart(directory: str, job_ids: list[str]) -> subprocess.Popen[bytes]:
     """Start the process that restarts these jobs. It prints to the node's log."""
-    command = [sys.executable, "-P", "-m", "zray.jobs", directory, *job_ids]
+    command = [sys.executable, *installation.run_module("zray.jobs"), directory, *job_ids]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL)
 
 

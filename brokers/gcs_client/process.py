@@ -22,6 +22,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zray.errors import NodeStartError
+from zray.host import installation
 from zray.net.node_sockets import ipc_endpoint
 from zray.net.poller import is_readable
 from zray.protocol import knobs
@@ -60,7 +61,8 @@ class _ChildProcess:
         self.ready, ready = os.pipe()
         self.report = b""
         command = [
-            *(sys.executable, "-P", "-m", "zray.brokers", "gcs", "--dir", directory),
+            *(sys.executable, *installation.run_module("zray.brokers"), "gcs", "--dir", directory),
+            *("--snapshot", installation.snapshot_path()),
             *(
                 "--bind",
                 endpoint,

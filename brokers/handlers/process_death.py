@@ -75,6 +75,8 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         if worker_state.state == "STARTING":
             # An external kill -9 does not show that workers fail to start.
             worker_state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
+            if not (worker_state.blameless or worker.fork_error):
+                node.workers.failed_starts.died(worker.env, reason)
         if _had_at_most_once_tasks(node, worker_state):
             task_log = node.workers.task_log(worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
@@ -86,8 +88,9 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
             node, process_id, reason, process, started_calls=started_calls, task_log=task_log
         )
     # A failed fork does not stop the node, because the resources may soon be available.
-    has_fork_error = worker is not None and worker.fork_error
-    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not has_fork_error:
+    # Nor does a worker that may have died in the new interpreter of its runtime_env.
+    is_excused = worker is not None and (worker.fork_error or not worker.exec_error)
+    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not is_excused:
         knobs.reached("WORKER_STARTS_FAILED_MAX")
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"

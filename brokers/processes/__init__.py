@@ -9,6 +9,7 @@ Files (P = pure state machine, S = does I/O):
     requests.py        S  matches replies to requests
     worker_pool.py     S  the zygote and the worker processes: fork, output, signals, exit
     zygote_process.py  S  starts the zygote
+    failed_starts.py   P  blames a runtime_env for workers that die in a new interpreter
     hash_seed.py       S  one PYTHONHASHSEED for all workers of a cluster
     jobs.py            P  the job and the owner in a worker's environment
     registry.py        S  the table of connected processes

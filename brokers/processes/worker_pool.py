@@ -27,6 +27,7 @@ from zray.protocol.log_lines import LineBuffer, split
 from zray.store.lease_table import LeaseTable
 from zray.store.started_calls import StartedCalls
 
+from .failed_starts import FailedStarts
 from .zygote_process import NoProcess, NoZygote, Zygote
 
 _FROM_ZYGOTE = Decoder(kinds_of(messages.FromZygote))
@@ -50,6 +51,7 @@ class WorkerProcess:
     __slots__ = (
         "buffers",
         "env",
+        "exec_error",
         "fork_error",
         "killed",
         "label",
@@ -81,6 +83,7 @@ class WorkerProcess:
         """A signal that waits until the zygote has reported the pid; 0 for none."""
         self.region = region
         """The shared memory region in which the worker logs the calls and tasks that it starts."""
+        self.exec_error = ""
         self.fork_error = ""
         """The error text if the fork failed."""
         self.last_line = ""
@@ -111,6 +114,7 @@ class WorkerPool:
         on_preloaded: Callable[[str, str], None],
     ) -> None:
         self.node = node
+        self.failed_starts = FailedStarts()
         self._forked = 0
         self.by_process: dict[bytes, WorkerProcess] = {}
         self.by_pid: dict[int, WorkerProcess] = {}
@@ -149,13 +153,14 @@ class WorkerPool:
         self._forked += 1
         process = worker_id(self.node, self._forked)
         worker = WorkerProcess(process, env, (out_read, err_read), self._started_calls.allocate())
+        worker.exec_error = self.failed_starts.exec_error(env)
         self.by_process[process] = worker
         if self._has_devices:
             self._with_processes.add(process)
         for descriptor in worker.pipes:
             os.set_blocking(descriptor, False)
             self._watch(descriptor, partial(self._read_output, worker, descriptor))
-        message = encode(messages.Fork(process, dict(env), worker.region))
+        message = encode(messages.Fork(process, dict(env), worker.region, worker.exec_error))
         while not self.channel.flush():
             self._wait_writable()
         self.channel.queue(message, (out_write, err_write))

@@ -4,6 +4,7 @@ import socket
 import subprocess
 import sys
 
+from zray.host import installation
 from zray.net.unix_stream import Channel
 from zray.protocol.ids import NODE_VARIABLE
 from zray.store.started_calls import StartedCallsFile
@@ -27,6 +28,7 @@ class Zygote:
                 *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
                 *("--fd", str(theirs.fileno()), "--dir", directory),
                 *("--begun-fd", str(self.started_calls.descriptor)),
+                *("--snapshot", installation.snapshot_path()),
             ],
             env=environment | {NODE_VARIABLE: directory},
             pass_fds=(theirs.fileno(), self.started_calls.descriptor),

@@ -90,8 +90,10 @@ def _standalone_node(case):
         command = [sys.executable, "-m", "zray.cli", "start", "--block", "--json"]
         command += ["--dir", directory, "--num-cpus", str(case.cpus)]
         command += ["--resources", '{"node0": 1}', "--object-store-memory", str(case.store_bytes)]
-        # The variable keeps the node from becoming the default of the user's other programs.
-        environment = {**os.environ, "XDG_RUNTIME_DIR": directory}
+        # The variables keep the node from becoming the default of the user's other programs.
+        environment = os.environ | dict.fromkeys(
+            ("XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZRAY_TMPDIR"), directory
+        )
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as node:
             try:
                 node.stdout.readline()  # The report comes when the node is ready, or has failed.

@@ -22,6 +22,7 @@ from tests.sim.memory import SimAllocator, SimSegment, SimSpill, SimSpillThread
 from zray.actors.process.lease_fencing import LeaseFencing
 from zray.brokers.io_ports import NodeIO
 from zray.brokers.node import Node
+from zray.brokers.processes.failed_starts import FailedStarts
 from zray.brokers.processes.loop import Loop
 from zray.brokers.telemetry.metrics import Metrics
 from zray.brokers.telemetry.task_stats import Failures, FunctionStats
@@ -168,7 +169,7 @@ class SimWorkerProcess:
         self.env = env
         self.label = ""
         self.status = None
-        self.fork_error = self.last_line = ""
+        self.exec_error = self.fork_error = self.last_line = ""
         self.region = 0
         self.pid = pid
         self.killed = False
@@ -219,6 +220,7 @@ class SimWorkers:
         self.node = node
         self.world = node.world
         self.by_process: dict[bytes, SimWorkerProcess] = {}
+        self.failed_starts = FailedStarts()
         self.zygote_died = False
         self.exited: list[Any] = []
         self._start = start

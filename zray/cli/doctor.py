@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 import resource
 import shutil
 import socket
@@ -26,7 +27,8 @@ from zray.cli.cleanup import is_leftover, node_directories, remove_leftovers
 from zray.cli.doctor_checks import FAILURE, OK, WARNING, Finding
 from zray.cli.doctor_network import network_findings
 from zray.cli.status import format_size
-from zray.host import node_directory, resources
+from zray.host import installation, node_directory, resources
+from zray.host.node_release import other_release
 from zray.host.operating_system import needs_linux
 from zray.host.syscalls import MFD_CLOEXEC, memfd_create
 from zray.launch import config, node_address
@@ -326,11 +328,36 @@ def _settings() -> Iterator[Finding]:
     yield Finding("settings", OK, summary or "defaults")
 
 
+def _replaced_files(directory: str, pid: int) -> Iterator[Finding]:
+    """Report the source files and the shared libraries that differ from those that a node runs."""
+    import psutil
+
+    try:
+        changed = installation.changed_files(node_directory.read_report(directory)["snapshot"])
+        node = psutil.Process(pid)
+        for process in (node, *node.children()):  # The zygote has loaded numpy.
+            maps = Path(f"/proc/{process.pid}/maps").read_text(errors="replace")
+            changed += re.findall(r" (/.*-packages/.*\.so) \(deleted\)$", maps, re.MULTILINE)
+    except KeyError:  # Earlier releases take no snapshot.
+        changed = [os.path.dirname(errors.__file__)] if other_release(directory) else []
+    except (errors.NodeStartError, OSError, psutil.Error):
+        return  # The node is starting or ending.
+    if changed:
+        yield Finding(
+            "node",
+            WARNING,
+            f"the files on disk are no longer those that the node in {directory} runs:"
+            f" {changed[0]}" + (f" and {more} more" if (more := len(set(changed)) - 1) else ""),
+            "restart the node to use the new files",
+        )
+
+
 def _nodes() -> Iterator[Finding]:
     for path in node_directories():
         pid = node_directory.running_pid(path)
         if pid is not None:
             yield Finding("node", OK, f"runs in {path}, pid {pid}")
+            yield from _replaced_files(path, pid)
         elif is_leftover(path):
             yield Finding("node", WARNING, f"dead, left {path}", "zray-node doctor --clean")
         elif node_directory.stale_files(path):

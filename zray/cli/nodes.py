@@ -439,9 +439,12 @@ def run(
         environment["ZRAY_ADDRESS"] = os.path.abspath(address) if is_path else address
     elif directory is not None:
         environment["ZRAY_ADDRESS"] = running_directory(directory)
-    elif not as_ray and "address" not in config.resolve({}).values:
+    elif not as_ray and "address" not in (settings := config.resolve({})).values:
         # Under the alias, init() chooses: libraries pass it num_cpus, or set RAY_ADDRESS.
-        environment["ZRAY_ADDRESS"] = next(iter(node_address.running_nodes()), "local")
+        choice = discovery.choose_node(settings, {})
+        environment["ZRAY_ADDRESS"] = choice.directory or "local"
+        if warning := discovery.private_node_warning(settings, choice):
+            print(f"zray-node: {warning}", file=sys.stderr, flush=True)
     python = driver_env.enter(runtime_env) if runtime_env else sys.executable
     if as_ray:
         add_to_python_path(environment)

@@ -171,6 +171,7 @@ def connect(
     (zray/embedding).
     """
     from zray.client.core_worker import CoreWorker as Runtime_
+    from zray.host import installation
     from zray.host.node_directory import new_process_id, read_report
     from zray.host.node_release import refuse_other_release
     from zray.host.paths import import_paths, printable
@@ -180,7 +181,9 @@ def connect(
 
     refuse_other_release(directory)
     process = new_process_id(directory)
-    if read_report(directory).get("role") == "gateway":
+    report = read_report(directory)
+    installation.use_snapshot(report.get("snapshot", ""))
+    if report.get("role") == "gateway":
         from zray.client.gateway import GatewayCoreWorker as Runtime_
     entrypoint = printable(_entrypoint())
     # An embedding program serves other jobs, which could not guess a per-job namespace.
@@ -479,6 +482,8 @@ def _init(
     choice = discovery.choose_node(settings, explicit)
     # Frameworks set the root logger to INFO, which is no request for zray's messages.
     log.log(logging.INFO if log.level else logging.DEBUG, "this driver uses %s", choice.reason)
+    if warning := discovery.private_node_warning(settings, choice):
+        log.warning("zray: %s", warning)
     directory = choice.directory
     is_embedded = directory is None and "cluster" not in choice.settings
     job_env = config.inherit_job_env(job_env, directory, os.environ, is_embedded=is_embedded)

@@ -5,6 +5,7 @@ backup_file.py        The file format of a GCS backup.
 descendants.py        Traces processes to the worker that has started them.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
+installation.py       Keeps running processes on their release if zray's files are replaced.
 log_stream.py         Timestamped lines in node.log.
 malloc_tuning.py      Makes malloc retain freed memory for reuse.
 node_directory.py     The ownership, lock and stale files of a node's directory.

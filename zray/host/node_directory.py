@@ -178,6 +178,12 @@ def lock(directory: str) -> int:
     return descriptor
 
 
+def protect_from_tmpfiles(directory: str) -> None:
+    """Hold a flock on a directory until this process ends, so that systemd-tmpfiles skips it."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fcntl.flock(descriptor, fcntl.LOCK_SH)  # This waits for a cleanup in progress.
+
+
 def _unwritable(directory: str, error: OSError) -> errors.NodeStartError:
     return errors.NodeStartError(
         f"{directory} can't be written ({error.strerror}): make room on its disk, or choose another"

@@ -133,13 +133,30 @@ def _recent_or_embedded(settings: Resolved, explicit: Mapping[str, Any]) -> Node
         return NodeChoice(
             None, settings.node(), f"a node of its own: {explicit_names[0]} was given"
         )
-    for directory in node_address.running_nodes():
-        with contextlib.suppress(errors.NodeStartError):
-            node_directory.check_private(directory)
-            return NodeChoice(directory, reason=f"the last node started here, at {directory}")
     last = node_address.last_started()
     reason = "no node of this user runs" + (f": the one at {last} is gone" if last else "")
+    for directory in node_address.running_nodes():
+        try:
+            node_directory.check_private(directory)
+        except errors.NodeStartError as error:
+            reason = str(error)
+        else:
+            return NodeChoice(directory, reason=f"the last node started here, at {directory}")
     return NodeChoice(None, settings.node(), f"a node of its own: {reason}")
+
+
+def private_node_warning(settings: Resolved, choice: NodeChoice) -> str:
+    """Return a warning if a driver without an address does not use the node that was started."""
+    if choice.directory is not None or settings.values.get("address") is not None:
+        return ""
+    running = node_address.running_nodes()
+    if (directory := next(iter(running), None) or node_address.last_started()) is None:
+        return ""
+    advice = "" if running else ", or run `zray-node start` or `zray-node doctor --clean`"
+    return (
+        f"this program does not use the node that was started in {directory}, but {choice.reason}."
+        f" Its actors end with it. To confirm that, set the address 'local'{advice}"
+    )
 
 
 # -- finding a local node of the cluster ---------------------------------------------------------

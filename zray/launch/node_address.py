@@ -3,17 +3,22 @@
 A per-user file lists the nodes that ``zray-node start`` has started, and the address "auto" means
 the most recent one that still runs. The file is local to the host, like the nodes, because a home
 directory may be shared between hosts. It is ignored if another user owns it.
+
+The file is in XDG_RUNTIME_DIR, which cron lacks and a logout deletes. It therefore has copies in
+the state directory and in the temporary directory. A node in the default directory needs no list.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
+from collections.abc import Callable
 from typing import Any
 
 from zray import errors
-from zray.host import node_directory
+from zray.host import node_directory, state_directory
 from zray.host.fsync import write_atomically
 from zray.launch.config import SETTINGS
 from zray.options.validators import WrongValueError
@@ -33,39 +38,50 @@ def registry_path() -> str:
     return os.path.join(base, f"zray-node-{os.getuid()}.json")
 
 
+def _copy_paths() -> list[str]:
+    """Return the paths of the list's copies, the most lasting first."""
+    name = f"zray-node-{os.getuid()}"
+    paths = (state_directory.state_path(name), os.path.join(node_directory.temporary_base(), name))
+    return [f"{path}.json" for path in paths if f"{path}.json" != registry_path()]
+
+
 def register(directory: str) -> None:
-    _write([directory, *(each for each in registered() if each != directory)])
+    _update(lambda known: [directory, *(each for each in known if each != directory)])
 
 
 def unregister(directory: str) -> None:
     """Remove a node from the list. "auto" falls back to the previous node that still runs."""
-    known = registered()
-    if directory not in known:
+
+    def without(known: list[str]) -> list[str]:
+        others = [each for each in known if each != directory]
+        return [*filter(_is_running, others)] if known[:1] == [directory] else others
+
+    _update(without)
+
+
+def _update(change: Callable[[list[str]], list[str]]) -> None:
+    _write(registry_path(), change(_read(registry_path())))
+    for path in _copy_paths():
+        # The home directory may be read-only, and another user may own the name in /tmp.
+        with contextlib.suppress(OSError):
+            _write(path, change(_read(path)))
+
+
+def _write(path: str, directories: list[str]) -> None:
+    if directories == _read(path):
         return
-    last, *earlier = [each for each in known if each != directory] or [""]
-    if directory == known[0]:
-        running = [each for each in known[1:] if node_directory.running_pid(each) is not None]
-        last, *earlier = running or [""]
-    if last:
-        _write([last, *earlier])
-    else:
-        os.unlink(registry_path())
-
-
-def _write(directories: list[str]) -> None:
+    if not directories:
+        with contextlib.suppress(FileNotFoundError):  # Another command has just removed it.
+            os.unlink(path)
+        return
+    os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
     content = json.dumps({"directory": directories[0], "earlier": directories[1:]})
-    write_atomically(registry_path(), content.encode(), sync=False, is_shared=True)
+    write_atomically(path, content.encode(), sync=False, is_shared=True)
 
 
-def last_started() -> str | None:
-    """Return the directory of the most recently started node, even if it has died."""
-    return next(iter((*process_local_nodes, *registered())), None)
-
-
-def registered() -> list[str]:
-    """Return the directories of the nodes that were started and not stopped, newest first."""
+def _read(path: str) -> list[str]:
     try:
-        with open(registry_path()) as file:
+        with open(path) as file:
             if os.fstat(file.fileno()).st_uid != os.getuid():
                 return []
             stored: dict[str, Any] = json.load(file)
@@ -74,10 +90,33 @@ def registered() -> list[str]:
         return []
 
 
+def _is_running(directory: str) -> bool:
+    return node_directory.running_pid(directory) is not None
+
+
+def last_started() -> str | None:
+    """Return the directory of the most recently started node, even if it has died."""
+    return next(iter((*process_local_nodes, *registered())), None)
+
+
+def registered() -> list[str]:
+    """Return the directories of the nodes that were started and not stopped, newest first.
+
+    A copy adds only running nodes, because it outlasts a reboot.
+    """
+    own = _read(registry_path())
+    copied = [each for path in _copy_paths() for each in _read(path)]
+    known = [each for each in copied if each in own or _is_running(each)] + own
+    default = node_directory.default_directory()
+    if _is_running(default) and os.lstat(default).st_uid == os.getuid():
+        known.append(default)
+    return list(dict.fromkeys(known))
+
+
 def running_nodes() -> list[str]:
     """Return the directories of the recorded nodes that are running, newest first."""
     known = (*process_local_nodes, *registered())
-    return [each for each in known if node_directory.running_pid(each) is not None]
+    return [each for each in known if _is_running(each)]
 
 
 def cluster_endpoints(address: str) -> list[str] | None:

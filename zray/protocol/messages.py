@@ -1218,11 +1218,15 @@ class ToZygote(OnZygoteStream):
 
 
 class Fork(ToZygote, tag=96):
-    """Forks a worker. The message carries the descriptors of its stdout and stderr."""
+    """Forks a worker. The message carries the descriptors of its stdout and stderr.
+
+    With exec_error, a worker that needs a new interpreter fails its work with that text instead.
+    """
 
     process: ProcessId
     env: dict[str, str]
     region: int
+    exec_error: str = ""
 
 
 class FenceWorker(ToZygote, tag=100):

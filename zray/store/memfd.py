@@ -19,7 +19,7 @@ _STEP_BYTES = knobs.tunes(64 << 20, tiny=1 << 20)
 """The memory committed by one system call, which takes 20 to 50 ms."""
 
 
-def memory_file() -> int:
+def memory_file(name: str = "zray-store") -> int:
     """Create an anonymous memory file, which no crash can leave behind.
 
     If the system has no memfd_create(), the result is an unlinked temporary file.
@@ -27,11 +27,11 @@ def memory_file() -> int:
     # A kernel may require MFD_NOEXEC_SEAL (vm.memfd_noexec), but Linux before 6.3 rejects it.
     for flags in (MFD_NOEXEC_SEAL, 0):
         try:
-            return syscalls.memfd_create("zray-store", flags | MFD_CLOEXEC | MFD_ALLOW_SEALING)
+            return syscalls.memfd_create(name, flags | MFD_CLOEXEC | MFD_ALLOW_SEALING)
         except OSError as error:
             if error.errno not in UNSUPPORTED:
                 raise
-    with tempfile.TemporaryFile(prefix="zray-store-") as file:
+    with tempfile.TemporaryFile(prefix=f"{name}-") as file:
         return os.dup(file.fileno())
 
 

@@ -203,3 +203,41 @@ def test_addresses_of_clusters(address: str, expected: list[str] | None) -> None
 def test_malformed_addresses_are_rejected(address: str) -> None:
     with pytest.raises(OptionError, match="zray://HOST:PORT of any node"):
         node_address.cluster_endpoints(address)
+
+
+@pytest.mark.parametrize("variables", [["XDG_RUNTIME_DIR"], ["XDG_RUNTIME_DIR", "XDG_STATE_HOME"]])
+def test_a_node_is_found_without_the_variables_of_its_login(node, monkeypatch, variables) -> None:
+    directory = node("started at login")
+    for name in variables:
+        monkeypatch.delenv(name)
+    assert find().directory == directory
+
+
+def test_a_node_is_found_after_a_logout_with_another_tmpdir(node, tmp_path, monkeypatch) -> None:
+    directory = node("started at login")
+    os.unlink(node_address.registry_path())
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert find().directory == directory
+
+
+def test_a_node_in_the_default_directory_needs_no_list(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("ZRAY_TMPDIR", str(tmp_path))
+    os.mkdir(directory := node_directory.default_directory(), 0o700)
+    with open(node_directory.lock(directory)):
+        assert find().directory == directory
+
+
+def test_a_private_node_in_place_of_a_started_one_has_a_warning(node, tmp_path) -> None:
+    def warning(given: dict[str, Any], **driver: Any) -> str:
+        settings = config.resolve({**driver, **given}, environ={}, directory=os.sep)
+        return discovery.private_node_warning(settings, discovery.choose_node(settings, given))
+
+    assert not warning({})
+    node_address.register(str(tmp_path / "killed"))
+    assert "killed is gone" in warning({})
+    directory = node("running")
+    assert not warning({})
+    assert not warning({"num_cpus": 2}, address="local")
+    assert "num_cpus was given" in warning({"num_cpus": 2})
+    os.chmod(directory, 0o777)
+    assert "can be written to by others" in warning({})
