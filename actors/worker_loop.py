@@ -16,6 +16,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from msgspec import structs
+
 from zray.client import debug_state, global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Worker
@@ -477,7 +479,8 @@ class WorkerLoop(Worker):
         elif isinstance(message, messages.Run):
             self._on_run(sender, message, payloads)
         elif isinstance(message, messages.StartActor):
-            self._enqueue(message.actors)
+            now = time.monotonic()
+            self._enqueue([structs.replace(each, received_at=now) for each in message.actors])
         elif isinstance(message, messages.Consumed):
             self.context.outbound.consumed(
                 sender, message.number, message.index, has_died=message.has_died

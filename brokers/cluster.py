@@ -31,6 +31,7 @@ from zray.protocol.roles import Role
 
 from .actor_manager.lease_enforcement import LeaseEnforcement
 from .actor_manager.remote_actors import RemoteActors
+from .actor_manager.shard_moves import ShardMoves
 from .actor_manager.subscriptions import ActorSubscriptions
 from .draining import Draining
 from .failover.actors import ActorFailover
@@ -166,6 +167,7 @@ class Cluster:
         self._journal_collector = JournalCollector(self)
 
         self.draining = Draining(self)
+        self._shard_moves = ShardMoves(self)
         self.gcs: GcsConnection = self.gcs_service.open_session()
 
         self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)

@@ -102,12 +102,14 @@ class Draining:
         self._begun_at, self._deadline = self._loop.now, self._loop.now + timeout_s
         self._force = force
         self._scheduler.remote_grants.set_draining(draining=True)
+        self._cluster.actor_failover.set_draining(draining=True)
         self.tick()
 
     def _cancel(self) -> None:
         _log.warning(f"this node stays: it still has {'; '.join(self.blockers())}")
         self._deadline = None
         self._scheduler.remote_grants.set_draining(draining=False)
+        self._cluster.actor_failover.set_draining(draining=False)
         self._announce(None)
 
     def tick(self) -> None:
@@ -206,11 +208,10 @@ class Draining:
             self._objects.drain_cancelled(node)
         else:
             self.others[node] = message.waits_for
-            # A node revokes a worker only once, possibly before its actors' replicas are complete.
+            # A node revokes a worker only once, possibly before its actors are able to move.
             manager = self._actor_manager
             for worker, actors in list(manager.by_worker.items()):
-                survives = any(manager.actors[each].spec.survives_node for each in actors)
-                if node_of(worker) == node and survives:
+                if node_of(worker) == node and actors:
                     manager.migrate(worker)
 
     def on_stopping(self, sender: Sender, _message: peer_messages.Stopping) -> None:

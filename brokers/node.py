@@ -101,7 +101,6 @@ from .processes.outcomes import error_outcome
 from .processes.registry import Process, Processes
 from .processes.sender import ProcessSender
 from .processes.unread_streams import UnreadStreams
-from .processes.worker_pool import describe_exit
 from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
@@ -492,7 +491,7 @@ class Node:
             worker = self.workers.exited.popleft()
             if worker.process in self.processes.starting:
                 # The worker died before its HELLO, so no control channel reports the death.
-                self.process_died(worker.process, describe_exit(worker.status))
+                self.process_died(worker.process, "")
         if self.scheduler.exiting_workers.held:
             self.scheduler.release_devices()
         self.placement_groups.serve()

@@ -46,6 +46,7 @@ from .lineage.local_tables import LocalTables
 from .node import Node
 from .objects.spill import SpillStore
 from .objects.spill_thread import SpillThread
+from .processes.job_files import collect_job_files
 from .processes.log_rotation import OutputLog
 from .processes.loop import Loop
 from .processes.worker_pool import WorkerPool
@@ -88,6 +89,8 @@ def serve(
         signal.signal(signum, lambda number, _frame: _on_signal(node, number))
     node.on_ready = lambda: _report_ready(node, report, ready_fd)
     _log.info(f"node {node.node_id.hex()} runs in {directory}, pid {os.getpid()}")
+    if not node.embedded:
+        node.loop.spawn(collect_job_files(node))
     _tune_gc()
     crashed = True
     try:

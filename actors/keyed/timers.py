@@ -45,15 +45,13 @@ _WINDOW = knobs.rebuilds(1024, tiny=2)
 _FIRED_PER_RUN = knobs.waits(64, tiny=1)
 """The number of timers that fire before the keys get to run."""
 _FULL_RETRY_S, _FAILED_RETRY_S = 0.05, 5.0
-_SLEEP_S_MAX = knobs.tunes(60.0)
-"""The wall clock may be set while the shard sleeps."""
 
 
 class TimerRow(NamedTuple):
     """One stored timer."""
 
     due: float
-    """The time.time() of its next call, or infinity if it watches an actor."""
+    """The time of its next call on the shard's TimerClock, or infinity if it watches an actor."""
     period_s: float | None
     payload: bytes
 
@@ -83,6 +81,7 @@ class KeyTimers:
         self._executor, self._store, self._hub = executor, executor.store, executor.hub
         self._runtime = executor.context.runtime
         self.own_route: ActorRoute = executor.parts.timers.own_route()
+        self._clock = executor.parts.timers.clock
         self._live: dict[bytes, KeyTimer] = {}
         self._window: list[bytes] = []
         """A heap of the unfired rows by due time below `_horizon`. Some may have been deleted."""
@@ -132,7 +131,7 @@ class KeyTimers:
             method._name,
             [*filter(self._store.refs.needs, encoded.refs)],
         )
-        due = time.time() + delay_s if watched is None else inf
+        due = self._clock.now() + delay_s if watched is None else inf
         turn.own_effects().timers[timer] = TimerRow(due, period_s, b"".join(encoded.parts))
         if watched is not None:
             self._watch(turn, timer, watched)
@@ -159,7 +158,11 @@ class KeyTimers:
         with self._store.refs.loading(TIMER + key.slot + timer_id):
             call = TimerCall(*self._store.codec.loads(row.payload))
         method, watched = call.method, call.watched
-        timer, changes, now = self.reference(key, timer_id), turn.own_effects().timers, time.time()
+        timer, changes, now = (
+            self.reference(key, timer_id),
+            turn.own_effects().timers,
+            self._clock.now(),
+        )
         if watched is not None and timer.trigger is None:
             self._watch(turn, timer, watched)
             return
@@ -197,7 +200,7 @@ class KeyTimers:
                     self._store.refs.store(TIMER + key.slot + timer.id, refs)
                 timer.period_s = change.period_s
                 if change.due < inf:  # For the state API.
-                    timer.due_at = time.monotonic() + change.due - time.time()
+                    timer.due_at = self._clock.to_monotonic(change.due)
             else:
                 self._write(key, timer.id, None)
                 self._finish(key, timer, change)
@@ -240,10 +243,12 @@ class KeyTimers:
 
     def is_due(self) -> bool:
         """Return whether a timer may be waiting for the hub (any thread)."""
-        return any(index[: _TIME.size] <= _TIME.pack(time.time()) for index in self._window[:1])
+        return any(
+            index[: _TIME.size] <= _TIME.pack(self._clock.now()) for index in self._window[:1]
+        )
 
     def _wake_at(self, due: float) -> None:
-        self._hub.at(time.monotonic() + min(due - time.time(), _SLEEP_S_MAX), self._fire_due)
+        self._hub.at(self._clock.to_monotonic(due), self._fire_due)
 
     def _fire_due(self) -> None:
         if (
@@ -251,7 +256,9 @@ class KeyTimers:
             > _WINDOW
             < len(self.own_route.pending)
         ):
-            self._wake_at(time.time() + _FULL_RETRY_S)  # Each checkpoint has the unanswered calls.
+            self._wake_at(
+                self._clock.now() + _FULL_RETRY_S
+            )  # Each checkpoint has the unanswered calls.
             return
         for _ in range(_FIRED_PER_RUN):
             if not self._window and self._horizon < _NEVER:
@@ -261,7 +268,7 @@ class KeyTimers:
             if not self._window:
                 return
             (due,) = _TIME.unpack_from(self._window[0])
-            if due > time.time():
+            if due > self._clock.now():
                 self._wake_at(due)
                 return
             index = heappop(self._window)

@@ -8,7 +8,7 @@ So do the numbers of the calls that have run, and callers can therefore resend a
 from __future__ import annotations
 
 import inspect
-import time
+from collections.abc import Sequence
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from zray import errors
 from zray.client.prepared_calls import PreparedCall, Target
 from zray.interrupts.reentrancy import calls_user_code
-from zray.journal.checkpoints import Submission
+from zray.journal.checkpoints import ClockMark, Submission
 from zray.protocol.ids import ObjectId
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.rows import ActorStart
@@ -33,6 +33,7 @@ from ..recovery.pending_refs import PendingSubmissions, load_arguments, refs_in
 from ..recovery.sent_calls import SentCalls
 from .background_work import ConstructionRecorder, keeping_attributes
 from .instance import Instance
+from .timer_clock import TimerClock
 from .versions import ClassVersion
 
 
@@ -81,12 +82,15 @@ class _TimerRow(NamedTuple):
     due: float
     period_s: float | None
     trigger: ObjectId | None
+    mark: Sequence[Any]
+    """The ClockMark that `due` refers to."""
 
 
 class Handover:
     """Stores an actor's state, and ends its incarnation. If that raises, the actor can go on."""
 
     def __init__(self, context: ExecutionContext, instance: Instance, saved: SavedState) -> None:
+        self._clock = TimerClock(instance.epoch, instance.born_at)
         self._context, runtime = context, context.runtime
         sources = imported.store()
         rng = b"" if context.shared else rng_state.dump_rng_state()
@@ -113,10 +117,10 @@ class Handover:
         id_of = self._context.runtime.session.references.id_of
         unresolved = [[id_of(ref_key), positions] for ref_key, positions in ref_args.items()]
         self.refs += refs_in(keepalive)
-        due = timer.due_at - time.monotonic() + time.time()
+        due = self._clock.from_monotonic(timer.due_at)
         trigger = None if timer.trigger is None or due != inf else timer.trigger.id
         call = (route.actor, route.flags(), method, arguments, unresolved)
-        return _TimerRow(timer.ref.id, *call, due, timer.period_s, trigger)
+        return _TimerRow(timer.ref.id, *call, due, timer.period_s, trigger, self._clock.mark())
 
     def pack(self, own_calls: list[int]) -> bytes:
         """Return what restore_handover() needs, given the actor's unstarted calls to itself."""
@@ -165,9 +169,12 @@ async def restore_handover(
     await instance.await_start_hook()
     if snapshot.rng_state:
         rng_state.load_rng_state(snapshot.rng_state)
+    clock = TimerClock(instance.epoch, instance.born_at)
+    if timers:
+        clock.restore(ClockMark(*timers[-1][0].mark))
     for row, timer in timers:
         if row.trigger is None:
-            runtime.call_timers.schedule(timer, row.due - time.time() + time.monotonic())
+            runtime.call_timers.schedule(timer, clock.to_monotonic(row.due))
         else:
             runtime.call_timers.schedule_on(timer, restore(row.trigger))
     held.clear()  # The state has its own references now.

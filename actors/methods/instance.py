@@ -115,11 +115,13 @@ class Instance:
 
     __slots__ = (
         "actor",
+        "born_at",
         "busy",
         "code_changes",
         "construction",
         "crashes",
         "created_at",
+        "epoch",
         "error",
         "executor",
         "handed_over",
@@ -156,6 +158,10 @@ class Instance:
         self.incarnation = start.incarnation
         self.spec = spec = start.spec
         self.lifecycle = start.lifecycle
+        age = start.age if start.received_at else None
+        self.epoch = None if age is None else age.epoch
+        self.born_at = 0.0 if age is None else start.received_at - age.seconds
+        """With `epoch`, the arguments of its TimerClock."""
         self.system_methods = system_methods
         """The methods that the worker implements. Each takes this object first."""
         self.value: Any = None

@@ -274,6 +274,7 @@ class Checkpointer:
             transient=[*self._instance.transient.substitutes],
             expired=self._replies.expired,
             shard=store_of(self._instance.value).record(),
+            clock=self._timers.clock.mark() if self._timers.clock.is_used else None,
         ).header()
         if is_large:
             offset = journal.append_parts(journal_reader.CHECKPOINT, [header, *encoded.parts])

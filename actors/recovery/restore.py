@@ -327,6 +327,8 @@ class Restorer:
             rows, held = pending.lost(rows, contents.answered)
             log.pins.sent_arguments = arguments_of(rows)  # A further crash needs them again.
             parts.replies.expired.update(checkpoint.expired)
+        if checkpoint.clock is not None:
+            parts.timers.clock.restore(checkpoint.clock)
         held += parts.timers.reserve(checkpoint.timers)
         held += pending.resubmit(rows, self._context.values, parts.outgoing.calls, is_resumed)
         with parts.replaying(), log_prefix.silent():

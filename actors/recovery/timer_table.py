@@ -5,8 +5,8 @@ that is due does not call its target from the background. It first calls __zray_
 actor, and that call makes the real one, which takes effect exactly once like any other outgoing
 call. A __zray_timer__ call names the due time that it serves, so a repeat does nothing.
 
-The journal has due times on the wall clock, the only one that outlasts a reboot. A timer that came
-due while its actor was down fires once, at the restart.
+The journal has due times on the actor's own clock (actors/methods/timer_clock.py). A timer that
+came due while its actor was down fires once, at the restart.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zray import errors
 from zray.client.call_timers import Timer
 from zray.compat.legacy_calls import called_key
-from zray.journal.checkpoints import Checkpoint, TimerRecord
+from zray.journal.checkpoints import Checkpoint, ClockMark, TimerRecord
 from zray.journal.journal_reader import JournaledCall
 from zray.protocol.ids import ObjectId
 from zray.protocol.method_names import name_of
@@ -30,6 +30,7 @@ from zray.supervision import watch_route
 
 from ..execution_context import ExecutionContext
 from ..methods.instance import Instance
+from ..methods.timer_clock import TimerClock
 from .object_archive import Ref
 
 if TYPE_CHECKING:
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
     from .outgoing_calls import OutgoingCalls
 
 _FIRE, _END = "__zray_timer__", "__zray_end_timer__"
-_CLOCK_STEP_S = 0.1
 TIMER_LABEL = "timer"
 """The label of the INTERACTION record of a new timer."""
 
@@ -128,7 +128,7 @@ class TimerTable:
         self._outgoing, self._is_in_call = outgoing, is_in_call
         self._timers: dict[ObjectId, _JournaledTimer] = {}
         self._is_started = False
-        self._clock_offset = 0.0
+        self.clock = TimerClock(instance.epoch, instance.born_at)
 
     @property
     def codec(self) -> StateCodec:
@@ -154,13 +154,16 @@ class TimerTable:
         self, payload: Sequence[Any], delay_s: float, period_s: float | None, earlier: Any = None
     ) -> tuple[Ref, Any]:
         """Add a timer. Return its placeholder, and the `earlier` with which a replay repeats it."""
-        timer_id, due, *_period = earlier or (b"", time.time() + delay_s)
+        timer_id, due, *added = earlier or (b"", self.clock.now() + delay_s)
+        # Release 0.3 has logged no mark. A clock with scheduled timers must not jump.
+        if added[1:] and not (self._is_started and self.clock.is_used):
+            self.clock.restore(ClockMark(*added[1]))
         timer = _JournaledTimer(self, period_s, due)
         timer.set_payload(payload)
         ref = self._register(timer, timer_id, timer_id)
         if self._is_started:
             self._schedule(timer)
-        return ref, (timer.id, due, period_s)
+        return ref, (timer.id, due, period_s, tuple(self.clock.mark()))
 
     def _register(
         self, timer: _JournaledTimer, timer_id: ObjectId, old_placeholder: ObjectId
@@ -183,6 +186,8 @@ class TimerTable:
         timer = self._timers.get(timer_id)
         if timer is None or timer.result is not None or timer.due != due:
             return
+        if not self._is_started and timer.watched is None:
+            self.clock.advance_to(due)
         if (result := TimerCall(*self.codec.loads(timer.payload)).fire(*ends)) is None:
             self._runtime.hooks.on_unreplayable()
             self._runtime.call_timers.retry_soon(timer)
@@ -237,7 +242,7 @@ class TimerTable:
             self._schedule(timer)
             return
         if timer.period_s is not None:
-            timer.next_due = time.time() + min(timer.due_at - time.monotonic(), timer.period_s)
+            timer.next_due = self.clock.now() + min(timer.due_at - time.monotonic(), timer.period_s)
         ends = () if timer.trigger is None else (timer.trigger,)
         timer.request = self._send(_FIRE, timer.id, due, timer.next_due, *ends)
 
@@ -311,9 +316,4 @@ class TimerTable:
         if timer.watched is not None:
             timers.schedule_on(timer, watch_route(self._runtime, *timer.watched))
         else:
-            # The difference of two readings jitters, which would reorder timers with close times.
-            wall_time = time.time()  # First, so that a pause here makes no timer early.
-            offset = time.monotonic() - wall_time
-            if abs(offset - self._clock_offset) > _CLOCK_STEP_S:
-                self._clock_offset = offset
-            timers.schedule(timer, timer.due + self._clock_offset)
+            timers.schedule(timer, self.clock.to_monotonic(timer.due))

@@ -53,5 +53,9 @@ class Devices:
             ids = devices_of(kind, devices)
             if ids or _flag(self._environ, OVERRIDE_ON_ZERO, default=kind == GPU):
                 self._original[variable] = self._environ.get(variable)
-                self._environ[variable] = ",".join(ids)
+                self._environ[variable] = ",".join(ids) or self._no_devices(variable)
         self._visible = devices
+
+    def _no_devices(self, variable: str) -> str:
+        vendors = (each for each in VENDORS if each.name in self._offered)
+        return next((each.no_devices for each in vendors if variable in each.variables), "")

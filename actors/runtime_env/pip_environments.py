@@ -99,7 +99,7 @@ class VirtualEnvironment:
         failed = f"{self._path}.failed"
         with contextlib.suppress(FileNotFoundError), open(failed, encoding="utf-8") as file:
             # Workers that waited for an installation share its failure and do not repeat it.
-            if os.fstat(file.fileno()).st_mtime_ns > requested_ns:
+            if requested_ns < os.fstat(file.fileno()).st_mtime_ns <= time.time_ns():
                 raise RuntimeEnvSetupError(file.read(), option="runtime_env")
             os.unlink(failed)
         _remove_unused(self._cache_dir)

@@ -19,4 +19,6 @@ Files (P = pure state machine, S = does I/O):
     fencing.py              P  delays restarts until an unreachable worker has surely stopped
     lease_enforcement.py    S  the I/O layer of leases and fencing
     spec_replication.py     P  replicates actor specs to the successor, for failover
+    shard_balancer.py       P  decides which shard moves to a node that has fewer
+    shard_moves.py          S  the I/O layer of that rebalancing
 """

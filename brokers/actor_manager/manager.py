@@ -13,10 +13,11 @@ An actor moves through these states:
     RESTARTING  has lost its worker and waits for another; STARTING follows
     DEAD        final; only a Death record remains, for the latest 10,000 actors
 
-Each restart begins a new incarnation and uses up one of max_restarts, unless its cause is a
-draining node. A restart may have to wait, or may exceed a rate limit (restarts.py). Reports from a
-worker are ignored unless they are about the current worker and incarnation. With each restart,
-callers learn which of their calls had started, so they can resend the others.
+Each restart begins a new incarnation and uses up one of max_restarts, unless it is a *move*: off a
+draining node, or to balance shards. A restart may have to wait, or may exceed a rate limit
+(restarts.py). Reports from a worker are ignored unless they are about the current worker and
+incarnation. With each restart, callers learn which of their calls had started, so they can resend
+the others.
 
 A change of code is a *reload*: a restart in a fresh process that the worker asks for, and that
 counts against no limit (actors/methods/code_changes.py).
@@ -124,6 +125,7 @@ class IncarnationStopped(Struct):
 
 UNREFERENCED = "its last handle was dropped"
 _MIGRATING = "its node is leaving"
+_BALANCING = "it moves to a node with fewer shards"
 _RELOADING = "its code changes"
 _NOT_LOADED = "its node could not load it"
 
@@ -187,19 +189,23 @@ class Actor:
         "actor",
         "alive_since",
         "arguments",
+        "born_at",
         "cause",
         "class_id",
         "crash",
         "ending",
+        "epoch",
         "grant",
         "has_replica",
         "incarnation",
+        "is_moving",
         "is_reloading",
         "journal_node",
         "last_worker",
         "lifecycle",
         "load_failures",
         "moves_from",
+        "moves_to",
         "owner",
         "reason",
         "reported_crash",
@@ -236,6 +242,14 @@ class Actor:
         self.last_worker: ProcessId = b""
         """The worker that the actor has last been detached from."""
         self.incarnation = 0
+        self.born_at = 0.0
+        """The time of its creation or revival, on this node's monotonic clock."""
+        self.epoch = 0.0
+        """`born_at` on its first owner node, which tells its lives apart."""
+        self.is_moving = False
+        """A move has begun, and the next incarnation is not ALIVE yet."""
+        self.moves_to: NodeId = b""
+        """The node that a move prefers, until the actor has a worker."""
         self.is_reloading = False
         """The current incarnation has asked for a reload."""
         self.load_failures: _LoadFailures | None = None
@@ -426,6 +440,7 @@ class ActorManager:
         spec = self._intern_spec(class_id, spec)
         actor = Actor(actor_id, owner, class_id, spec, arguments, lifecycle)
         actor.journal_node, actor.has_replica = journal_node, may_move
+        actor.epoch = actor.born_at = self.clock()
         self._add(actor)
         self.commands.append(RecordActorState(actor_id))
         if arguments is not None:
@@ -471,8 +486,11 @@ class ActorManager:
             self._request_worker(actor, None)
 
     def _request_worker(self, actor: Actor, shared_worker: ProcessId | None) -> None:
-        where = actor.where
-        if self._is_pinned_to_journal(actor) and not where.group:
+        where, placement = actor.where, actor.spec.placement
+        if actor.moves_to and actor.can_change_node:
+            where = replace(where, node=actor.moves_to, soft=True)
+            placement = actor.spec.resources  # The callers must not wait for a busy node's CPU.
+        elif self._is_pinned_to_journal(actor) and not where.group:
             # This node has a replica.
             soft = actor.can_change_node and (where.soft or not where.node)
             where = replace(where, node=actor.journal_node, soft=soft, preferred=())
@@ -481,7 +499,7 @@ class ActorManager:
         self.commands.append(
             WorkerRequest(
                 actor.actor,
-                where.amounts(read_request(actor.spec.placement)),
+                where.amounts(read_request(placement)),
                 where.amounts(read_request(actor.spec.resources)),
                 actor.env,
                 shared_worker,
@@ -602,7 +620,7 @@ class ActorManager:
         actor.lifecycle = structs.replace(actor.lifecycle, has_journal=True)
 
     def _place(self, actor: Actor, worker: ProcessId, grant: Grant | None) -> None:
-        actor.worker = worker
+        actor.worker, actor.moves_to = worker, b""
         actor.grant = grant if actor.shared else None
         actor.state = STARTING
         if actor.spec.is_journaled:
@@ -631,7 +649,7 @@ class ActorManager:
         if (change := actor.code_change).stage == ROLLBACK and not change.failure:
             actor.code_change = change._replace(stage=NEW)  # The next restart tries the files.
         actor.state, actor.moves_from, actor.alive_since = ALIVE, b"", self.clock()
-        actor.load_failures = None
+        actor.load_failures, actor.is_moving = None, False
         self._release_killed(actor_id)
         if actor.spec.is_journaled and not actor.spec.survives_node:
             self._require_journal(actor)
@@ -735,6 +753,8 @@ class ActorManager:
             actor.alive_since = self.clock()
             self.by_worker.setdefault(actor.worker, set()).add(actor.actor)
             self.commands.append(RecordActorState(actor.actor))
+            if actor.is_moving:  # The dead node may or may not have killed the worker.
+                self._kill_for_restart(actor.worker, _MIGRATING)
         elif self._restart_or_end(actor, cause, NODE_LOST):
             self.fenced.setdefault(dead_node, []).append(actor.actor)
 
@@ -1060,6 +1080,8 @@ class ActorManager:
         if (crash := actor.reported_crash) is not None:
             cause, reason, started_calls = crash.summary, CRASHED, crash.started
         may_restart = actor.restarts_left != 0 and self._is_still_referenced(actor)
+        # A crash of the new incarnation is no part of the move.
+        actor.is_moving &= cause in (_MIGRATING, _BALANCING) or reason == NODE_LOST
         restart = self._next_restart(actor, cause, reason, started_calls) if may_restart else None
         if restart is None:
             self._end(
@@ -1073,7 +1095,7 @@ class ActorManager:
             return False
         actor.restart_at = restart.at + restart.delay_s if restart.delay_s else None
         actor.crash, actor.reported_crash, actor.alive_since = crash, None, None
-        if actor.restarts_left > 0:
+        if actor.restarts_left > 0 and not actor.is_moving:
             actor.restarts_left -= 1
         actor.incarnation += 1
         actor.state = RESTARTING
@@ -1098,7 +1120,7 @@ class ActorManager:
             started_calls,
             actor.last_worker,
             is_shared=actor.shared,
-            is_planned=cause == _MIGRATING,
+            is_planned=actor.is_moving,
         )
         return actor.restarts.restart(end, now)
 
@@ -1116,12 +1138,27 @@ class ActorManager:
         if any(map(self._is_pinned_to_journal, actors)):
             return False  # That node has the only copy of a journal.
         for actor in actors:
-            if actor.restarts_left > 0:
-                actor.restarts_left += 1
+            self._begin_move(actor)
         if actors or worker in self.shared_workers.kinds:
             self.shared_workers.kinds.pop(worker, None)
             self._kill_for_restart(worker, _MIGRATING)
         return True
+
+    def move(self, actor_id: ActorId, node: NodeId) -> bool:
+        """Do as migrate() does for an actor with a replica and its own worker, towards `node`."""
+        actor = self.actors[actor_id]
+        if actor.worker is None or actor.shared or self.is_ending(actor_id):
+            return False
+        if actor.restarts_left == 0 or actor.state != ALIVE or not actor.has_replica:
+            return False
+        actor.moves_to = node
+        self._begin_move(actor)
+        self._kill_for_restart(actor.worker, _BALANCING)
+        return True
+
+    def _begin_move(self, actor: Actor) -> None:
+        actor.is_moving = True
+        self.commands.append(RecordActorState(actor.actor))  # The successor may have to finish it.
 
     def retire_shared_workers(self, jobs: set[str]) -> None:
         """Kill the empty shared workers that belong to none of these running jobs."""

@@ -47,7 +47,7 @@ class IncarnationEnd(Struct, frozen=True):
     is_shared: bool = False
     """Other actors ran in the same process, and may have caused the crash."""
     is_planned: bool = False
-    """The actor is moving off a draining node."""
+    """The actor is moving off a draining node, or to balance shards."""
 
     @property
     def calls(self) -> dict[ProcessId, int]:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Never
 
 from zray.protocol import peer_messages
-from zray.protocol.ids import ActorId, NodeId, ProcessId
+from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
+from zray.protocol.rows import ActorAge
 from zray.protocol.specs import decode_actor, encode_actor
 
 from ..processes.jobs import JOB_VARIABLE
@@ -30,13 +31,18 @@ class SpecReplication:
     Args:
         job_of: returns the details of a job, given its id in hex.
         pid_of: returns the pid of a local or remote worker.
+        clock: returns the time of the event that is being handled.
     """
 
     def __init__(
         self,
         job_of: Callable[[str], Job | None],
         pid_of: Callable[[ProcessId], int] = lambda _worker: 0,
+        clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._clock = clock
+        self.draining_node: NodeId = b""
+        """This node's id while it drains. A restart that its departure causes is then a move."""
         self._job_of = job_of
         self._pid_of = pid_of
         self.successor: NodeId = b""
@@ -81,8 +87,15 @@ class SpecReplication:
                     None if worker is None else (worker, self._pid_of(worker)),
                     actor.moves_from or actor.journal_node,
                     self._job_of(actor.spec.env_vars[JOB_VARIABLE]),
+                    actor.is_moving or self._moves_with_drain(worker),
+                    ActorAge(actor.epoch, self._clock() - actor.born_at),
                 ),
             )
+
+    def _moves_with_drain(self, worker: ProcessId | None) -> bool:
+        return bool(self.draining_node) and (
+            worker is None or node_of(worker) == self.draining_node
+        )
 
     def actor_ended(self, actor_id: ActorId) -> None:
         """Delete the replica of an actor that is dead or can no longer restart."""
@@ -107,7 +120,9 @@ class SpecReplication:
         spec, lifecycle = decode_actor(row.options)
         actor = Actor(actor_id, row.owner, row.class_id, spec, row.arguments, lifecycle)
         actor.incarnation, actor.restarts_left = row.incarnation, row.restarts_left
-        actor.journal_node = row.journal_at
+        actor.journal_node, actor.is_moving = row.journal_at, row.is_moving
+        if row.age is not None:
+            actor.epoch, actor.born_at = row.age.epoch, self._clock() - row.age.seconds
         if row.worker is not None:
             worker, pid = row.worker
             actor.worker, actor.state = worker, ALIVE

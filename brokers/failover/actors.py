@@ -39,7 +39,9 @@ class ActorFailover:
         self._members, self._membership = cluster.members, cluster.membership
         self.worker_failover: WorkerFailover = WorkerFailover(cluster)
         self.spec_replication = SpecReplication(
-            lambda job: self._node.processes.jobs.get(job), self._pid_of
+            lambda job: self._node.processes.jobs.get(job),
+            self._pid_of,
+            lambda: self._node.loop.now,
         )
         self._jobs: set[str] = set()
         """The ended jobs of detached actors that were taken over. This node keeps their details in
@@ -61,6 +63,13 @@ class ActorFailover:
         self.spec_replication.set_successor(successor, self._node.actor_manager.actors.values())
         self._send()
         self._cluster.journals.tick()
+
+    def set_draining(self, *, draining: bool) -> None:
+        """Tell the successor whether the restarts of a failover would be those of a drain."""
+        replication = self.spec_replication
+        replication.draining_node = self._node.node_id if draining else b""
+        for actor_id in sorted(replication.replicated):
+            self.on_actor_changed(actor_id)
 
     def node_joined(self, node: NodeId) -> None:
         """Resynchronize with a newly linked node, as earlier messages may have been lost."""

@@ -16,7 +16,7 @@ from zray.protocol.arguments import calls_in
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_of
-from zray.protocol.rows import ActorStart, ActorStatus
+from zray.protocol.rows import ActorAge, ActorStart, ActorStatus
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.serialization.exceptions import encode_exception
 
@@ -380,6 +380,7 @@ def _gather_start(
             (actor.owner, endpoint),
             actor.lifecycle,
             list(_gpus(node, actor)),
+            ActorAge(actor.epoch, node.loop.now - actor.born_at),
         )
     )
     worker = node.workers.by_process.get(actor.worker)

@@ -73,10 +73,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
     task_log = None
     if worker is not None and worker_state is not None:
         if worker_state.state == "STARTING":
-            # An external kill -9 does not show that workers fail to start.
-            worker_state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
-            if not (worker_state.blameless or worker.fork_error):
-                node.workers.failed_starts.died(worker.env, reason)
+            _record_failed_start(node, worker, worker_state, reason)
         if _had_at_most_once_tasks(node, worker_state):
             task_log = node.workers.task_log(worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
@@ -98,6 +95,15 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         )
     node.peers.drop(process_id)
     node_directory.remove_sockets(node.directory, process_id)
+
+
+def _record_failed_start(
+    node: Node, worker: WorkerProcess, state: WorkerState, reason: str
+) -> None:
+    # An external kill -9 does not show that workers fail to start.
+    state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
+    if not (state.blameless or worker.fork_error):
+        node.workers.failed_starts.died(worker.env, reason)
 
 
 def _is_last_driver(node: Node, process_id: bytes) -> bool:

@@ -26,17 +26,17 @@ class JournalCopies:
         self._node, self._manager = cluster.node.node_id, cluster.node.actor_manager
         self._specs, self._replication = cluster.actor_failover.spec_replication, cluster.journals
         self._linked, self._membership = cluster.members, cluster.membership
-        self._owned: dict[ActorId, Actor] = {}
+        self.owned: dict[ActorId, Actor] = {}
         """This node's actors with survives="node"."""
 
     def actor_changed(self, actor_id: ActorId) -> None:
         """Start or stop replication after an actor of this node has started, moved or died."""
         actor = self._manager.actors.get(actor_id)
         if actor is None:
-            if self._owned.pop(actor_id, None) is not None:
+            if self.owned.pop(actor_id, None) is not None:
                 self._replication.stop(actor_id)
         elif actor.spec.survives_node:
-            self._owned[actor_id] = actor
+            self.owned[actor_id] = actor
             if not (is_source := self._is_source(actor)):
                 self._replication.stop(actor_id)  # The successor must not get a stale copy.
             if is_source or actor.state == ALIVE or not actor.has_replica:
@@ -44,7 +44,7 @@ class JournalCopies:
 
     def tick(self) -> None:
         """Request the copies that are still missing. Called a few times a second."""
-        for actor in self._owned.values():
+        for actor in self.owned.values():
             if not actor.has_replica or self._is_source(actor):
                 self._request(actor)
 
@@ -66,7 +66,7 @@ class JournalCopies:
         The value is b"" if no reachable node is known to have an up-to-date copy.
         """
         nodes = self._replication.replica_nodes()
-        for actor in self._owned.values():
+        for actor in self.owned.values():
             if not actor.restarts_left:
                 nodes.pop(actor.actor, None)  # No restart can use a copy.
             elif _has_state(actor) and self._is_source(actor):
@@ -86,7 +86,7 @@ class JournalCopies:
     def under_replicated(self) -> list[Actor]:
         """Return the actors with fewer than two known copies that this node owns or takes over."""
         nodes = self.other_copies()
-        actors = [*self._owned.values(), *(actor for _node, actor in self._standing_by())]
+        actors = [*self.owned.values(), *(actor for _node, actor in self._standing_by())]
         return [actor for actor in actors if nodes.get(actor.actor) == b""]
 
     def _standing_by(self) -> Iterator[tuple[NodeId, Actor]]:

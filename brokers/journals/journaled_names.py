@@ -66,7 +66,7 @@ class JournaledNames:
         if record is None or record.state == ENDED:
             return self._is_undecided(key)
         # The nodes of a restarted cluster may still be joining.
-        is_starting = self._node.clock() < self._node.started_at + REVIVAL_WAIT_S
+        is_starting = abs(self._node.clock() - self._node.started_at) < REVIVAL_WAIT_S
         present = revival.present()
         return (
             not revival.is_away(record)

@@ -49,6 +49,8 @@ class KeyListSharing:
         self._membership = cluster.membership
         self._sent_version = 0 if keys is None else keys.acl.version
         self._key_at: OrderedDict[str, bytes] = OrderedDict()
+        self.seen: dict[str, str] = {}
+        """For each member that has been linked, the newest key in the list at that time."""
         self.error = ""
         """The reason why the keys cannot be read, or "". No new peer is admitted meanwhile."""
         cluster.members.on_any_peer(peer_messages.AclUpdate, self.on_key_list)
@@ -66,6 +68,8 @@ class KeyListSharing:
         if keys is None or keys.acl.version == self._sent_version or keys.pending_changes:
             return  # Local changes that the GCS has not accepted may still get another version.
         self._sent_version = keys.acl.version
+        listed = {key.member for key in keys.acl.keys}
+        self.seen = {member: key for member, key in self.seen.items() if member in listed}
         for member in list(self._members.values()):
             self.send_to(member)
 
@@ -74,6 +78,7 @@ class KeyListSharing:
         keys = self._keys
         if keys is None or not keys.is_authority or self._role is not Role.NODE:
             return
+        self.seen[keys.member_of(member.key)] = keys.acl.keys[-1].public.decode()
         if member.role is Role.NODE:
             return
         roster = keys.acl

@@ -12,6 +12,7 @@ Files (P = pure state machine, S = does I/O):
     failed_starts.py   P  blames a runtime_env for workers that die in a new interpreter
     hash_seed.py       S  one PYTHONHASHSEED for all workers of a cluster
     jobs.py            P  the job and the owner in a worker's environment
+    job_files.py       S  deletes the files of a detached job with its record
     registry.py        S  the table of connected processes
     outbox.py          P  the ordered list of commands that a state machine emits
     sender.py          S  sends messages and replies to local and remote processes

@@ -3,22 +3,26 @@
 A driver frees a device's memory only when the process that uses it ends, and that process may be a
 subprocess of the worker. Work that got the device before then would find its memory occupied.
 
-With max_calls other than 1, a worker outlives its task. If it has subprocesses then, it lingers: it
-keeps its devices for tasks with the same scheduling key, and exits before other work gets them.
+With max_calls other than 1, a worker outlives its task. It then lingers: it keeps its devices for
+tasks with the same environment and resources, and exits before other work gets them. If it has
+subprocesses, it runs only tasks with the same scheduling key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from msgspec import Struct
 
 from zray.protocol.limits import WORKER_IDLE_S
+from zray.protocol.units import CPU
 
+from ..processes.jobs import ends_with
 from ..resources.bundles import needs_devices
 from ..resources.node_resources import Grant
+from ..resources.node_selection import ANYWHERE
 from .state import SchedulerState
-from .types import IDLE, Kill, SchedulingKey, WorkerState
+from .types import IDLE, Kill, SchedulingKey, WorkerRequest, WorkerState
 
 BLOCKED_TIMEOUT_S = 2.0
 """An exiting worker loses its devices if it waits this long for tasks that it has submitted. Those
@@ -33,6 +37,15 @@ class HeldGrant(Struct):
     grant: Grant
     since: float
     lingers_for: SchedulingKey | None = None
+    has_subprocesses: bool = False
+
+    def suits(self, work: SchedulingKey | WorkerRequest) -> bool:
+        """Return whether the worker lingers, and may run these tasks or those of another node."""
+        if (key := self.lingers_for) is None or self.has_subprocesses:
+            return key is not None and isinstance(work, SchedulingKey) and key == work
+        if isinstance(work, SchedulingKey):
+            return (work.env, work.amounts) == (key.env, key.amounts)
+        return work.is_for_tasks and (work.env, work.resources) == (key.env, key.amounts)
 
 
 class ExitingWorkers:
@@ -58,42 +71,56 @@ class ExitingWorkers:
         else:
             self._state.resources.release(grant)
 
-    def linger(self, worker: WorkerState) -> None:
-        """Keep an idle worker's devices for the next task with its scheduling key."""
+    def linger(self, worker: WorkerState, *, has_subprocesses: bool) -> None:
+        """Keep an idle worker's devices for the next task that it may run."""
+        assert worker.grant is not None
+        # A worker that another node has returned has no key.
+        key = worker.scheduling_key or SchedulingKey(
+            dict(worker.grant.amounts), worker.env, ANYWHERE
+        )
         self.release(worker, is_exiting=True)
-        self.held[worker.process].lingers_for = worker.scheduling_key
+        held = self.held[worker.process]
+        held.lingers_for, held.has_subprocesses = key, has_subprocesses
         worker.state, worker.scheduling_key = IDLE, None
 
-    def resume(self, key: SchedulingKey) -> WorkerState | None:
-        """Return a worker that lingers for this key, with its grant."""
+    def resume(self, work: SchedulingKey | WorkerRequest) -> WorkerState | None:
+        """Return a lingering worker that may run this work now, with its grant."""
+        resources = self._state.resources
         for process, held in self.held.items():
             worker = self._state.workers.get(process)
-            if held.lingers_for == key and worker is not None and not worker.blameless:
+            if worker is None or worker.blameless or not held.suits(work):
+                continue
+            if CPU not in held.grant.amounts or resources.fits({CPU: held.grant.amounts[CPU]}):
                 worker.grant = self.held.pop(process).grant
-                self._state.resources.reacquire_cpus(worker.grant)
+                resources.reacquire_cpus(worker.grant)
                 return worker
         return None
 
-    def end_lingering(self) -> list[WorkerState]:
-        """Return the lingering workers that must exit now.
+    def end_lingering(self, evicted: Collection[int] = ()) -> list[WorkerState]:
+        """Return the lingering workers that must exit now, among them those with `evicted` grants.
 
-        Placement groups and other nodes ask only for free devices, so they rely on the timeout.
+        Placement groups, and nodes with another choice, ask only for free devices. They rely on the
+        timeout.
         """
         state, ended = self._state, []
         for process, held in self.held.items():
             if (key := held.lingers_for) is None or process not in state.workers:
                 continue
-            if state.now - held.since > WORKER_IDLE_S or self._others_lack_devices(key):
+            is_over = held.grant.number in evicted or ends_with(key.env) in state.ended_jobs
+            if is_over or state.now - held.since > WORKER_IDLE_S or self._is_in_the_way(held):
                 held.lingers_for, held.since = None, state.now
                 ended.append(state.workers[process])
         return ended
 
-    def _others_lack_devices(self, key: SchedulingKey) -> bool:
+    def _is_in_the_way(self, held: HeldGrant) -> bool:
+        """Return whether work that the worker can't run lacks a device or what else it holds."""
         state, resources = self._state, self._state.resources
-        requests = [each.amounts for each in state.queues.next_keys() if each != key]
-        requests += [each.resources for each in state.worker_requests]
+        requests = [each.amounts for each in state.queues.next_keys() if not held.suits(each)]
+        requests += [each.resources for each in state.worker_requests if not held.suits(each)]
         return any(
-            needs_devices(each) and not resources.fits(each) and not resources.infeasible(each)
+            (needs_devices(each) or each.keys() & held.grant.amounts.keys() - {CPU})
+            and not resources.fits({name: units for name, units in each.items() if name != CPU})
+            and not resources.infeasible(each)
             for each in requests
         )
 

@@ -161,6 +161,7 @@ class RemoteGrants:
         request = WorkerRequest(
             name, placement, resources, env, is_remote=True, is_recovery=is_recovery
         )
+        request.is_for_tasks = not for_actor
         state.worker_requests.append(request)
         self._schedule()
 

@@ -145,8 +145,13 @@ class Scheduler:
             schedule=self.schedule,
             on_returned=self._worker_returned,
         )
+        self.exiting_workers = ExitingWorkers(state, has_processes)
         self._request_queue = WorkerRequestQueue(
-            state, self.feasibility, remote_grants=self.remote_grants, fork=self._fork
+            state,
+            self.feasibility,
+            remote_grants=self.remote_grants,
+            fork=self._fork,
+            resume_lingering=self.exiting_workers.resume,
         )
         self.work_stealing = WorkStealing(state, self.feasibility)
         self.speculation = Speculation(
@@ -177,7 +182,6 @@ class Scheduler:
             round_trip_s=round_trip_s,
         )
         self._pipelining = Pipelining(state, self.feasibility, self.spillback)
-        self.exiting_workers = ExitingWorkers(state, has_processes)
         self._has_subprocesses = has_subprocesses
         self.retries = TaskRetries(self.commands, groups, partial(self.queue, front=True))
         self._load_retries = LoadRetries(state, self.feasibility, partial(self.queue, front=True))
@@ -359,6 +363,7 @@ class Scheduler:
 
     def evict(self, grants: Collection[int], reason: str) -> list[bytes]:
         """Kill the workers that hold these grants. Return the nodes that had leased any of them."""
+        self._end_lingering(grants)
         requesters = []
         for process, worker in self.workers.items():
             if worker.grant is None or worker.grant.number not in grants or worker.blameless:
@@ -585,8 +590,8 @@ class Scheduler:
             return self.exiting_workers.resume(key)
         return None
 
-    def _end_lingering(self) -> None:
-        for worker in self.exiting_workers.end_lingering():
+    def _end_lingering(self, evicted: Collection[int] = ()) -> None:
+        for worker in self.exiting_workers.end_lingering(evicted):
             self._retire(worker)
 
     def _others_wait(self, key: SchedulingKey) -> bool:
@@ -754,9 +759,10 @@ class Scheduler:
         self.state.remove_running(worker)
         worker.blocked = False
         if (grant := worker.grant) is not None:
-            if grant.gpu_ids and not worker.retiring and self._has_subprocesses(worker.process):
-                if worker.scheduling_key is not None:
-                    self.exiting_workers.linger(worker)
+            if grant.gpu_ids and not worker.retiring:
+                has_subprocesses = self._has_subprocesses(worker.process)
+                if worker.scheduling_key is not None or not has_subprocesses:
+                    self.exiting_workers.linger(worker, has_subprocesses=has_subprocesses)
                     return
                 worker.retiring = True  # Another node has returned the worker.
             self.exiting_workers.release(worker, is_exiting=worker.retiring)

@@ -59,7 +59,7 @@ class SchedulingKey:
         throttle: TRIAL until the function's usage has been measured (auto_resources.py), ALONE
             after an OOM kill (oom_policy.py), and otherwise "".
         holder: the id of a function that uses devices and keeps its worker, or b"". Another
-            function must not get those devices without a hand-over (exiting_workers.py).
+            function must not get those devices while its subprocesses run (exiting_workers.py).
     """
 
     __slots__ = (
@@ -548,6 +548,8 @@ class WorkerRequest(Struct):
     """The request yields to queued tasks until `TaskQueues.start_count` reaches this value."""
     name: str = ""
     """The actor's name, from which SPREAD derives the node of a shard."""
+    is_for_tasks: bool = False
+    """Another node wants the worker for tasks, so one that has run others will do."""
 
     @property
     def needs(self) -> dict[str, int]:

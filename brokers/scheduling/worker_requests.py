@@ -12,7 +12,7 @@ from ..processes.jobs import Environment, is_plain
 from .feasibility import Feasibility
 from .remote_grants import RemoteGrants
 from .state import SchedulerState
-from .types import RUNNING, WorkerAssigned, WorkerRequest
+from .types import RUNNING, WorkerAssigned, WorkerRequest, WorkerState
 
 
 class WorkerRequestQueue:
@@ -21,6 +21,7 @@ class WorkerRequestQueue:
     Args:
         remote_grants: receives the workers that are assigned to other nodes.
         fork: called with an environment and the number of workers to fork for it.
+        resume_lingering: returns an idle worker that still has the devices for a request.
     """
 
     def __init__(
@@ -30,7 +31,9 @@ class WorkerRequestQueue:
         *,
         remote_grants: RemoteGrants,
         fork: Callable[[Environment, int], None],
+        resume_lingering: Callable[[WorkerRequest], WorkerState | None],
     ) -> None:
+        self._resume_lingering = resume_lingering
         self._state = state
         self._feasibility = feasibility
         self._remote_grants = remote_grants
@@ -57,6 +60,9 @@ class WorkerRequestQueue:
         )
         for _ in range(len(waiting)):
             request = waiting.popleft()
+            if request.is_for_tasks and (worker := self._resume_lingering(request)) is not None:
+                self._assign(request, worker)
+                continue
             if not self._feasibility.request_fits_here(request) or self._yields_to_tasks(request):
                 waiting.append(request)
                 continue
@@ -73,17 +79,19 @@ class WorkerRequestQueue:
             if worker is None:
                 waiting.append(request)
                 continue
-            grant = admission.acquire(request.resources, is_recovery=request.is_recovery)
-            worker.state = RUNNING
-            worker.pooled = False
-            worker.reported_at = state.now
-            worker.grant = grant
-            assert grant is not None
-            if request.is_remote:
-                self._remote_grants.grant(request, worker.process, grant)
-            else:
-                state.commands.append(WorkerAssigned(request.actor, worker.process, grant))
+            worker.grant = admission.acquire(request.resources, is_recovery=request.is_recovery)
+            self._assign(request, worker)
         self._fork_for_remaining()
+
+    def _assign(self, request: WorkerRequest, worker: WorkerState) -> None:
+        worker.state = RUNNING
+        worker.pooled = False
+        worker.reported_at = self._state.now
+        assert worker.grant is not None
+        if request.is_remote:
+            self._remote_grants.grant(request, worker.process, worker.grant)
+        else:
+            self._state.commands.append(WorkerAssigned(request.actor, worker.process, worker.grant))
 
     def _yields_to_tasks(self, request: WorkerRequest) -> bool:
         """Return whether a task that was queued before the request still goes first."""

@@ -62,7 +62,8 @@ def _grants(node: Node) -> Iterator[tuple[Grant, Row]]:
     for worker_id, held in node.scheduler.exiting_workers.held.items():
         note = f"its processes have been exiting for {max(0, node.loop.now - held.since):.1f} s"
         if held.lingers_for is not None:
-            note = "it is idle, and its subprocesses still run"
+            why = "its subprocesses still run" if held.has_subprocesses else "max_calls keeps it"
+            note = f"it is idle, and {why}"
         yield held.grant, {"kind": "worker", **process_columns(worker_id), "note": note}
 
 

@@ -182,6 +182,10 @@ def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
     }
 
 
+def _seen_keys(node: Node, _arguments: dict[str, Any]) -> dict[str, str]:
+    return {} if node.cluster is None else node.cluster.key_list_sharing.seen
+
+
 def _advertised(node: Node, _arguments: dict[str, Any]) -> list[dict[str, str]]:
     """Return the addresses of the other live nodes, in the order in which they were linked."""
     cluster = node.cluster
@@ -456,6 +460,7 @@ _HANDLERS: dict[str, Callable[[Node, dict[str, Any]], Any]] = {
     "totals": _totals,
     "cluster": _cluster,
     "advertised": _advertised,
+    "seen_keys": _seen_keys,
     "actors": _actors,
     "missing_actor": _missing_actor,
     "sole_journals": _sole_journals,

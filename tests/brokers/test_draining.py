@@ -13,7 +13,9 @@ from unittest.mock import Mock
 import pytest
 
 from zray.brokers.actor_manager.manager import ActorManager
+from zray.brokers.actor_manager.spec_replication import SpecReplication
 from zray.brokers.draining import ANNOUNCE_S, Draining
+from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.processes.registry import Processes
 from zray.brokers.resources.node_resources import ResourceSet
 from zray.brokers.scheduling.scheduler import Scheduler
@@ -212,3 +214,32 @@ def test_a_successor_waits_for_a_draining_owner_with_a_lower_id(world, owner, wa
     assert not world.why_stopped, "the owner has not heard of this drain yet"
     world.passes(2 * ANNOUNCE_S)
     assert world.why_stopped == ("" if waits else "drained")
+
+
+@pytest.mark.parametrize("step", ["not killed", "killed", "restarted", "owner drains", "crashed"])
+def test_a_failover_during_a_move_uses_no_restart(step: str) -> None:
+    owner, worker = ActorManager(shared_workers_max=1), process_id(OTHER, b"work")
+    spec = ActorSpec(max_restarts=2, detached=True, env_vars={JOB_VARIABLE: DRIVER.hex()})
+    owner.create(DRIVER, b"actor", b"class", spec, b"", Lifecycle())
+    sender, receiver = SpecReplication(lambda _job: None), SpecReplication(lambda _job: None)
+    if step == "owner drains":
+        sender.draining_node = OWN
+    else:
+        owner.worker_assigned(b"actor", worker, None, in_shared_worker=False)
+        owner.started(worker, b"actor", 0, None)
+        assert owner.migrate(worker)
+    if step in ("killed", "restarted", "crashed"):
+        owner.worker_died(worker, "killed")
+    if step in ("restarted", "crashed"):
+        owner.worker_assigned(b"actor", worker, None, in_shared_worker=False)
+    if step == "crashed":
+        owner.worker_died(worker, "its constructor has crashed")
+        assert owner.actors[b"actor"].restarts_left == 1
+        return
+    sender.set_successor(OTHER, owner.actors.values())
+    receiver.store_replica(OWN, sender.outbox.take()[0].message)
+    [(actor, _job)] = receiver.pop_replicas(OWN)
+    successor = ActorManager(shared_workers_max=1)
+    successor.take_over(actor, OWN, "its owner node is dead")
+    successor.worker_died(worker, "it had ended")
+    assert (actor.state, actor.restarts_left) == ("RESTARTING", 2)

@@ -35,7 +35,7 @@ BROKEN_START = """
     import pathlib, pytest, zray
     zray.init()
     pathlib.Path("sitecustomize.py").write_text(
-        "import os, sys\\nif 'worker' in sys.orig_argv: os.write(2, b'bad library\\\\n'); os._exit(3)"
+        "import os, sys\\nif 'worker' in sys.orig_argv: os.write(2, b'bad library'); os._exit(3)"
     )
     task = zray.remote(lambda: "done")
     env = {"env_vars": {"PYTHONPATH": str(pathlib.Path.cwd())}}

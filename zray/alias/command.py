@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -217,12 +218,33 @@ def _health_check(options: Namespace) -> None:
 # -- jobs ----------------------------------------------------------------------------------------
 
 
+def shell_command(words: list[str]) -> str:
+    """Join the words of an entrypoint. A single word is a whole command.
+
+    Ray 2.61 quotes every word. Scripts for its earlier releases, which quote only words with
+    spaces, rely on operators and variables that reach the job's shell, so those stay unquoted.
+    """
+    if len(words) == 1:
+        return words[0]
+    return " ".join(
+        word if _is_shell_syntax(word, is_last=at == len(words)) else shlex.quote(word)
+        for at, word in enumerate(words, 1)
+    )
+
+
+def _is_shell_syntax(word: str, *, is_last: bool) -> bool:
+    if re.fullmatch(r"&&|\|\|?|;|<|[12&]?>>?", word):
+        return not is_last  # The last word of `find -exec` or `cut -d` is an argument.
+    variable = r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})"
+    rest = re.sub(rf"(^|(?<=[=/:,])){variable}", "x", word)
+    return (rest != word and shlex.quote(rest) == rest) or word in ("2>&1", "1>&2", ">&2")
+
+
 def _submit(options: Namespace) -> int:
     """Run a shell command as a detached job. The exit code is 1 if the job fails."""
     from zray.jobs import submission
 
-    words = options.entrypoint
-    command = words[0] if len(words) == 1 else shlex.join(words)
+    command = shell_command(options.entrypoint)
     if not command.strip():
         raise errors.OptionError("`ray job submit` needs a command after --", option="entrypoint")
     source = options.runtime_env or options.runtime_env_json or None

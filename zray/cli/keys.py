@@ -6,6 +6,7 @@ them, and all other nodes apply them within a second. No command prints a secret
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shlex
@@ -189,13 +190,40 @@ def retire(
     as_json: Json = False,
 ) -> None:
     """Key rotation, step 3 of 3: reject new connections that use a member's older keys."""
-    retired = [key.decode() for key in _load(directory).retire(member)]
+    keys = _load(directory)
+    seen = _seen_keys()
+    retired = [key.decode() for key in keys.retire(member)]
     text = "\n".join(f"{key} is retired" for key in retired)
+    missed: list[str] = []
+    if retired:
+        # The members of this directory have the new key.
+        own = {keys.member(role) for role in keys.roles}
+        current = keys.acl.valid_keys(keys.member_of(retired[0].encode()))[0]
+        missed = [each for each in keys.acl.members_without(current, seen) if each not in own]
+    if missed:
+        text += (
+            f"\nThese members have not been seen with the new key, and can't connect to {member}"
+            f" without it: {', '.join(missed)}. Give each a new file: zray-node keys issue MEMBER"
+            f" --role ROLE{dir_option(keys.directory)}"
+        )
     _print_result(
-        {"member": member, "retired": retired},
+        {"member": member, "retired": retired, "without_new_key": missed},
         text or f"{member} has one key only",
         as_json=as_json,
     )
+
+
+def _seen_keys() -> dict[str, str]:
+    """Ask this user's running nodes for the newest key that each member has been given."""
+    from zray.launch import node_address
+    from zray.launch.admin_client import AdminClient
+
+    seen: dict[str, str] = {}
+    for directory in node_address.running_nodes():
+        # Without a node's answer, more members are listed.
+        with contextlib.suppress(errors.ZrayError), AdminClient(directory) as client:
+            seen = client.query("seen_keys") | seen
+    return seen
 
 
 @app.command(

@@ -39,7 +39,7 @@ def find_devices(
     vendor, uuids = _detect_vendor(resource, environ, root)
     # An empty variable hides all GPUs, but the other runtimes treat it as unset.
     lists = {
-        name: _entries(environ[name])
+        name: _entries(environ[name], is_rocr=name == vendor.outer_variable)
         for name in (*vendor.variables, vendor.outer_variable)
         if name in environ and (resource == GPU or environ[name].strip())
     }
@@ -54,7 +54,7 @@ def find_devices(
                 " those, or unset it",
                 option="num_gpus" if resource == GPU else "resources",
             )
-        ids, uuids = _select(lists[name], uuids)
+        ids, uuids = _select(lists[name], uuids, is_rocr=name == vendor.outer_variable)
     if count is not None and count > len(ids):
         ids = lists[applied[-1]] if applied else tuple(map(str, range(count)))
     # Workers narrow the innermost list, because a change of the outer one renumbers the devices.
@@ -80,21 +80,28 @@ def _detect_vendor(
     return (by_own or by_outer or vendors)[0], []
 
 
-def _entries(text: str) -> tuple[str, ...]:
+def _entries(text: str, *, is_rocr: bool) -> tuple[str, ...]:
     """Return the distinct entries of a variable, up to the first one that hides the rest."""
     entries: list[str] = []
     for entry in (part.strip() for part in text.split(",")):
-        if not entry or entry in ("-1", "NoDevFiles"):
+        if not entry or entry in ("-1", "NoDevFiles") or (is_rocr and entry in entries):
             break
         entries.append(entry)
     return tuple(dict.fromkeys(entries))
 
 
-def _select(entries: Sequence[str], uuids: list[str]) -> tuple[tuple[str, ...], list[str]]:
-    """Return the entries that name distinct devices, and the UUIDs of those devices."""
+def _select(
+    entries: Sequence[str], uuids: list[str], *, is_rocr: bool
+) -> tuple[tuple[str, ...], list[str]]:
+    """Return the entries that name distinct devices, and the UUIDs of those devices.
+
+    ROCm's runtime ignores the case of a UUID, and ends the list at a repeated device.
+    """
+    names = [each.upper() for each in uuids] if is_rocr else uuids
     selected: dict[int | str, str] = {}
     for entry in entries:
-        if (device := _device_of(entry, uuids)) is None:
+        device = _device_of(entry.upper() if is_rocr else entry, names)
+        if device is None or (is_rocr and device in selected):
             break  # The runtimes also end the list at the first entry that names no device.
         selected.setdefault(device, entry)
     return tuple(selected.values()), [uuids[at] if isinstance(at, int) else at for at in selected]

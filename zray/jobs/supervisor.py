@@ -27,7 +27,14 @@ from zray.jobs.driver_env import driver_variables, unpacked_paths
 from zray.jobs.table import CHUNK_BYTES, JobTable
 from zray.net.poller import is_readable
 from zray.protocol import knobs
-from zray.protocol.detached_jobs import CONTEXT_VARIABLE, DetachedJob, JobContext, JobSpec
+from zray.protocol.detached_jobs import (
+    CONTEXT_VARIABLE,
+    FILES_DIRECTORY,
+    MARKS_DIRECTORY,
+    DetachedJob,
+    JobContext,
+    JobSpec,
+)
 from zray.protocol.end_reasons import shell_exit_code
 from zray.protocol.ids import NODE_VARIABLE, WORKER_VARIABLE
 from zray.protocol.limits import JOB_CANCEL_GRACE_S
@@ -159,7 +166,7 @@ class JobSupervisor:
             elif kill_at is not None and time.monotonic() > kill_at:
                 _signal_group(driver, signal.SIGKILL)
             output = _read(driver.stdout.fileno())
-            if output or time.time() - self._job.updated_at > _HEARTBEAT_S:
+            if output or abs(time.time() - self._job.updated_at) > _HEARTBEAT_S:
                 self._save(output)
         # A child of the driver may keep the pipe open, so its end is not awaited.
         self._save(_read(driver.stdout.fileno()))
@@ -170,7 +177,10 @@ class JobSupervisor:
         written = [
             path for path, at in self._modification_times().items() if uploaded.get(path) != at
         ]
-        target = Path(self._runtime.connection.directory, "jobs", self._spec.job_id)
+        directory, job_id = self._runtime.connection.directory, self._spec.job_id
+        target = Path(directory, FILES_DIRECTORY, job_id)
+        if written:
+            Path(directory, MARKS_DIRECTORY, job_id).mkdir(parents=True, exist_ok=True)
         for path in written:
             (target / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, target / path)

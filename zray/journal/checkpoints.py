@@ -106,6 +106,18 @@ class TimerRecord(NamedTuple):
     """The result of its call, if a timer without a period has sent that."""
 
 
+class ClockMark(NamedTuple):
+    """A reading of the clock that due times refer to (actors/methods/timer_clock.py)."""
+
+    at: float
+    lead_s: float
+    """The reading minus the time of day."""
+    epoch: float | None
+    """Identifies the actor's life."""
+    born_at: float
+    """The reading at the beginning of that life."""
+
+
 class PendingCall(NamedTuple):
     """The receiver and the options of a Submission that is an actor call or a watch."""
 
@@ -172,13 +184,16 @@ class Checkpoint(NamedTuple):
     expired: Mapping[bytes, int] = {}
     """For each caller, the last call whose reply has expired."""
     shard: ShardRecord = ShardRecord()
+    clock: ClockMark | None = None
+    """None if the actor has had no timer, and in earlier releases, which use the time of day."""
 
     def header(self) -> bytes:
         """Return the start of the record."""
         database, key_count, timer_count = self.shard
         pending = [each.row() for each in self.pending] if self.pending else ()
         middle = pending, self.timers, database, key_count, self.late, self.attempts
-        packed = packb((*self[:6], *middle, self.transient, timer_count, self.expired))
+        clock = () if self.clock is None else (self.clock,)
+        packed = packb((*self[:6], *middle, self.transient, timer_count, self.expired, *clock))
         return bytes([_FORMAT]) + len(packed).to_bytes(8, "big") + packed
 
 
@@ -196,7 +211,8 @@ def unpack_checkpoint(data: bytes | memoryview) -> tuple[Checkpoint, bytes | mem
     return _from_fields(*unpackb(data[9:end], strict_map_key=False)), data[end:]
 
 
-def _from_fields(*stored: Any) -> Checkpoint:
+def _from_fields(*fields: Any) -> Checkpoint:
+    stored, clock = fields[:15], fields[15:]
     defaults: tuple[Any, ...] = (None, (), (), None, None, (), (), None, 0, ())[len(stored) - 5 :]
     completed, last_numbers, replies, rng_state, is_final, origin, *rest = stored + defaults
     pending, timers, database, key_count, late, attempts, transient, timer_count, expired = rest
@@ -214,4 +230,5 @@ def _from_fields(*stored: Any) -> Checkpoint:
         transient,
         dict(expired),
         ShardRecord(database and DatabaseVersion(*database), key_count, timer_count),
+        ClockMark(*clock[0]) if clock else None,
     )

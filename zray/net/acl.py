@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 import re
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
@@ -104,6 +104,25 @@ class Acl:
         names = dict.fromkeys((*self.authorities, *(key.member for key in self.keys)))
         nodes = {key.member for key in self.keys if key.role is Role.NODE}
         return [key for name in names if name in nodes for key in self.valid_keys(name)]
+
+    def members_without(self, public: bytes, seen: Mapping[str, str]) -> list[str]:
+        """Return the members that dial the holder of a key, and may not know that key.
+
+        Args:
+            seen: for each member, the newest key in the last version that it is known to have got.
+        """
+        listed, position = self.by_public[public], {k.public: at for at, k in enumerate(self.keys)}
+        if listed.role is Role.GATEWAY:
+            roles = {Role.CALLER}
+        else:
+            roles = {*Role} - {Role.CALLER} if listed.member in self.authorities else set()
+        # A member's file has the keys that were listed before its own.
+        newest = {
+            key.member: max(at, position.get(seen.get(key.member, "").encode(), 0))
+            for at, key in enumerate(self.keys)
+            if key.role in roles and key.state is KeyState.VALID
+        }
+        return sorted(member for member, at in newest.items() if at < position[public])
 
     def role_of_member(self, member: str) -> Role | None:
         return next((key.role for key in self.keys if key.member == member), None)

@@ -485,6 +485,11 @@ class PeerDealers:
             self._stop(link, link.denied, events_out)
             return
         reason = "the handshake broke off: it has another key, or is not a zray port"
+        if link.server_keys:
+            reason += (
+                ". If its key was rotated while this machine was not connected, run `zray-node keys"
+                " issue` for this member on the head, and copy the new keys.json here"
+            )
         events_out.append(LinkEvent(link.peer, LinkState.REFUSED, reason))
 
     def _stop(self, link: _Link, reason: str, events_out: list[LinkEvent]) -> None:

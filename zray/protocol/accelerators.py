@@ -33,6 +33,8 @@ class Vendor(NamedTuple):
     """The detection methods in zray/host/accelerators.py. Without any, users declare a count."""
     noset_suffix: str = ""
     """The rest of the NOSET variable's name, if Ray does not derive it from `variables`."""
+    no_devices: str = ""
+    """The value of `variables` that hides all devices."""
 
     @property
     def noset_variable(self) -> str:
@@ -48,6 +50,7 @@ VENDORS = (
         ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"),
         outer_variable="ROCR_VISIBLE_DEVICES",
         probes=("kfd-sysfs",),
+        no_devices="-1",  # Older releases of HIP treat an empty variable as unset.
     ),
     Vendor("Google", "TPU", ("TPU_VISIBLE_CHIPS",)),
     Vendor("Intel Gaudi", "HPU", ("HABANA_VISIBLE_MODULES",)),

@@ -35,7 +35,7 @@ from .limits import PROTOCOL_VERSION
 from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
-from .rows import ActorStatus, CallsToKeep, MethodCall
+from .rows import ActorAge, ActorStatus, CallsToKeep, MethodCall
 from .specs import check_actor_spec
 
 OwnedNodes = Collection[NodeId]
@@ -588,7 +588,8 @@ class ReplicateActor(PeerMessage, tag=185):
     the sender dies.
 
     worker is the [id, pid] of a worker in which the actor may survive. journal_at is the node that
-    has its journal. job has the job's import path.
+    has its journal. job has the job's import path. If is_moving is true, a restart at the failover
+    uses up none of restarts_left.
     """
 
     actor: ActorId
@@ -601,6 +602,8 @@ class ReplicateActor(PeerMessage, tag=185):
     worker: tuple[ProcessId, Count] | None
     journal_at: bytes
     job: dict[str, Any] | None
+    is_moving: bool = False
+    age: ActorAge | None = None
 
     def check(self) -> None:
         check_actor_spec(self.options)
@@ -1150,6 +1153,43 @@ class Leaving(PeerMessage, tag=136):
 
     uses_barrier = False
     waits_for: list[str] | None
+
+
+class ShardPlace(Row):
+    """The place of one shard. It is settled if it runs and its journal has two copies."""
+
+    actor: ActorId
+    incarnation: Count
+    worker: bytes
+    is_moving: bool
+    is_settled: bool
+    can_restart: bool
+
+
+class ShardSet(Row):
+    """The sender's shards of one KeyedActors, and the nodes that have room for one more."""
+
+    namespace: str
+    name: str
+    targets: list[NodeId]
+    shards: list[ShardPlace]
+
+
+class ShardReport(PeerMessage, tag=244):
+    """Tells the coordinator of the rebalancing where the sender's movable shards are."""
+
+    senders = _NODES_AND_CLIENTS
+    uses_barrier = False
+    sets: list[ShardSet]
+
+
+class MoveShard(PeerMessage, tag=245):
+    """The coordinator asks a shard's owner node to move that incarnation to a node."""
+
+    uses_barrier = False
+    actor: ActorId
+    incarnation: Count
+    node: NodeId
 
 
 class Stopping(PeerMessage, tag=169):

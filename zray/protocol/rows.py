@@ -157,8 +157,18 @@ class CallsToKeep(Row):
             raise ValueError("a call is for another actor")
 
 
+class ActorAge(Row):
+    """The time since an actor's creation or revival. epoch tells those lives apart."""
+
+    epoch: float
+    seconds: float
+
+
 class ActorStart(Row):
-    """An incarnation to start. owner is the [id, endpoint] of the actor's creator."""
+    """An incarnation to start. owner is the [id, endpoint] of the actor's creator.
+
+    The worker sets received_at, the time of the age on its own monotonic clock.
+    """
 
     actor: ActorId
     incarnation: Count
@@ -168,6 +178,8 @@ class ActorStart(Row):
     owner: tuple[bytes, str]
     lifecycle: Lifecycle = Lifecycle()
     gpus: list[str] = field(default_factory=list[str])
+    age: ActorAge | None = None
+    received_at: float = 0.0
 
 
 class CrashedCalls(Row):

@@ -43,14 +43,14 @@ NOSET, ON_ZERO = "RAY_EXPERIMENTAL_NOSET_", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 @pytest.mark.parametrize(
     ("before", "with_second_gpu", "without_gpu"),
     [
-        ({HIP: "2,3"}, {HIP: "3", CUDA: "3"}, {HIP: "", CUDA: ""}),
+        ({HIP: "2,3"}, {HIP: "3", CUDA: "3"}, {HIP: "-1", CUDA: "-1"}),
         ({ROCR: "4,5"}, {ROCR: "5"}, {ROCR: ""}),
-        ({ROCR: "4,5,6", HIP: "0,2"}, {HIP: "2", CUDA: "2"}, {HIP: "", CUDA: ""}),
+        ({ROCR: "4,5,6", HIP: "0,2"}, {HIP: "2", CUDA: "2"}, {HIP: "-1", CUDA: "-1"}),
         ({ROCR: "4,5", CUDA: "4,5"}, {CUDA: "5"}, {CUDA: ""}),
         ({CUDA: "4,5", NOSET + CUDA: "True"}, {}, {}),
         ({CUDA: "4,5", NOSET + CUDA: "0"}, {CUDA: "5"}, {CUDA: ""}),
         ({HIP: "2,3", NOSET + HIP: "1"}, {}, {}),
-        ({HIP: "2,3", NOSET + CUDA: "1"}, {HIP: "3"}, {HIP: ""}),
+        ({HIP: "2,3", NOSET + CUDA: "1"}, {HIP: "3"}, {HIP: "-1"}),
         ({ROCR: "4,5", NOSET + ROCR: "1"}, {}, {}),
         ({ON_ZERO: "0"}, {CUDA: "1"}, {}),
     ],

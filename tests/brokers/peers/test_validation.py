@@ -95,6 +95,7 @@ HONEST: dict[type, list[Any]] = {
         *(_object(THEIRS), _process(THEIRS), bytes(16), ACTOR, b"arguments", 1, -1),
         *([_process(OURS), 77], OTHER),
         {"job": _job(THEIRS), "cwd": None, "path": []},
+        *(True, [12.5, 3.5]),
     ],
     peer_messages.ForgetActor: [_object(THEIRS)],
     peer_messages.FailoverWorkers: [THEIRS, [_process(OURS)]],
@@ -144,6 +145,10 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.FailoverDone: [[OTHER]],
     peer_messages.Drain: [30, False],
     peer_messages.Leaving: [["an actor"]],
+    peer_messages.ShardReport: [
+        [["shop", "carts", [OTHER], [[_object(THEIRS), 1, _process(OURS), False, True, True]]]]
+    ],
+    peer_messages.MoveShard: [_object(OURS), 1, OTHER],
     peer_messages.GroupRequest: ["PREPARE", bytes(16), 1, [[0, {"CPU": 1}]]],
     peer_messages.GroupReply: ["PREPARED", bytes(16), 1, True],
     peer_messages.GroupRemoved: [bytes(16), "it was removed"],
@@ -183,6 +188,8 @@ SPEAKS_FOR_ALL = {
     peer_messages.FailoverDone,
     peer_messages.Drain,
     peer_messages.Leaving,
+    peer_messages.ShardReport,  # The order goes back to the sender.
+    peer_messages.MoveShard,  # The receiver checks that the sender is the coordinator.
     peer_messages.GroupRequest,
     peer_messages.GroupReply,
     peer_messages.GroupRemoved,

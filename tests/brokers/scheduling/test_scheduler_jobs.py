@@ -221,14 +221,14 @@ def test_a_gpu_never_has_the_subprocesses_of_two_workers() -> None:
     assert sum(map(_run_gpu_tasks, range(25))), "no worker has kept its GPU between two tasks"
 
 
-def _run_gpu_tasks(seed: int) -> int:
+def _run_gpu_tasks(seed: int, *, has_subprocesses: bool = True) -> int:
     """Run a random history of tasks that leave subprocesses. Count the reuses of idle workers."""
     rng, users, runs, exiting = random.Random(seed), {}, [], set()
     scheduler = Scheduler(
         ResourceSet({"CPU": 20000, "GPU": 20000}),
         pool_size=1,
         has_processes=users.__contains__,
-        has_subprocesses=users.__contains__,
+        has_subprocesses=lambda worker: has_subprocesses and worker in users,
     )
     for client in (A, B):
         needs, env = {"CPU": 10000, "GPU": 10000 * rng.randint(1, 2)}, {JOB_VARIABLE: client.hex()}
@@ -260,3 +260,27 @@ def _run_gpu_tasks(seed: int) -> int:
     assert not scheduler.queues.task_count, seed
     assert scheduler.resources.available == scheduler.resources.total, seed
     return reuses
+
+
+def test_a_kept_worker_without_subprocesses_never_shares_its_gpu() -> None:
+    assert sum(_run_gpu_tasks(seed, has_subprocesses=False) for seed in range(20))
+
+
+@pytest.mark.parametrize("for_actor", [False, True])
+def test_another_node_gets_a_kept_worker_again_or_its_gpu_after_its_exit(for_actor: bool) -> None:
+    needs, env = {"CPU": 10000, "GPU": 10000}, ((JOB_VARIABLE, A.hex()),)
+    scheduler = Scheduler(ResourceSet(needs), pool_size=1)
+    grants = scheduler.remote_grants
+
+    def request(number: int, *, for_actor: bool) -> list[bytes]:
+        grants.on_request(B, number, needs, needs, env, for_actor=for_actor, may_wait=True, now=0)
+        _start_forked(scheduler)
+        return [*grants.leases]
+
+    [kept] = request(1, for_actor=False)
+    grants.worker_returned(B, kept, spent=False)
+    assert request(2, for_actor=for_actor) == ([] if for_actor else [kept])
+    assert _ended(scheduler) == ([kept] if for_actor else [])
+    scheduler.worker_died(kept, "")
+    _start_forked(scheduler)
+    assert len(grants.leases) == for_actor

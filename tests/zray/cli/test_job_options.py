@@ -2,11 +2,13 @@
 
 import json
 import shlex
+import subprocess
 
 import pytest
 
 from zray import cli
 from zray.alias import command
+from zray.alias.command import shell_command
 from zray.cli import job_env
 from zray.launch.config import inherit_job_env
 from zray.protocol.detached_jobs import CONTEXT_VARIABLE
@@ -84,3 +86,20 @@ def test_a_variable_is_not_copied_if_expansion_would_change_it(monkeypatch):
     monkeypatch.setenv("TOKEN", "a${b}c")
     with pytest.raises(ValueError, match="would expand"):
         job_env.from_options(None, None, ["TOKEN"])
+
+
+@pytest.mark.parametrize(
+    ("words", "output"),
+    [
+        (["echo a && echo $OUT"], "a\n/out\n"),
+        (["echo", "a", "&&", "echo", "b", "2>&1", "|", "cat"], "a\nb\n"),
+        (["echo", "$OUT/x", "--to=${OUT}"], "/out/x --to=/out\n"),
+        (
+            ["echo", "f('x')", "a$OUT", "${a.b}", "$OUT  b", "*", ";"],
+            "f('x') a$OUT ${a.b} $OUT  b * ;\n",
+        ),
+    ],
+)
+def test_only_operators_and_variables_reach_the_shell_of_a_job(words, output) -> None:
+    command = ["/bin/sh", "-c", shell_command(words)]
+    assert subprocess.check_output(command, env={"OUT": "/out"}, text=True) == output

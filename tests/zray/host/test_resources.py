@@ -286,3 +286,16 @@ def test_amd_gpus_are_detected_through_their_nested_variables(tmp_path: Path) ->
     assert detect_gpus(root=root, environ=environ) == ("1",)
     environ["HIP_VISIBLE_DEVICES"] = "0"
     assert detect_gpus(root=root, environ=environ) == ("0",)
+
+
+@pytest.mark.parametrize(
+    ("value", "count"),
+    [("0,GPU-00000000000000AB", 2), ("0,0,1", 1), ("1,GPU-00000000000000ab,0", 1)],
+)
+def test_rocr_ignores_case_and_ends_at_a_repeat(tmp_path: Path, value: str, count: int) -> None:
+    files = {"dev/kfd": "", "dev/dri/renderD0": ""}
+    for node, unique in enumerate((0x1, 0xAB)):
+        properties = f"simd_count 64\ndrm_render_minor 0\nunique_id {unique}\n"
+        files[f"sys/class/kfd/kfd/topology/nodes/{node}/properties"] = properties
+    root = _machine(tmp_path, files)
+    assert len(detect_gpus(root=root, environ={"ROCR_VISIBLE_DEVICES": value})) == count

@@ -1,0 +1,122 @@
+"""Reports this node's movable shards to the coordinator, and moves them on its orders.
+
+A shard is movable if it has survives="node" and the strategy SPREAD. The coordinator is the node
+with the lowest id among those that accept work, and shard_balancer.py makes its decisions.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from zray.protocol.autoscaling import EPHEMERAL_LABEL
+from zray.protocol.ids import NodeId, node_of
+from zray.protocol.method_names import SHARD_CODE
+from zray.protocol.peer_messages import MoveShard, ShardPlace, ShardReport, ShardSet
+
+from ..processes.loop import SWEEP_S
+from ..resources.node_resources import read_request
+from ..resources.node_selection import SPREAD
+from .manager import ALIVE, Actor
+from .shard_balancer import REPORT_S, ShardBalancer
+
+if TYPE_CHECKING:
+    from ..cluster import Cluster
+
+_log = logging.getLogger(__name__)
+
+
+class ShardMoves:
+    """The owner node's and the coordinator's side of the rebalancing of shards."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        node = cluster.node
+        self._cluster, self._own, self._loop = cluster, node.node_id, node.loop
+        self._manager, self._table = node.actor_manager, node.scheduler.spillback.table
+        self._balancer = ShardBalancer()
+        self._report_at = 0.0
+        cluster.members.on(ShardReport, self._on_report)
+        cluster.members.on(MoveShard, self._on_move)
+        node.loop.call_every(SWEEP_S, self.tick)
+
+    @property
+    def _coordinator(self) -> NodeId:
+        return min(self._table.candidates, default=b"")
+
+    @property
+    def _is_any_draining(self) -> bool:
+        return self._cluster.draining.is_draining or bool(self._cluster.draining.others)
+
+    def tick(self) -> None:
+        now, coordinator = self._loop.now, self._coordinator
+        if now >= self._report_at and len(self._table.candidates) > 1 and (sets := self._sets()):
+            self._report_at = now + REPORT_S
+            if coordinator == self._own:
+                self._on_report(self._own, ShardReport(sets))
+            elif coordinator in self._cluster.members:
+                self._cluster.members.send(coordinator, ShardReport(sets))
+        may_move = coordinator == self._own and not self._is_any_draining
+        if (move := self._balancer.tick(self._table.candidates, now, may_move=may_move)) is None:
+            return
+        if move.owner_node == self._own:
+            self._on_move(self._own, move.message)
+        elif move.owner_node in self._cluster.members:
+            self._cluster.members.send(move.owner_node, move.message)
+
+    def _on_report(self, owner_node: NodeId, report: ShardReport) -> None:
+        self._balancer.reported(owner_node, report.sets, self._loop.now)
+
+    def _sets(self) -> list[ShardSet]:
+        shards = [*filter(_is_movable, self._cluster.journal_copies.owned.values())]
+        copies = self._cluster.journal_copies.other_copies() if shards else {}
+        sets: dict[tuple[str, str], ShardSet] = {}
+        for actor in shards:
+            name = actor.spec.namespace, (actor.spec.name or "").rpartition("/")[0]
+            if name not in sets:
+                sets[name] = ShardSet(*name, self._targets(actor), [])
+            sets[name].shards.append(
+                ShardPlace(
+                    actor.actor,
+                    actor.incarnation,
+                    actor.worker or b"",
+                    is_moving=actor.is_moving,
+                    is_settled=actor.state == ALIVE and copies.get(actor.actor) != b"",
+                    can_restart=actor.restarts_left != 0,
+                )
+            )
+        return [*sets.values()]
+
+    def _targets(self, actor: Actor) -> list[NodeId]:
+        """Return the nodes that may run a shard and have room for it.
+
+        An ephemeral node is none, because the autoscaler never removes a node that has an actor.
+        """
+        table, held = self._table, read_request(actor.spec.resources)
+        request = actor.where.request({**read_request(actor.spec.placement), **held})
+        return [
+            node
+            for node in table.candidates
+            if request.may_run_on(table, node)
+            and table.fits_now(node, held)
+            and EPHEMERAL_LABEL not in table.rows[node].labels
+            and self._manager.is_node_available(node)
+        ]
+
+    def _on_move(self, sender: NodeId, order: MoveShard) -> None:
+        """Handle MOVE_SHARD. The coordinator decides again if its order is out of date."""
+        actor = self._manager.actors.get(order.actor)
+        if actor is None or actor.incarnation != order.incarnation or not _is_movable(actor):
+            return
+        is_current = sender == self._coordinator and not self._is_any_draining
+        if is_current and order.node in self._targets(actor):
+            source = node_of(actor.worker or b"")
+            if self._manager.move(order.actor, order.node):
+                self._report_at = 0.0
+                _log.info(f"{actor.spec.name} moves from node {source.hex()} to {order.node.hex()}")
+
+
+def _is_movable(actor: Actor) -> bool:
+    if not (actor.spec.survives_node and SHARD_CODE in actor.spec.methods):
+        return False
+    where = actor.where
+    return where.strategy == SPREAD and not (where.node or where.group)

@@ -1,0 +1,22 @@
+"""A node deletes the files that a detached job has written, after the job's record."""
+
+from __future__ import annotations
+
+from tests.cluster.nodes import Place
+from tests.waiting import wait_until
+from zray.jobs.table import JobTable
+from zray.launch.admin_client import AdminClient
+
+
+def test_the_files_of_a_job_go_with_its_record(place: Place) -> None:
+    place.start()
+    (place.node / "jobs/mine").mkdir(parents=True)
+    folder = place.program("open('result', 'w').close()", "main.py", "job").parent
+    submit = ("run", "--detach", "--working-dir", str(folder), "main.py")
+    deleted, kept = (place.run(*submit).stdout.strip() for _ in range(2))
+    for job_id in (deleted, kept):
+        assert place.run("wait", job_id).returncode == 0
+        assert (place.node / "jobs" / job_id / "result").exists()
+    with AdminClient(str(place.node)) as client:
+        JobTable(client.request).delete(deleted)
+    wait_until(lambda: {each.name for each in (place.node / "jobs").iterdir()} == {kept, "mine"})
