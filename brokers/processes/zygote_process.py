@@ -22,10 +22,13 @@ class Zygote:
     def __init__(self, directory: str, environment: dict[str, str]) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         self.started_calls = StartedCallsFile()
+        # -P keeps a module in the current directory from shadowing one of Python's.
+        entry = ["-P", "-m", "zray.actors"]
+        if installation.inherited_snapshot() is not None:  # A new node skips the comparison.
+            entry = installation.run_module("zray.actors")
         self.process = subprocess.Popen(
             [
-                # -P keeps a module in the current directory from shadowing one of Python's.
-                *(sys.executable, "-P", "-m", "zray.actors", "zygote"),
+                *(sys.executable, *entry, "zygote"),
                 *("--fd", str(theirs.fileno()), "--dir", directory),
                 *("--begun-fd", str(self.started_calls.descriptor)),
                 *("--snapshot", installation.snapshot_path()),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
+from tests.waiting import wait_until
 
 UPGRADE = """
     import pathlib, sys, zray
@@ -73,3 +75,30 @@ def test_systemd_tmpfiles_skips_the_directory_of_a_running_node(place: Place) ->
     subprocess.run(["systemd-tmpfiles", "--clean", "-"], input=rule, text=True, check=True)
     assert not old.exists()
     assert place.run("status").returncode == 0
+
+
+@pytest.mark.long
+def test_a_node_restarts_itself_after_its_files_are_replaced(place: Place) -> None:
+    place.start("--head", "--keys", "none", "--port", "0")
+    address = json.loads((place.node / "node.json").read_text())["address"].removeprefix("tcp://")
+    site, directory = place.folder / "site", str(place.folder / "second")
+    shutil.copytree(Path(zray.__file__).parent, site / "zray")
+    options = ("--join", address, "--keys", "none", "--port", "0", "--resources", '{"second": 1}')
+    assert not place.run(
+        "start", "--dir", directory, *options, env={"PYTHONPATH": str(site)}
+    ).stderr
+    for path in site.rglob("*.py"):
+        path.write_text("raise TypeError('another release')")
+    node = place.node_process(directory)
+    node.suspend()
+    try:
+        wait_until(lambda: "go on under this one" in (place.node / "node.log").read_text(), 60)
+    finally:
+        node.resume()
+    program = """
+        import zray
+        zray.init()
+        task = zray.remote(resources={"second": 1})(lambda: "done")
+        print(zray.get(task.remote(), timeout=80))
+    """
+    assert place.drive(program).endswith("done\n")
