@@ -102,7 +102,6 @@ from .processes.outcomes import error_outcome
 from .processes.registry import Process, Processes
 from .processes.sender import ProcessSender
 from .processes.unread_streams import UnreadStreams
-from .processes.worker_pool import describe_exit
 from .resources.bundles import ResourcePools
 from .scheduling.scheduler import Scheduler
 from .scheduling.types import Fork
@@ -499,7 +498,7 @@ class Node:
             worker = self.workers.exited.popleft()
             if worker.process in self.processes.starting:
                 # The worker died before its HELLO, so no control channel reports the death.
-                self.process_died(worker.process, describe_exit(worker.status))
+                self.process_died(worker.process, "")
         if self.scheduler.exiting_workers.held:
             self.scheduler.release_devices()
         self.placement_groups.serve()
@@ -642,6 +641,7 @@ class Node:
             self.processes.driver_joined(process)
             self.shared_tables.job_started(process_id, pid, details, now)
         else:
+            self.workers.failed_starts.started()
             self.scheduler.worker_ready(process_id)
 
     def _read_control_channel(self, process: Process) -> None:

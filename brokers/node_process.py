@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zray import errors
-from zray.host import node_directory, node_port, resources
+from zray.host import installation, node_directory, node_port, resources
 from zray.host.slurm_allocation import Allocation
 from zray.journal.journal_store import JournalStore
 from zray.net import node_sockets, tokens, unix_stream
@@ -47,6 +47,7 @@ from .lineage.local_tables import LocalTables
 from .node import Node
 from .objects.spill import SpillStore
 from .objects.spill_thread import SpillThread
+from .processes.job_files import collect_job_files
 from .processes.log_rotation import OutputLog
 from .processes.loop import Loop
 from .processes.worker_pool import WorkerPool
@@ -90,6 +91,8 @@ def serve(
         signal.signal(signum, lambda number, _frame: _on_signal(node, number))
     node.on_ready = lambda: _report_ready(node, report, ready_fd)
     _log.info(f"node {node.node_id.hex()} runs in {directory}, pid {os.getpid()}")
+    if not node.embedded:
+        node.loop.spawn(collect_job_files(node))
     _tune_gc()
     crashed = True
     try:
@@ -238,6 +241,7 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
         "role": node.role,
         "release": release_name(),
         "protocol": PROTOCOL_VERSION,
+        "snapshot": installation.snapshot_path(),
         "address": None if node.cluster is None else node.cluster.inbox.address,
     }
     with open(os.path.join(node.directory, "node.json"), "w") as file:

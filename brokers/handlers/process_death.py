@@ -74,8 +74,7 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
     task_log = None
     if worker is not None and worker_state is not None:
         if worker_state.state == "STARTING":
-            # An external kill -9 does not show that workers fail to start.
-            worker_state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
+            _record_failed_start(node, worker, worker_state, reason)
         if worker_state.had_at_most_once_tasks:
             task_log = node.workers.task_log(worker)
         if _has_crashed(worker, worker_state) and _should_record_crash(node, process_id):
@@ -87,8 +86,9 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
             node, process_id, reason, process, started_calls=started_calls, task_log=task_log
         )
     # A failed fork does not stop the node, because the resources may soon be available.
-    has_fork_error = worker is not None and worker.fork_error
-    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not has_fork_error:
+    # Nor does a worker that may have died in the new interpreter of its runtime_env.
+    is_excused = worker is not None and (worker.fork_error or not worker.exec_error)
+    if node.scheduler.failed_starts >= WORKER_STARTS_FAILED_MAX and not is_excused:
         knobs.reached("WORKER_STARTS_FAILED_MAX")
         node.loop.stop(
             f"{WORKER_STARTS_FAILED_MAX} workers in a row died while they started; the"
@@ -96,6 +96,15 @@ def process_died(node: Node, process_id: bytes, reason: str) -> None:
         )
     node.peers.drop(process_id)
     node_directory.remove_sockets(node.directory, process_id)
+
+
+def _record_failed_start(
+    node: Node, worker: WorkerProcess, state: WorkerState, reason: str
+) -> None:
+    # An external kill -9 does not show that workers fail to start.
+    state.blameless = worker.status == signal.SIGKILL  # It never dumps core.
+    if not (state.blameless or worker.fork_error):
+        node.workers.failed_starts.died(worker.env, reason)
 
 
 def _is_last_driver(node: Node, process_id: bytes) -> bool:
