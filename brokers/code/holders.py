@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _IDS_PER_MESSAGE = knobs.tunes(20_000, tiny=8)
-_SILENCE_S = 600.0
-"""The log names a process that has not answered for this long."""
+_SILENCE_S = knobs.tunes(600.0)
+"""A process that has not answered for this long is a problem in `status`."""
 
 
 class CodeHolders:
@@ -48,6 +48,7 @@ class CodeHolders:
         self._pins: dict[str, set[bytes]] = {}
         """The pinned entries of each job. The job's own node and the sender's node have them."""
         self._requests = PendingRequests(node.loop)
+        self._asked_at: dict[Process, float] = {}
 
     def join(self, cluster: Cluster) -> None:
         cluster.members.on(peer_messages.PinCode, self._on_remote_pin)
@@ -120,8 +121,7 @@ class CodeHolders:
 
     async def _ask(self, process: Process, code_ids: set[bytes], search: CodeSearch) -> set[bytes]:
         node, needed = self._node, set[bytes]()
-        text = f"unused code is not deleted, because {process} does not answer"
-        warning = node.loop.call_at(node.loop.now + _SILENCE_S, partial(_log.warning, text))
+        self._asked_at.setdefault(process, node.loop.now)
 
         def send(page: list[bytes], request: int) -> None:
             node.sender.notify(process.process_id, messages.FindCode(request, page, search))
@@ -132,8 +132,16 @@ class CodeHolders:
                 needed.update(await self._requests.request(process.process_id, asked, float("inf")))
             except errors.ClusterError:
                 break  # It has died. The node has whatever it has handed over.
-        node.loop.cancel(warning)
+        self._asked_at.pop(process, None)
         return needed
+
+    def problems(self) -> Iterator[str]:
+        for process, asked_at in self._asked_at.items():
+            if self._node.loop.now - asked_at > _SILENCE_S:
+                yield (
+                    f"unused code and uploads are not deleted, because {process} does not answer:"
+                    " continue or end that process"
+                )
 
     def on_found(self, process: Process, message: messages.CodeFound) -> None:
         self._requests.on_reply(process.process_id, message.request, message.code)

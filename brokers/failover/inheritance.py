@@ -48,14 +48,9 @@ class Inheritance:
         cluster, node = self._cluster, self._node
         transfer = cluster.remote_objects.ownership_transfer
         used = {*map(node_of, node.objects.entries), *map(node_of, node.actor_manager.actors)}
-        unused = [
-            each
-            for each in dead_nodes
-            if each not in used
-            and transfer.is_settled(each)
-            and not cluster.lineage_failover.may_recover(each)
-        ]
-        released = unused[:_RELEASES_MAX]
+        may_recover = cluster.lineage_failover.may_recover
+        unused = [each for each in dead_nodes if each not in used and not may_recover(each)]
+        released = [*filter(transfer.is_settled, unused)][:_RELEASES_MAX]
         kept = sorted({*dead_nodes} - {*released})
         incarnation = cluster.membership.incarnation
         await cluster.gcs.tables.request(

@@ -16,6 +16,7 @@ from tests.knobs import shrunk
 from tests.waiting import wait_until
 from zray.client import global_state
 from zray.errors import ClusterError
+from zray.launch.admin_client import AdminClient
 from zray.serialization import stored_code
 from zray.util import state
 
@@ -254,6 +255,22 @@ def test_old_versions_of_a_directory_are_freed_while_the_driver_runs(directories
             assert read_version(version) == bytes([version])
     wait_until(lambda: stored_bytes() < 3 * len(noise), 60)
     assert read_version(0) == b"\0"
+
+
+def test_status_names_a_stopped_process_until_it_answers(promptly, own_nodes, no_leaks):
+    def problems():
+        with AdminClient(directory) as admin:
+            return [each for each in admin.query("status")["problems"] if "unused code" in each]
+
+    with shrunk({"brokers.code.holders._SILENCE_S": 0.5}), zray.init("local", num_cpus=1):
+        directory = global_state.runtime().directory
+        echo = zray.remote(num_cpus=0)(Echo).remote()
+        os.kill(pid := zray.get(echo.pid.remote()), signal.SIGSTOP)
+        run(PRELUDE + SENTINEL, directory)
+        wait_until(problems, 30)
+        assert f"(pid {pid})" in problems()[0]
+        os.kill(pid, signal.SIGCONT)
+        wait_until(lambda: not problems(), 30)
 
 
 class Echo:
