@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from zray.client.task_context import ExecutionInfo
 from zray.protocol.arguments import calls_in, task_name
+from zray.protocol.ids import owner_in
 from zray.protocol.rows import ActorStart, Usage
 from zray.protocol.specs import TaskSpec
 
@@ -55,6 +56,7 @@ class LoadedTaskClass:
         "measurements_left",
         "name",
         "number",
+        "origin",
         "resources",
         "retries",
         "retry_types",
@@ -68,6 +70,8 @@ class LoadedTaskClass:
     def __init__(self, spec: TaskSpec, number: int = 0) -> None:
         self.number = number
         """The number that its client gave it."""
+        self.origin = owner_in(spec.env_vars)
+        """No attempt of its tasks starts after this process or actor has ended."""
         self.function_id = spec.function_id
         self.name = spec.name
         self.resources = spec.resources

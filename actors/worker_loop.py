@@ -91,6 +91,7 @@ class WorkerLoop(Worker):
         self.tasks = TaskExecutor(context, self.interrupts, self.blocked_notifier)
         self.actors = ActorExecutor(context)
         self.dispatcher = self.actors.dispatcher
+        self.actors.dead_callers.submitters = lambda: (client for client, _no in [*self.classes])
         self.idempotent_calls = IdempotentCalls(context)
         context.values.next_calls = self._next_calls
         self._early_cancels = self.dispatcher.callers.early_cancels
@@ -262,6 +263,8 @@ class WorkerLoop(Worker):
         runtime.receiver.wait_until(
             lambda: not (self._is_graceful_exit and runtime.session.is_needed)
         )
+        if self._is_graceful_exit and self.idempotent_calls.has_unreported:
+            self.idempotent_calls.report_finished()  # This worker will never be idle.
         if is_blocked:
             runtime.sender.notify(messages.Unblocked())
         events.span.close(time.monotonic())
@@ -488,6 +491,10 @@ class WorkerLoop(Worker):
             self.context.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):
             self.context.outbound.consumed(message.consumer, message.number, -1, has_died=True)
+        elif isinstance(message, messages.Gone):
+            for key in [(client, no) for client, no in self.classes if client in message.ids]:
+                del self.classes[key]  # The node sends the spec with each task of a dead client.
+            self.actors.dead_callers.on_gone(message)
 
     def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""
@@ -511,6 +518,7 @@ class WorkerLoop(Worker):
         if task_class is None:
             assert run.spec is not None, "the first RUN of a class has its spec"
             task_class = self.classes[key] = LoadedTaskClass(run.spec, run.class_no)
+            self.actors.dead_callers.watch(client, task_class.origin)
         runtime = self.runtime
         if not runtime.connection.transport.knows(client) and run.mode < 2:
             # A lease holder is on this node, so its socket is in the same directory.

@@ -37,7 +37,7 @@ from .failover.actors import ActorFailover
 from .failover.lineage import LineageFailover
 from .gcs_client.function_table import RemoteFunctions
 from .gcs_client.gcs_service import GcsService
-from .handlers import consumer_probes, process_death
+from .handlers import consumer_probes, liveness, process_death
 from .handlers.commands import kill_worker, perform_objects
 from .handlers.process_rpc import code_arrived
 from .handlers.spillback import SpillbackHandlers
@@ -170,6 +170,7 @@ class Cluster:
 
         self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)
         self.members.on(peer_messages.ProbeConsumer, partial(consumer_probes.on_peer_probe, self))
+        self.members.on_request(peer_messages.FindHeld, partial(liveness.on_peer_request, self))
         self.members.on(peer_messages.JobEnded, self._on_job_ended)
         arrivals, control = self.inbox.descriptors
         node.loop.watch(arrivals, self._readable, may_only_relay=True)
@@ -301,6 +302,8 @@ class Cluster:
         # reconnect.
         for lost in [each for each in self.losses if self.membership.is_dead(each)]:
             del self.losses[lost]
+            self.node.actor_manager.process_died(lost, "its node is dead")  # It may be a watcher.
+            process_death.unsubscribe(self.node, lost)
 
     # -- membership ------------------------------------------------------------------------------
 

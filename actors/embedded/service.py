@@ -245,6 +245,8 @@ class Service(ExecutionContext, Worker):
             items.extend(message.actors)
         elif isinstance(message, messages.Consumed):
             self.outbound.consumed(sender, message.number, message.index, has_died=message.has_died)
+        elif isinstance(message, messages.Gone):
+            self.actors.dead_callers.on_gone(message)
         elif isinstance(message, messages.WaitProbes):
             self.actors.deadlocks.on_probes(sender, message)
         elif isinstance(message, messages.ResultCredit):

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.compat.legacy_calls import old_form
@@ -108,6 +108,13 @@ class OpenCalls:
         else:
             self._store.put(_hole_row(client, number), None)
             self.on_finished(identity)
+
+    def forget(self, gone: Set[bytes]) -> None:
+        """Delete the holes whose callers will never send their calls again."""
+        for client, number in sorted(each for each in self.expected if each[0] in gone):
+            self.expected.remove((client, number))
+            self._store.put(_hole_row(client, number), None)
+            self.on_finished((client, number))
 
     def record_holes(self) -> None:
         while self._unrecorded:

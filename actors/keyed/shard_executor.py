@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import pickle
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
@@ -166,6 +166,22 @@ class ShardExecutor:
         """Return the calls in the mailboxes of keys (any thread, with the instance's lock)."""
         keys = set(self.open_calls.unfinished.copy().values())
         return [call for key in keys if key is not None for call in key.mailbox.waiting()]
+
+    def running(self) -> list[ActorCall]:
+        """Return the calls of the turns, and the interrupted calls that will run again."""
+        keys = self.activations.keys.values()
+        return [each.call for each in chain(self.turns, *(key.local for key in keys if key.local))]
+
+    def cancel_watches_of(self, gone: Set[bytes]) -> None:
+        for call in [call for calls in self._watches.values() for call in calls]:
+            if call.client in gone:
+                self._cancel_watch(call.client, call.number)
+
+    def forget(self, gone: Set[bytes]) -> None:
+        """Drop the numbers and holes of callers that will never send a call again."""
+        for key in self.activations.keys.values():
+            key.mailbox.forget(gone)
+        self.open_calls.forget(gone)
 
     def turn_of(self, identity: CallId | None) -> Turn | None:
         """Return the turn of a call that has started."""

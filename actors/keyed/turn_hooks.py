@@ -53,6 +53,7 @@ class TurnAttempts(AttemptLog):
         super().__init__(executor.context, executor.methods, executor.parts.log, None)
         self._hooks, self.earlier = executor.hooks, executor.parts.attempts.earlier
         self.call = turn.call
+        self.has_caller = turn.local is None
         self.first_number = turn.first_number
 
     def before_output(self, *, has_record: bool = False) -> None:
@@ -197,7 +198,9 @@ class TurnHooks:
         turn.own_effects()
         call, identity = turn.call, self._parts.deduplicator.identity
         parent = parent_id_of(identity, call.client, call.number, turn.target.idempotency_key)
-        return parent if get_ident() == self._thread else blake2b(parent, digest_size=16).digest()
+        if get_ident() != self._thread:
+            parent = blake2b(parent, digest_size=16).digest()
+        return self._parts.deduplicator.origin + parent
 
     @property
     def call_form(self) -> CallForm | None:

@@ -11,6 +11,7 @@ Calls:
     batches.py             turns several calls into one, and splits its result
     incarnations.py        matches each call to the incarnation that it is meant for
     reply_cache.py         keeps the replies that a broken peer link may lose
+    dead_callers.py        drops what is kept for callers that are gone for good
     self_waits.py          detects an actor that waits for a call to itself
     edge_chasing.py        the rule of the probes that find a cycle of waits between actors
     deadlocks.py           its I/O layer

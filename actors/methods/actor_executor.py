@@ -43,6 +43,7 @@ from .batches import members_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
+from .dead_callers import DeadCallers
 from .deadlocks import Deadlocks
 from .dispatcher import Dispatcher
 from .event_loop import EventLoop
@@ -75,6 +76,8 @@ class ActorExecutor:
         )
         context.watch_tasks = self.watch_tasks
         self.deadlocks = Deadlocks(self.dispatcher, self.instances)
+        self.dead_callers = DeadCallers(self)
+        self.dispatcher.on_new_caller = self.dead_callers.watch
         self._self_waits = SelfWaits(self)
         self.threads = ThreadPools(self.dispatcher)
         self.loop: EventLoop | None = None
@@ -273,6 +276,8 @@ class ActorExecutor:
                 messages.ActorStarted([(start.actor, start.incarnation, instance.error)]),
             )
         context.outbound.actor_started()
+        if instance.mailbox.callers() or (instance.recovery and instance.recovery.callers()):
+            self.dead_callers.watch()
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
@@ -296,17 +301,23 @@ class ActorExecutor:
     def _run_background_tasks(self, instance: Instance) -> None:
         """Run one iteration of a serial actor's loop, in place of a call."""
         assert instance.loop is not None
+        self.between_calls(instance, instance.loop.step, if_busy=instance.loop.postpone)
+
+    def between_calls(
+        self, instance: Instance, work: Callable[[], object], if_busy: Callable[[], object] = bool
+    ) -> None:
+        """Do some work in the context of a journaled actor, in place of a call."""
         with instance.lock:
             if instance.ended or instance.error is not None:
                 return
             if instance.busy or instance.info in self.creating:
-                instance.loop.postpone()
+                if_busy()
                 return
             instance.busy = True
         before = current_task.local.set(instance.running)
         try:
             with self._switched_to(instance):
-                instance.loop.step()
+                work()
         except SystemExit as error:
             self._exit(instance, "a task of its event loop", error)
         finally:

@@ -65,6 +65,8 @@ class Dispatcher:
         self.cancellations = Cancellations(context.runtime, incarnations.current)
         self.switcher: ContextSwitcher | None = None
         """Set in a shared worker whose actors have journals."""
+        self.on_new_caller: Callable[[bytes, bytes], None] = lambda _client, _owner: None
+        """DeadCallers.watch()."""
 
     # -- Delivery --------------------------------------------------------------------------------
 
@@ -103,6 +105,7 @@ class Dispatcher:
         if client not in instance.slots:
             slot = instance.slots[client] = self._started_calls.open(instance.actor, client)
             self._reply_cache.add_caller(client)
+            self.on_new_caller(client, instance.worker_owner)
             if instance.recovery is not None:
                 # Only the node's backoff reads this, and the first call shows it a crash loop.
                 self._started_calls.numbers[slot] = call.number

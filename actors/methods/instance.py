@@ -19,6 +19,7 @@ from zray.client.task_context import Execution, ExecutionInfo
 from zray.interrupts.reentrancy import calls_user_code
 from zray.options.table import MethodOptions
 from zray.protocol import knobs
+from zray.protocol.ids import owner_in
 from zray.protocol.limits import GENERATOR_BACKLOG_MAX, STREAM_STALL_S
 from zray.protocol.method_names import UPGRADE, CallTarget, MethodField
 from zray.protocol.rows import ActorStart
@@ -313,6 +314,12 @@ class Instance:
             name, _PRINTED_NAME_LEN_MAX, lambda: knobs.reached("_PRINTED_NAME_LEN_MAX")
         )
         self.info.printed_name = name or self.class_name
+
+    @property
+    def worker_owner(self) -> bytes:
+        """The process or actor with which its worker ends, or b"" if the worker may outlive it."""
+        spec = self.spec
+        return b"" if spec.detached or spec.isolation != "process" else owner_in(spec.env_vars)
 
     @property
     def class_name(self) -> str:

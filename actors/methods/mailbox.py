@@ -23,7 +23,7 @@ The mailbox has no thread, loop, lock or clock. Its I/O layer is dispatcher.py.
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
@@ -496,6 +496,18 @@ class Mailbox:
         """Replace the record of admitted calls with that of a checkpoint."""
         self.last_numbers = dict(last_numbers)
         self._late = {client: LateCalls(numbers) for client, numbers in late}
+
+    def callers(self) -> set[bytes]:
+        """Return the callers whose numbers are recorded (any thread)."""
+        return {*self.last_numbers, *self._late}
+
+    def forget(self, gone: Set[bytes]) -> None:
+        """Drop the numbers of callers that have no call here, and will never send one again."""
+        if not gone.isdisjoint(self.last_numbers):  # A new dict, because a dict never shrinks.
+            numbers = self.last_numbers.items()
+            self.last_numbers = {client: last for client, last in numbers if client not in gone}
+        for client in self._late.keys() & gone:
+            del self._late[client]
 
     def is_new(self, call: ActorCall) -> bool:
         return not self.has_admitted(call.client, call.number, is_late=call.oldest is not None)

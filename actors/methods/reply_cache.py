@@ -8,7 +8,7 @@ within a node are never lost.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from itertools import repeat
 
 from zray.protocol import knobs, outcome
@@ -44,6 +44,14 @@ class ReplyCache:
         """Start tracking a new caller if it is remote."""
         if node_of(client) != self._node:
             self.running.setdefault(client, {})
+
+    def forget(self, gone: Set[ProcessId]) -> None:
+        """Drop the calls and replies of dead callers. The caller holds the send lock."""
+        if remote := self.running.keys() & gone:
+            for client in remote:
+                del self.running[client]
+            self._sent = deque(each for each in self._sent if each[0] not in remote)
+            self._nbytes = sum(nbytes for *_reply, nbytes in self._sent)
 
     def record_sent(
         self, client: ProcessId, numbers: Sequence[int], outcomes: Sequence[bytes]

@@ -30,6 +30,7 @@ from .attempts import (
     AttemptTable,
     SentCall,
     call_id_of,
+    origin_of_call,
 )
 from .call_log import CallLog
 from .checksums import checksum_of_call, checksum_of_output
@@ -54,6 +55,8 @@ class AttemptLog:
         self.tasks, self._process = context.runtime.session.tasks, context.runtime.session.process
         self.earlier = AttemptTable()
         self.call = ActorCall(b"", 0, b"", 0, "", 0, b"")
+        self.has_caller = True
+        """False if the actor itself may run the call again, as it does for a key's timer."""
         self.first_number = 0
         """This process's first number for something that the running call has created."""
         self.current: Attempts | None = None
@@ -75,6 +78,7 @@ class AttemptLog:
         if not self.earlier or (attempts := self.earlier.get(call_id_of(call))) is None:
             return None
         self.earlier.is_changed = True
+        attempts.origin = origin_of_call(call) if self.has_caller else b""
         if attempts.crashes >= REFUSED:
             self.earlier.forgive(time.time())
         if attempts.refusal:
@@ -94,6 +98,7 @@ class AttemptLog:
     def running(self) -> Attempts:
         if self.current is None:
             self.current = Attempts(call_id_of(self.call))
+            self.current.origin = origin_of_call(self.call) if self.has_caller else b""
         return self.current
 
     def read(self, name: str, source: Callable[[], Any]) -> Any:
@@ -251,6 +256,8 @@ class AttemptLog:
         """Forget the finished calls. Return the records of the others, if those have changed."""
         self._uncommitted.clear()
         self.current, self.is_repeat = None, False
+        if always:
+            self.earlier.expire_counts(time.time())
         return self.earlier.snapshot() if always or self.earlier.is_changed else None
 
 

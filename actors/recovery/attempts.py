@@ -15,7 +15,7 @@ method and arguments, and so gets that call's reply.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from math import inf
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from zray.protocol import knobs
 from zray.protocol.method_names import idempotency_bytes_of
 
 from ..actor_call import ActorCall
+from .idempotency_keys import origin_of
 
 POISON_CRASHES = 3
 """A call that has killed this many incarnations does not run again."""
@@ -78,6 +79,12 @@ def call_id_of(call: ActorCall) -> int:
     if type(call.method) is bytes and (packed := idempotency_bytes_of(call.method)):
         return int.from_bytes(packed, "big") % _ID_MODULUS
     return (int.from_bytes(call.client, "big") << 64 | call.number) % _ID_MODULUS
+
+
+def origin_of_call(call: ActorCall) -> bytes:
+    """Return the process or actor after whose end no caller repeats a call, or b"" for none."""
+    idempotency_key = call.target.idempotency_key
+    return call.client if idempotency_key is None else origin_of(idempotency_key.parent)
 
 
 def _are_alike(first: Sequence[int | None], second: Sequence[int | None]) -> bool:
@@ -141,11 +148,13 @@ class Attempts:
 
     __slots__ = (
         *("_difference", "_earlier", "_offsets", "_positions", "_sequences", "call_id", "crashes"),
-        *("failures", "unlogged", "written_at"),
+        *("failures", "origin", "unlogged", "written_at"),
     )
 
     def __init__(self, call_id: int) -> None:
         self.call_id, self.written_at = call_id, 0.0
+        self.origin = b""
+        """origin_of_call(), if it is known."""
         self.crashes = self.failures = 0
         """The number of attempts that ended with their worker, and with a listed exception."""
         self.unlogged: list[tuple[str | bytes, Any]] = []
@@ -302,12 +311,17 @@ class Attempts:
 
     # -- The journal -----------------------------------------------------------------------------
 
+    @property
+    def has_entries(self) -> bool:
+        return any(self._sequences.values())
+
     def forget_values(self) -> None:
         """Drop all sequences, because no process will repeat the call."""
         self._sequences = {}
 
     def add_record(self, record: AttemptRecord) -> None:
         self.written_at, self.crashes, self.failures = record.time, record.crashes, record.failures
+        self.origin = record.origin or self.origin
         for name, entry in record.entries:
             is_call = type(name) is bytes and name != _ITEMS
             if is_call and len(entry) == 2 and entry[0] == RETIRED_CALL:
@@ -317,19 +331,21 @@ class Attempts:
     def take_record(self, now: float) -> AttemptRecord:
         """Return what the journal lacks."""
         entries, self.unlogged, self.written_at = self.unlogged, [], now
-        return AttemptRecord(self.call_id, now, self.crashes, self.failures, entries)
+        return AttemptRecord(self.call_id, now, self.crashes, self.failures, entries, self.origin)
 
     def snapshot(self) -> AttemptRecord:
         """Return a record that replaces all earlier ones."""
         entries = [(name, entry) for name, each in self._sequences.items() for entry in each]
         self.unlogged = []
-        return AttemptRecord(self.call_id, self.written_at, self.crashes, self.failures, entries)
+        counts = self.crashes, self.failures
+        return AttemptRecord(self.call_id, self.written_at, *counts, entries, self.origin)
 
 
 class AttemptTable(dict[int, Attempts]):
     """The attempts of the calls that are neither running nor finished, by call id.
 
-    A durable caller may repeat its call years later, so no attempt with an output expires.
+    A durable caller may repeat its call years later, so an attempt with an output stays until its
+    origin has ended.
     """
 
     is_changed = False
@@ -348,8 +364,21 @@ class AttemptTable(dict[int, Attempts]):
         for each in [*self.values()]:
             if each.crashes >= REFUSED and now - each.written_at > _POISON_S:
                 each.crashes, self.is_changed = 0, True
-                if not each.snapshot().entries:
+                if not each.has_entries:
                     del self[each.call_id]
+
+    def expire_counts(self, now: float) -> None:
+        """Drop the old crash counts of calls that were never repeated, and so have no origin."""
+        for each in [*self.values()]:
+            is_old = each.call_id < _ID_MODULUS and now - each.written_at > _POISON_S
+            if is_old and not (each.origin or each.failures or each.has_entries):
+                del self[each.call_id]
+
+    def forget(self, gone: Set[bytes]) -> None:
+        """Drop the attempts of the calls whose origins have ended."""
+        for each in [each for each in self.values() if each.origin in gone]:
+            del self[each.call_id]
+            self.is_changed = True
 
     def snapshot(self) -> list[AttemptRecord]:
         self.is_changed = False

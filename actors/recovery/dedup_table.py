@@ -4,7 +4,7 @@ A call with an idempotency key (idempotency_keys.py) is kept until its parent ha
 If any process repeats the call, it is answered from the table. Arguments are not compared. If a
 retried parent calls a different method than before, its calls from there on count as new.
 
-No parent is ever forgotten, because it may still repeat its calls. The object store spills the
+No such parent is forgotten, because it may still repeat its calls. The object store spills the
 large outcomes to disk. But one task may read a gigabyte a minute, so beyond a limit its oldest
 outcomes give way to a *low-water mark*: the last position in each lane whose outcome is gone. A
 repeat of such a call fails, and does not run.
@@ -126,6 +126,10 @@ class DedupTable:
         """Return whether a call without an entry may have run."""
         marks, position = self.marks.get(idempotency_key.parent, {}), idempotency_key.position
         return position <= marks.get(position // LANE_LEN, 0)
+
+    def parent_ids(self) -> list[ParentId]:
+        """Return the parents with entries or marks (any thread)."""
+        return sorted({*self._sizes, *self.marks})
 
     def with_objects(self) -> Iterator[FinishedCall]:
         """Yield the calls whose outcomes may refer to objects."""

@@ -55,6 +55,9 @@ class Deduplicator:
         self._journal = log.journal
         self.identity: bytes = instance.actor
         """The actor's id in idempotency keys. It stays the same if the actor resumes."""
+        may_resume = instance.spec.durable or instance.lifecycle.generation
+        self.origin = b"" if may_resume else instance.actor
+        """The start of the ids of this actor's calls as parents."""
         self._instance, self._running = instance, instance.running
         self.early_refs: list[ObjectRef[Any]] = []
         """References to the running call's results, taken before the node learns of them. The node
@@ -122,9 +125,9 @@ class Deduplicator:
         """The id of the running call in the idempotency keys of its own outgoing calls."""
         running = self._running
         if not running.number:
-            return self.identity  # The call is __init__.
+            return self.origin + self.identity  # The call is __init__.
         own = target_of(running.method).idempotency_key if type(running.method) is bytes else None
-        return parent_id_of(self.identity, running.submitter, running.number, own)
+        return self.origin + parent_id_of(self.identity, running.submitter, running.number, own)
 
     def admit(self, call: ActorCall) -> list[Reply] | None:
         """Return the replies to a call that must not run, or else prepare to record() it."""

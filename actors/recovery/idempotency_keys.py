@@ -6,6 +6,10 @@ same: it is the *parent* (the task or call that makes it) and its position among
 to that actor. The actor can thus deduplicate (dedup_table.py), and is told which parents have
 finished for good. Calls from several threads of one parent may get other positions in a retry.
 
+A parent whose worker is killed reports nothing. So its id begins with its *origin*, after whose end
+it cannot run again: the owner of a task, or the actor of a call. The receiver then forgets the
+parent by itself (methods/dead_callers.py). An actor that can resume under a new id has no origin.
+
 The calls to each key of KeyedActors are counted apart, in a *lane*: the high bits of the position
 are a hash of that key. The calls of generators have lanes of their own, above all others.
 """
@@ -18,7 +22,7 @@ from zlib import crc32
 
 from msgspec import Struct
 
-from zray.protocol.ids import object_id
+from zray.protocol.ids import OBJECT_ID_BYTES, object_id
 from zray.protocol.method_names import IdempotencyKey, MethodField, ParentId, key_of
 from zray.protocol.packing import packb
 
@@ -39,6 +43,11 @@ def lane_of(method: MethodField, is_stream: bool = False) -> int:
 
 def is_of_stream(position: int) -> bool:
     return position >= _STREAM_LANES
+
+
+def origin_of(parent: ParentId) -> bytes:
+    """Return the process or actor that a parent cannot outlive, or b"" if there is none."""
+    return parent[:-OBJECT_ID_BYTES]
 
 
 def parent_id_of(

@@ -65,7 +65,9 @@ class IdempotentCalls:
             journaled = self._context.journaled
             return b"" if journaled is None or current_task.is_background() else journaled.parent_id
         work = self._context.queue.running
-        return b"" if work is None or work.task_class.runs_once else execution.task_id
+        if work is None or work.task_class.runs_once:
+            return b""
+        return work.task_class.origin + execution.task_id
 
     def call(
         self,

@@ -37,7 +37,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from zray import errors
@@ -54,7 +54,7 @@ from . import recorded_clocks
 from .attempt_log import warn_of_standing_calls
 from .components import Components
 from .context_switch import ContextSwitcher
-from .idempotency_keys import IdempotencyKeys
+from .idempotency_keys import IdempotencyKeys, origin_of
 from .restore import Construct, Restorer, checkpoint_for_reload
 from .state_store import store_of
 
@@ -151,6 +151,22 @@ class Recovery:
             if commits.running > commits.checkpointed or commits.completed > commits.running:
                 self.parts.checkpointer.write_optional(may_postpone=False)
             durability.sync()
+
+    def callers(self) -> set[bytes]:
+        """Return the processes and origins for which the journal keeps something (any thread)."""
+        parts, table = self.parts, self.parts.deduplicator.table
+        processes = {*parts.replies.recovered, *parts.replies.expired, *self.log.pins.refusals}
+        origins = {each.origin for each in [*parts.attempts.earlier.values()]}
+        return {*processes, *origins, *map(origin_of, table.parent_ids())} - {b""}
+
+    def forget(self, gone: Set[bytes]) -> None:
+        """Drop all of that for those that have no call here, and will never send one again."""
+        parts, table = self.parts, self.parts.deduplicator.table
+        table.remove_parents([each for each in table.parent_ids() if origin_of(each) in gone])
+        parts.attempts.earlier.forget(gone)
+        parts.replies.forget(gone)
+        for each in self.log.pins.refusals.keys() & gone:
+            del self.log.pins.refusals[each]
 
     # -- The ActorContext protocol ---------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Set
 
 from zray.journal.checkpoints import Reply
 from zray.protocol import knobs
@@ -45,7 +46,7 @@ class ReplyLog:
         """Replies of earlier incarnations by caller, until that caller makes a new call."""
         self.expired: dict[bytes, int] = {}
         """For each caller, the last call whose recovered reply has expired. Like the highest
-        number of each caller, it stays in all later checkpoints."""
+        number of each caller, it stays in the checkpoints until that caller is gone."""
         self._recovered_until = time.monotonic() + _RECOVERED_S
         self.trim_at = _TRIM_INTERVAL
 
@@ -60,6 +61,12 @@ class ReplyLog:
         recovered = self.recovered.get(call.client)
         if recovered and call.oldest is None and call.number > max(map(task_number_of, recovered)):
             del self.recovered[call.client]
+
+    def forget(self, gone: Set[bytes]) -> None:
+        """Drop the replies to callers that will never ask again."""
+        for client in gone:
+            self.recovered.pop(client, None)
+            self.expired.pop(client, None)
 
     def recovered_for(self, call: ActorCall) -> list[Reply]:
         """Return the recovered replies to a retried call."""

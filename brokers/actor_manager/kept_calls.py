@@ -129,6 +129,9 @@ class KeptCalls:
         self._apply_restart(queue, added)
         self._advance(queue)
 
+    def has_calls_of(self, caller: ProcessId) -> bool:
+        return caller in self._by_caller
+
     def on_status(self, status: ActorStatus) -> None:
         """Handle a change of an actor's location, its restart or its death."""
         for queue in [*self._by_actor.get(status.actor, {}).values()]:

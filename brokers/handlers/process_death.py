@@ -242,6 +242,7 @@ def announce_death(
         if each not in actors and death is not None and death.crashed:
             class_name = death.class_name
             _record_death(node, ACTOR_DIED, class_name, cause, worker=process_id, process=process)
+    unsubscribe(node, process_id)
     node.actor_manager.process_died(
         process_id, f"its creator died before its arguments came: {text}"
     )
@@ -254,6 +255,13 @@ def announce_death(
     node.local_tables.metrics.process_died(process_id)
     if process is not None and process.role == "driver":
         _driver_ended(node, process)
+
+
+def unsubscribe(node: Node, subscriber: bytes) -> None:
+    """Remove a dead process or node from the subscribers of all processes."""
+    remote_workers = {} if node.cluster is None else node.cluster.remote_workers
+    for process in (*node.processes.by_id.values(), *remote_workers.values()):
+        process.death_subscribers.discard(subscriber)
 
 
 def _release_references(

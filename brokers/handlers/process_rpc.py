@@ -28,7 +28,7 @@ from ..objects.types import LocateTicket
 from ..processes.jobs import JOB_VARIABLE, OWNER_VARIABLE, with_job_and_owner
 from ..processes.registry import Process
 from ..telemetry.task_stats import UNHANDLED
-from . import consumer_probes, preloading
+from . import consumer_probes, liveness, preloading
 from .commands import cancel
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ RPC_HANDLERS: dict[type[Message], Handler[Any]] = {
     messages.Preload: preloading.start_for_job,
     messages.Cancel: cancel,
     messages.ProbeConsumer: consumer_probes.on_probe,
+    messages.FindGone: liveness.on_find_gone,
 }
 
 

@@ -278,8 +278,11 @@ class Scheduler:
             lessee=client,
             may_be_running=is_driver or not is_done,
         )
-        for class_key in [class_key for class_key in self.classes if class_key[0] == client]:
+        class_keys = [class_key for class_key in self.classes if class_key[0] == client]
+        for class_key in class_keys:
             del self.classes[class_key]
+        for worker in self.workers.values() if class_keys else ():
+            worker.known_classes.difference_update(class_keys)
         self.schedule()
 
     # -- workers ---------------------------------------------------------------------------------
@@ -624,7 +627,8 @@ class Scheduler:
         worker.backlog_us += count * task_class.estimate_us
         running.move_to_end(worker.process)
         known = task_class.key in worker.known_classes
-        worker.known_classes.add(task_class.key)
+        if task_class.key in self.classes:  # A worker forgets the classes of a dead client.
+            worker.known_classes.add(task_class.key)
         self.commands.append(
             Run(
                 worker.process,

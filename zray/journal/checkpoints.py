@@ -91,6 +91,8 @@ class AttemptRecord(NamedTuple):
     failures: int
     entries: Sequence[tuple[str | bytes, Any]]
     """[sequence, entry] for each value and output since the call's previous record."""
+    origin: bytes = b""
+    """The process or actor after whose end no caller repeats the call, or b"" if it is unknown."""
 
 
 class TimerRecord(NamedTuple):
@@ -210,7 +212,7 @@ def _from_fields(*stored: Any) -> Checkpoint:
         [*map(Submission.from_row, pending)],
         [*map(TimerRecord._make, timers)],
         late,
-        None if attempts is None else [*map(AttemptRecord._make, attempts)],
+        None if attempts is None else [AttemptRecord(*each) for each in attempts],
         transient,
         dict(expired),
         ShardRecord(database and DatabaseVersion(*database), key_count, timer_count),

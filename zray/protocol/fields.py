@@ -29,6 +29,8 @@ ProcessId = Annotated[bytes, Meta(min_length=PROCESS_ID_BYTES, max_length=PROCES
 NodeId = ProcessId
 ObjectId = Annotated[bytes, Meta(min_length=OBJECT_ID_BYTES, max_length=OBJECT_ID_BYTES)]
 ActorId = ObjectId
+CallerId = Annotated[bytes, Meta(min_length=PROCESS_ID_BYTES, max_length=OBJECT_ID_BYTES)]
+"""The id of a process or of an actor."""
 AttemptId = Annotated[bytes, Meta(max_length=ATTEMPT_ID_BYTES)]
 """It is empty for a value that only one process can have stored."""
 GroupId = Annotated[bytes, Meta(min_length=GROUP_ID_BYTES, max_length=GROUP_ID_BYTES)]

@@ -8,6 +8,8 @@ An object number is ``return index (24 bits) << 40 | task number (40 bits)``. Th
 of a task has the task's own number, so a batch of tasks is a range of numbers.
 """
 
+from collections.abc import Mapping
+
 from zray.errors import UserError
 
 from . import knobs
@@ -80,6 +82,11 @@ def external_process_id(node: NodeId, random: bytes) -> ProcessId:
 def is_external_process(process: ProcessId) -> bool:
     """Return whether the process is a driver or another process that the node did not start."""
     return bool(process[NODE_PREFIX_BYTES] & 0x80)
+
+
+def owner_in(env_vars: Mapping[str, str]) -> bytes:
+    """Return the process or actor with which the work of this environment ends, or b""."""
+    return bytes.fromhex(env_vars.get(OWNER_VARIABLE) or env_vars.get(JOB_VARIABLE, ""))
 
 
 def object_id(process: ProcessId, number: int) -> ObjectId:

@@ -15,6 +15,7 @@ from .end_reasons import EndReason
 from .fields import (
     ActorId,
     AttemptId,
+    CallerId,
     Count,
     CountOrMinusOne,
     Integer,
@@ -229,6 +230,13 @@ class ConsumerDied(ToWorker, tag=27):
     sender = "node"
     consumer: ProcessId
     number: Count
+
+
+class Gone(ToWorker, tag=227):
+    """The reply to FIND_GONE: those of its ids that will never call again."""
+
+    sender = "node"
+    ids: list[CallerId]
 
 
 # -- messages for a client -------------------------------------------------------------------------
@@ -793,6 +801,13 @@ class Journaled(Rpc, tag=69):
     actor: ActorId
     request: Count
     objects: list[ObjectId]
+
+
+class FindGone(Rpc, tag=226):
+    """Asks which of these processes and actors are gone for good. The reply is GONE."""
+
+    sender = "worker"
+    ids: list[CallerId]
 
 
 class CallsAnswered(Rpc, tag=231):

@@ -55,7 +55,7 @@ STAMP_BYTES = STAMP.encode()
 _from_bytes = int.from_bytes
 
 ParentId = bytes
-"""The 16-byte id of the task or actor call that makes a call."""
+"""The 16-byte id of the task or actor call that makes a call, after that of its origin, if any."""
 
 
 class IdempotencyKey(Struct, gc=False):
@@ -117,6 +117,11 @@ def _decode(field: MethodField) -> CallTarget:
 def _decode_prefix(prefix: bytes) -> tuple[CallTarget, ParentId, list[ParentId]]:
     name, group, options, (finished, parent, _position) = unpackb(prefix + bytes(POSITION_BYTES))
     return _decode(method_field(name, group, options)), parent, finished
+
+
+def clear_parent_cache() -> None:
+    """Drop the decoded idempotency keys, because their senders may be gone."""
+    _decode_prefix.cache_clear()
 
 
 def _parts(field: MethodField) -> tuple[str, str, dict[str, Any]]:

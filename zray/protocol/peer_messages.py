@@ -20,6 +20,7 @@ from .fields import (
     ActorId,
     Amounts,
     AttemptId,
+    CallerId,
     Count,
     CountOrMinusOne,
     GroupId,
@@ -551,6 +552,19 @@ class CallsAnswered(PeerMessage, tag=kind_of(messages.CallsAnswered)):
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return self.keeper in receiver
+
+
+class FindHeld(Request, tag=228, kw_only=True):
+    """Asks which of these processes and actors may still call, as far as the receiver knows."""
+
+    senders = _ALL
+    ids: list[CallerId]
+
+
+class Held(Reply, tag=229, kw_only=True):
+    """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps."""
+
+    ids: list[CallerId]
 
 
 class RenewActorLease(PeerMessage, tag=153):

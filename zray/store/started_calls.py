@@ -33,9 +33,9 @@ _ENTRY = struct.Struct("=16s8sQ")
 _ENTRIES_MAX = knobs.raises(_CALLS_BYTES // _ENTRY.size)
 """The same limit for the pairs of an actor and a caller in one worker."""
 _WORDS = _ENTRY.size // 8
-_COUNT, _IS_FULL, _DUMMY_SLOT = 0, 1, 2
-"""The words of the header entry: the number of entries, the overflow flag, and a dummy slot for the
-calls that have no entry."""
+_COUNT, _OVERFLOW, _DUMMY_SLOT = 0, 1, 2
+"""The words of the header entry: the number of entries, the number of pairs without an entry, and
+a dummy slot for their calls."""
 
 StartedCalls = dict[bytes, dict[bytes, int]]
 """The highest number of a call that has started, by actor and caller."""
@@ -62,8 +62,8 @@ class StartedCallsFile:
         if region < 0:
             return None
         at = region * REGION_BYTES
-        count, is_full = struct.unpack("=QQ", os.pread(self.descriptor, 16, at))
-        if is_full or count >= _ENTRIES_MAX:
+        count, overflow = struct.unpack("=QQ", os.pread(self.descriptor, 16, at))
+        if overflow or count >= _ENTRIES_MAX:
             return None
         started: StartedCalls = {}
         rows = os.pread(self.descriptor, count * _ENTRY.size, at + _ENTRY.size)
@@ -125,7 +125,7 @@ class StartedCallsWriter:
         entry = self._unused.pop() if self._unused else self._count + 1
         if entry == _ENTRIES_MAX:
             knobs.reached("_ENTRIES_MAX")
-            self.numbers[_IS_FULL] = 1
+            self.numbers[_OVERFLOW] += 1
             return _DUMMY_SLOT
         # A kill here leaves no entry, or one with the number 0. Both mean that no call started.
         _ENTRY.pack_into(self._mapping, entry * _ENTRY.size, actor, caller, 0)
@@ -134,7 +134,9 @@ class StartedCallsWriter:
         return entry * _WORDS + _WORDS - 1
 
     def close(self, index: int) -> None:
-        """Free the entry at this index after its actor has ended."""
-        if index != _DUMMY_SLOT:
+        """Free the entry at this index after its actor has ended, or its caller is gone."""
+        if index == _DUMMY_SLOT:
+            self.numbers[_OVERFLOW] = max(0, self.numbers[_OVERFLOW] - 1)
+        else:
             self.numbers[index] = 0
             self._unused.append(index // _WORDS)

@@ -136,6 +136,8 @@ HONEST: dict[type, list[Any]] = {
     peer_messages.HandOverReply: [1, "", False],
     peer_messages.KeptCalls: [_process(OURS), _process(OTHER), 1, [CALL]],
     peer_messages.CallsAnswered: [OURS, _process(OTHER), [7], _object(OTHER)],
+    peer_messages.FindHeld: [1, [_process(OTHER), _object(OURS)]],
+    peer_messages.Held: [1, [_process(OTHER)]],
     peer_messages.Evacuate: [[[_object(OURS), [_object(OTHER)]]]],
     peer_messages.Replicate: [[[_object(THEIRS), [_object(OTHER)], None]], True],
     peer_messages.ReplicateAck: [[_object(OURS)]],
