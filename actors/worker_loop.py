@@ -24,7 +24,7 @@ from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
-from zray.protocol.ids import node_of
+from zray.protocol.ids import node_of, owner_in
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
 from zray.protocol.rows import ActorStart
@@ -263,8 +263,9 @@ class WorkerLoop(Worker):
         runtime.receiver.wait_until(
             lambda: not (self._is_graceful_exit and runtime.session.is_needed)
         )
-        if self._is_graceful_exit and self.idempotent_calls.has_unreported:
-            self.idempotent_calls.report_finished()  # This worker will never be idle.
+        is_task_worker = self._is_graceful_exit and self.context.journaled is None
+        if is_task_worker and self.idempotent_calls.has_unreported:
+            self.idempotent_calls.report_finished()  # It may never have been idle.
         if is_blocked:
             runtime.sender.notify(messages.Unblocked())
         events.span.close(time.monotonic())
@@ -478,6 +479,8 @@ class WorkerLoop(Worker):
             if self.context.early_ready.actors:
                 self.context.early_ready.answer()
         elif isinstance(message, messages.Run):
+            if message.spec is not None:
+                self.actors.dead_callers.watch(message.client, owner_in(message.spec.env_vars))
             self._on_run(sender, message, payloads)
         elif isinstance(message, messages.StartActor):
             self._enqueue(message.actors)
@@ -518,7 +521,6 @@ class WorkerLoop(Worker):
         if task_class is None:
             assert run.spec is not None, "the first RUN of a class has its spec"
             task_class = self.classes[key] = LoadedTaskClass(run.spec, run.class_no)
-            self.actors.dead_callers.watch(client, task_class.origin)
         runtime = self.runtime
         if not runtime.connection.transport.knows(client) and run.mode < 2:
             # A lease holder is on this node, so its socket is in the same directory.

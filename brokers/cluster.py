@@ -255,6 +255,13 @@ class Cluster:
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
 
+    def refuse(self, peer: bytes, error: Exception) -> None:
+        """Count and log a message of another node whose handler has failed."""
+        self.refused += 1
+        if self.refused < 100:
+            bug = None if isinstance(error, errors.ZrayError) else error
+            _log.warning(f"refused a message of node {peer.hex()}: {error!r}", exc_info=bug)
+
     def relay_only(self) -> None:
         """Handle incoming messages for as long as they only need relaying.
 

@@ -72,7 +72,7 @@ from .actor_manager.termination import ActorTerminations
 from .failover import object_recovery
 from .failover.lost_jobs import LostJobs
 from .gcs_client.shared_tables import SharedTables, StandaloneTables
-from .handlers import preloading
+from .handlers import preloading, refusals
 from .handlers.commands import perform_all
 from .handlers.fate_sharing import FateSharing
 from .handlers.handover import Handovers
@@ -475,6 +475,7 @@ class Node:
             MESSAGE_HANDLERS[type(message)](self, process, payloads, message)
         except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
+            refusals.answer(self, process, _MESSAGES.type_of(header), header, error)
 
     def refuse(self, process: Process, error: Exception) -> None:
         """Count and log an invalid message from a process."""
@@ -694,8 +695,7 @@ class Node:
             RPC_HANDLERS[type(rpc)](self, process, rpc)
         except Exception as error:  # A broken client must not take the node down.
             self.refuse(process, error)
-            if (kind := _RPCS.type_of(packed)) and issubclass(kind, messages.Request):
-                self.sender.reply(process, None, error)
+            refusals.answer(self, process, _RPCS.type_of(packed), packed, error)
 
     def defer_fork(self, command: Fork, error: OSError) -> None:
         """Retry a fork later that has failed for lack of descriptors or memory."""

@@ -12,8 +12,6 @@ from operator import is_
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgpack
-
 from zray import errors
 from zray.client import global_state
 from zray.client.actor_client import STREAMING
@@ -24,6 +22,7 @@ from zray.client.placement_groups import check_request, placement_of
 from zray.client.runtime_env import env_vars_for, portable_options
 from zray.options.table import TaskOptions, holds_devices
 from zray.protocol import knobs
+from zray.protocol.packing import packb
 from zray.protocol.runtime_env import PRELOAD, PRELOAD_OPTIONAL_VARIABLE, preload_of
 from zray.protocol.specs import TaskSpec
 from zray.refs import ObjectRef
@@ -109,8 +108,7 @@ def packed_retry_types(given: Any) -> bytes | None:
 
 def packed_spec(parts: Any) -> bytes:
     """Pack plain values with msgpack, for use as a key or as a method name with options."""
-    packed: Any = msgpack.packb(parts)
-    return bytes(packed)
+    return packb(parts)
 
 
 def refs_of(runtime: CoreWorker, number: int, returns: int) -> Any:

@@ -66,6 +66,7 @@ class Service(ExecutionContext, Worker):
         self._events: deque[Iterator[None]] = deque()
         """Event reports in progress. Each loop iteration sends one message."""
         self.actors = ActorExecutor(self)
+        self.actors.dead_callers.deferred_calls = self._deferred_calls
         self._dispatcher = self.actors.dispatcher
         self._offered: dict[bytes, Any] = {}
         """Objects whose actors have not started yet, by their stand-in class ids."""
@@ -117,6 +118,11 @@ class Service(ExecutionContext, Worker):
     def is_serving(self, actor: bytes, class_id: bytes) -> bool:
         """Return whether an actor is running or about to start."""
         return actor in self.actors.instances or class_id in self._offered
+
+    def _deferred_calls(self) -> list[ActorCall]:
+        paused = [call for held in self._paused.values() for calls in held for call in calls]
+        queues = self._argument_waiter.queues.values()
+        return paused + [call for queue in queues for call in queue.calls]
 
     def set_paused(self, actor: bytes, is_paused: bool) -> None:
         """Hold an actor's further messages unanswered, which is backpressure, or release them."""

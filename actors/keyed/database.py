@@ -194,7 +194,7 @@ def _value_of(path: str, key: bytes, stored: bytes) -> bytes:
 
 def _open(path: str, *, sync: bool) -> lmdb.Environment:
     return lmdb.open(
-        path,
+        os.fsencode(path),
         map_size=_FIRST_MAP_BYTES,
         subdir=False,
         mode=0o600,

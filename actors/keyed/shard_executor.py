@@ -170,7 +170,8 @@ class ShardExecutor:
     def running(self) -> list[ActorCall]:
         """Return the calls of the turns, and the interrupted calls that will run again."""
         keys = self.activations.keys.values()
-        return [each.call for each in chain(self.turns, *(key.local for key in keys if key.local))]
+        local = [each.call for key in keys for each in key.local]
+        return local + [turn.call for turn in self.turns]
 
     def cancel_watches_of(self, gone: Set[bytes]) -> None:
         for call in [call for calls in self._watches.values() for call in calls]:

@@ -111,7 +111,7 @@ class KeySubscriptions(OwnShard):
         self._index = Table(self._runtime, messages.TOPICS_NAMESPACE)
         durable = self._info.spec.durable
         # A copy of a durable directory has the same identity, and may run at the same time.
-        self._suffix = digest(self._info.identity, durable and durable.directory)
+        self._suffix = digest(self._info.identity, durable and durable.location)
         self._is_stale = False
         """Whether the index may differ from the rows."""
         self._has_changed = False

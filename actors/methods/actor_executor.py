@@ -8,6 +8,7 @@ call starts. An exception from user code never ends the worker.
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import os
 import threading
@@ -57,6 +58,9 @@ from .upgrade import Upgrades
 
 IncarnationId = tuple[bytes, int]
 """An actor id and an incarnation number."""
+_GC_DELAY_S = 0.1
+_GC_OVERHEAD_RATIO = 50
+"""The collections after ended actors take at most 1/50 of a shared worker's time."""
 _now = time.monotonic
 
 
@@ -97,6 +101,7 @@ class ActorExecutor:
         the next incarnation needs."""
         self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
+        self._gc_at = 0.0
         self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
             "__zray_checkpoint__": lambda instance: _recovery_of(instance).request_checkpoint(),
@@ -530,6 +535,25 @@ class ActorExecutor:
             is_needed = instance.busy or instance in self._retained.get(instance.actor, ())
         if self.context.shared and not is_needed:
             _take_value(instance)
+            if instance.recovery is not None:
+                self._collect_soon()
+
+    def _collect_soon(self) -> None:
+        """Free the parts of a closed journal, which hold objects and form reference cycles."""
+        runtime = self.context.runtime
+        with runtime.lock:
+            runtime.timers.set_alarm(self._on_collect_due, max(_now() + _GC_DELAY_S, self._gc_at))
+
+    def _on_collect_due(self) -> None:
+        self.context.call_soon(self._collect)
+
+    def _collect(self) -> None:
+        if self.dispatcher.switcher is not None:
+            self.dispatcher.switcher.release_removed()
+        started = _now()
+        gc.collect()
+        self._gc_at = _now() + (_now() - started) * _GC_OVERHEAD_RATIO
+        self.context.runtime.sender.flush()
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""

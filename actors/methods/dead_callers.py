@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 from zray.protocol import knobs, messages
 from zray.protocol.method_names import clear_parent_cache
 
+from ..actor_call import ActorCall
 from ..recovery.idempotency_keys import origin_of
 from .batches import members_of
 from .instance import Instance
@@ -46,6 +47,8 @@ class DeadCallers:
         self._actors, self._context = actors, actors.context
         self.submitters: Callable[[], Iterable[bytes]] = tuple
         """Returns the processes whose task classes a worker has."""
+        self.deferred_calls: Callable[[], Iterable[ActorCall]] = tuple
+        """Returns the calls that an embedding program holds back from their mailboxes."""
         self._outliving = {b"", actors.context.runtime.connection.process}
         """The ids that cannot end before this process, and need no question."""
         self._interval_s = _POLL_S_MIN
@@ -115,6 +118,8 @@ class DeadCallers:
             for instance in instances:
                 self._forget_numbers(instance, gone)
         with context.runtime.connection.send_lock, context.runtime.lock:
+            for each in sorted(gone & context.outbound.reply_cache.running.keys()):
+                context.runtime.session.outbox.disconnect(each)  # Its last message may be cut off.
             context.outbound.reply_cache.forget(gone)
         for instance in instances:
             if (recovery := instance.recovery) is not None and gone & recovery.callers():
@@ -122,7 +127,7 @@ class DeadCallers:
         clear_parent_cache()
 
     def _with_unfinished_calls(self, instances: list[Instance]) -> set[bytes]:
-        calls = self._actors.dispatcher.waiting_calls()
+        calls = [*self.deferred_calls(), *self._actors.dispatcher.waiting_calls()]
         callers: set[bytes] = set()
         for instance in instances:
             calls += instance.running_calls()

@@ -13,6 +13,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from threading import get_ident
 from typing import Any, Protocol
+from weakref import WeakSet
 
 from ..execution_context import ExecutionContext
 from . import recorded_clocks
@@ -42,6 +43,9 @@ class ActorContext(Protocol):
     def set_blocked(self, *, is_blocked: bool) -> None:
         """Record that the running call blocks or resumes."""
 
+    def uninstall_hooks(self) -> None:
+        """Undo install_hooks()."""
+
     def resume_journal(self) -> None:
         """Reopen the journal before it is written."""
 
@@ -64,6 +68,7 @@ class ContextSwitcher:
         """The active thread, or 0."""
         self._active: ActorContext | None = None
         """The active actor, or the last one that was active."""
+        self._removed: WeakSet[ActorContext] = WeakSet()
         self._waiting: dict[int, tuple[ActorContext, Any]] = {}
         """For each blocked thread: its actor, and the Deduplicator's hook for its results."""
         self._open: OrderedDict[ActorContext, None] = OrderedDict()
@@ -160,7 +165,19 @@ class ContextSwitcher:
         """Forget an actor that has ended and has no running call."""
         self._open.pop(actor, None)
         self._callers.pop(actor, None)
+        self._removed.add(actor)
         actor.close()
+
+    def release_removed(self) -> None:
+        """Drop the references to the actor that was active last, if it has ended."""
+        if not self._active_lock.acquire(False):
+            return  # Another actor has taken its place.
+        try:
+            if self._active is not None and self._active in self._removed:
+                self._active.uninstall_hooks()
+                self._active = self._context.runtime.objects.before_result = None
+        finally:
+            self._active_lock.release()
 
     # -- Finished parents ------------------------------------------------------------------------
 

@@ -115,6 +115,11 @@ class Durability:
         self._gate.active = self
         self._gate.unsynced[self] = None
 
+    def deactivate(self) -> None:
+        """Make the gate forget this journal, which is closed and was the last one written."""
+        self._gate.active = None
+        self._gate.unsynced.pop(self, None)
+
     def sync(self) -> None:
         try:
             self.journal.sync()

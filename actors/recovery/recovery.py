@@ -179,6 +179,15 @@ class Recovery:
         hooks.recorder, hooks.on_unreplayable = parts.recorder, self.mark_unreplayable
         hooks.before_passing = parts.log.pins.await_replicas if parts.output_commit else None
 
+    def uninstall_hooks(self) -> None:
+        hooks = self._context.runtime.hooks
+        self._context.journaled = hooks.recorder = hooks.before_passing = None
+        hooks.on_unreplayable = lambda: None
+        bindings.activate(None)
+        if self.parts.durability is not None:
+            self.parts.durability.sync()
+            self.parts.durability.deactivate()
+
     def read_determinant(self, name: str, source: Callable[[], Any]) -> Any:
         if self._instance.loop is not None and current_task.is_background():
             return source()

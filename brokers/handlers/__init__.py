@@ -5,6 +5,7 @@ These modules hold the logic that spans several packages.
 Files (P = pure state machine, S = does I/O):
     process_rpc.py       S  handles the RPCs that processes send on their unix streams
     process_messages.py  S  handles the messages that processes send to the node's inbox
+    refusals.py          S  fails what a process waits for if its message is refused
     spillback.py         S  sends and receives the messages of spillback
     commands.py          S  carries out the commands of the state machines
     process_death.py     S  cleans up after a dead process or an ended job

@@ -15,7 +15,7 @@ from zray.protocol import knobs, messages, outcome, peer_messages
 from zray.protocol.arguments import calls_in
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.end_reasons import NODE_STOPPED
-from zray.protocol.ids import NODE_PREFIX_BYTES, node_of
+from zray.protocol.ids import NODE_PREFIX_BYTES, node_of, owner_in
 from zray.protocol.rows import ActorStart, ActorStatus
 from zray.protocol.runtime_env import preload_of, setup_timeout_s
 from zray.serialization.exceptions import encode_exception
@@ -178,9 +178,11 @@ def _lease_reply(node: Node, command: scheduling.LeaseReply) -> None:
     else:
         process.death_subscribers.add(command.client)
         endpoint = process.details["endpoint"]
+    task_class = node.scheduler.classes.get((command.client, command.class_number))
+    owner = b"" if task_class is None else owner_in(task_class.spec.env_vars)
     node.sender.send(
         command.client,
-        messages.Leased(command.class_number, command.worker, endpoint, command.is_revoked),
+        messages.Leased(command.class_number, command.worker, endpoint, command.is_revoked, owner),
     )
 
 

@@ -23,6 +23,8 @@ def _submit(node: Node, process: Process, payloads: list[bytes], message: messag
     batches = message.batches
     if len(batches) != len(payloads):
         raise RemoteProtocolError("SUBMIT needs one payload for each batch")
+    if any((process.process_id, each.class_no) not in node.scheduler.classes for each in batches):
+        raise RemoteProtocolError("its function or options were refused before: see node.log")
     job = node.job_of(process)
     record = node.local_tables.tasks_submitted(
         job, process.process_id, batches, payloads, is_alone=not node.objects.node_id

@@ -6,13 +6,12 @@ only the messages of Members.on_any_peer().
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.net.peer_router import LinkMessage, Payload, Sender
 from zray.protocol.codec import name_of
-from zray.protocol.peer_messages import FromWorker, GcsRaft, Relay, ToWorker
+from zray.protocol.peer_messages import FromWorker, GcsRaft, Refused, Relay, Request, ToWorker
 from zray.protocol.roles import Role, may_claim
 
 from .relay import RELAY
@@ -20,8 +19,6 @@ from .validation import DECODER, BreachError, ForeignError, RoleError, check_ids
 
 if TYPE_CHECKING:
     from ..cluster import Cluster
-
-_log = logging.getLogger(__name__)
 
 _RELAYED = frozenset((Relay, GcsRaft, ToWorker, FromWorker))
 """The messages that need no full iteration, unless their handler marks the loop as dirty."""
@@ -52,10 +49,7 @@ def handle(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Paylo
         cluster.node.loop.is_dirty = True
         cluster.rejections.ban(sender, str(error))
     except Exception as error:  # A broken peer must not take this node down.
-        cluster.refused += 1
-        if cluster.refused < 100:
-            bug = None if isinstance(error, errors.ZrayError) else error
-            _log.warning(f"refused a message of node {sender.peer.hex()}: {error!r}", exc_info=bug)
+        cluster.refuse(sender.peer, error)
 
 
 def _dispatch(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Payload]) -> None:
@@ -79,7 +73,10 @@ def _dispatch(cluster: Cluster, sender: Sender, header: bytes, payloads: list[Pa
                 raise RoleError(f"the key of a {sender.role} speaks for a {member.role}")
             check_role(message, member.role, peer)
         if kind not in members.handlers:
-            raise errors.RemoteProtocolError(f"this node has no component for {name_of(kind)}")
+            text = f"this node has no component for {name_of(kind)}"
+            if isinstance(message, Request):
+                members.send(peer, Refused(request=message.request, error=text))
+            raise errors.RemoteProtocolError(text)
         members.handlers[kind](peer, message, *payloads)
     elif not cluster.has_left(peer):
         raise errors.RemoteProtocolError("a message of a node that is not a member")

@@ -18,7 +18,7 @@ from zray.protocol import knobs
 from zray.protocol.codec import encode, kinds_of
 from zray.protocol.ids import NodeId
 from zray.protocol.link_packets import Lane
-from zray.protocol.peer_messages import NodeDetails, PeerMessage, Reply, Request
+from zray.protocol.peer_messages import NodeDetails, PeerMessage, Refused, Reply, Request
 from zray.protocol.roles import Role
 
 from ..processes.requests import PendingRequests
@@ -124,7 +124,11 @@ class Members(dict[NodeId, Member]):
         """Register the coroutine that returns the reply to a member's request."""
 
         async def answer(peer: NodeId, message: Q) -> None:
-            reply = await handler(peer, message)
+            try:
+                reply = await handler(peer, message)
+            except Exception as error:  # The requester may be waiting without a timeout.
+                self._cluster.refuse(peer, error)
+                reply = Refused(error=ascii(error))
             reply.request = message.request
             if peer in self:
                 self.send(peer, reply)
@@ -158,7 +162,8 @@ class Members(dict[NodeId, Member]):
         """Send a request to a member, and return its reply.
 
         Raises:
-            ClusterError: the node has no link, its link has ended, or the timeout has expired.
+            ClusterError: the node has no link, its link has ended, it has refused the request, or
+                the timeout has expired.
         """
 
         def send(request: int) -> None:
@@ -168,6 +173,8 @@ class Members(dict[NodeId, Member]):
         if node not in self:
             raise ClusterError("there is no link to it")
         reply = await self.requests.request(node, send, timeout_s)
+        if isinstance(reply, Refused):
+            raise ClusterError(f"it has refused the request: {reply.error}")
         if not isinstance(reply, reply_type):
             raise ClusterError("it has sent the wrong kind of reply")
         return reply

@@ -208,7 +208,7 @@ def _journal(node: Node, actor: Actor, other_copy: NodeId) -> dict[str, Any]:
     return {
         "recovery": actor.spec.recovery,
         "survives": actor.spec.survives or "process",
-        "durable": durable is not None and (durable.directory or True),
+        "durable": durable is not None and (_printable(durable.directory) or True),
         "node_id": actor.journal_node.hex(),
         "copies": [each.hex() for each in copies],
     }
@@ -514,3 +514,7 @@ _BLOCKS: dict[str, Callable[[Node, StateQuery, ProcessStates], Iterator[Block | 
     "placement_groups": _groups,
     "events": task_rows.events,
 }
+
+
+def _printable(path: str) -> str:
+    return path.encode(errors="backslashreplace").decode()

@@ -14,7 +14,10 @@ from tests.sim.programs import (
     note_once,
 )
 from tests.sim.scenario import scenario
+from zray.brokers.handlers import liveness
 from zray.client import global_state
+from zray.errors import ClusterError, SecurityError
+from zray.protocol.peer_messages import FindHeld, Held
 from zray.store import started_calls
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -351,3 +354,23 @@ def test_a_node_forgets_the_subscriptions_of_dead_drivers_and_nodes(cluster):
         (actor,) = head.actor_manager.actors.values()
         subscribers = head.processes.by_id[actor.worker].death_subscribers
         assert actor.watchers | subscribers <= {process(), head.node_id}
+
+
+@scenario
+def test_a_request_whose_handler_fails_on_another_node_gets_an_error(cluster, monkeypatch):
+    async def fail(_cluster, _peer, _request):
+        raise SecurityError("not today")
+
+    async def ask():
+        try:
+            await members.request(node.node_id, FindHeld(ids=[]), Held)
+        except ClusterError as error:
+            note(str(error))
+
+    monkeypatch.setattr(liveness, "on_peer_request", fail)
+    head, node = cluster.start(), cluster.start()
+    members = head.cluster.members
+    monkeypatch.setattr(node.cluster, "refuse", lambda _peer, _error: None)
+    cluster.run_until(lambda: node.node_id in members)
+    head.loop.call_at(head.loop.now, lambda: head.loop.spawn(ask()))
+    assert "not today" in cluster.run_until(lambda: cluster.notes)[0]

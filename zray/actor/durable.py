@@ -13,7 +13,7 @@ from zray.client.core_worker import CoreWorker
 from zray.journal import durable_directory
 from zray.journal.durable_placement import ClusterDirectory
 from zray.options.table import ActorOptions
-from zray.protocol.specs import ActorSpec, DurableSpec
+from zray.protocol.specs import ActorSpec, DurableSpec, location_of
 from zray.refs import ObjectRef
 from zray.session.routes import ActorRoute
 
@@ -45,7 +45,7 @@ def _locate(
     """Return the spec of an actor, and a node that has its directory."""
     connection = runtime.connection
     if isinstance(directory, ClusterDirectory):
-        spec = DurableSpec(str(directory), namespace, name, directory.token)
+        spec = DurableSpec(location_of(str(directory)), namespace, name, directory.token)
         return remote_durable.with_stored_namespace(spec), directory.node
     spec = durable_directory.prepare(os.path.expanduser(directory), namespace, name)
     stored = durable_directory.find_state(spec)
@@ -85,7 +85,7 @@ def _is_same_place(runtime: CoreWorker, wanted: object, running: DurableSpec) ->
     if is_local_driver and durable_directory.is_visible(running):
         if os.path.exists(path) or running.directory.startswith(os.getcwd() + os.sep):
             return False
-    elif durable_directory.is_visible(running._replace(directory=path)):
+    elif durable_directory.is_visible(running._replace(location=location_of(path))):
         return True  # This machine mounts the directory under another path.
     # The creator has resolved a relative path against its own working or home directory.
     parts = [each for each in os.path.normpath(wanted).split(os.sep) if each not in ("~", "..")]

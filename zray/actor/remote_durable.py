@@ -34,7 +34,7 @@ from zray.protocol.autoscaling import EPHEMERAL_LABEL
 from zray.protocol.labels import parse_selector
 from zray.protocol.packing import packb
 from zray.protocol.runtime_env import PRELOAD, parts_of
-from zray.protocol.specs import DurableSpec
+from zray.protocol.specs import DurableSpec, location_of
 from zray.protocol.units import RESOURCE_UNITS
 from zray.protocol.version import PYTHON
 from zray.remote_function import RemoteFunction
@@ -120,7 +120,7 @@ def find_elsewhere(name: str, spec: DurableSpec) -> tuple[DurableSpec, bytes] | 
         return None
     _record_site(name, spec, site)
     node = next(node for node in surveys if site in surveys[node].sites)
-    moved = spec._replace(directory=site.path, token=site.token)
+    moved = spec._replace(location=location_of(site.path), token=site.token)
     return with_stored_namespace(moved), bytes.fromhex(node)
 
 
@@ -252,7 +252,10 @@ def _state_if_visible(spec: DurableSpec) -> DurableSpec | None:
 def _has_state(path: str, token: str, actor: DurableSpec | None) -> bool:
     if actor is None:
         return durable_directory.has_state(path)
-    return durable_directory.find_state(actor._replace(directory=path, token=token)) is not None
+    return (
+        durable_directory.find_state(actor._replace(location=location_of(path), token=token))
+        is not None
+    )
 
 
 def _survey(name: str, paths: list[str], actor: DurableSpec | None = None) -> Survey:

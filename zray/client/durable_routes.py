@@ -46,7 +46,7 @@ class DurableRoutes:
     ) -> None:
         self._client, self._job, self._call, self._reply_holder = client, job, call, reply_holder
         self._submitter = client.session.actors
-        self.created: dict[bytes, ActorRoute] = {}
+        self.created: WeakValueDictionary[bytes, ActorRoute] = WeakValueDictionary()
         """The actors of this process that end with its job."""
         self.handle_refs: WeakValueDictionary[int, ObjectRef[Any]] = WeakValueDictionary()
         """The references inside the handles, by id(). They have no value, and need not survive."""
@@ -122,7 +122,10 @@ class DurableRoutes:
             if route.state == UNBOUND:
                 self._submitter.fail_calls(route, numbers, even_persistent=is_deleted)
                 client.session.after_arrival()
-        self._warn_if_late(route, spec, numbers[0])
+        if route.pending:
+            self._warn_if_late(route, spec, numbers[0])
+        else:
+            self._waiting_since.pop(route.identity, None)
 
     def _warn_if_late(self, route: ActorRoute, spec: DurableSpec, oldest: int) -> None:
         now = time.monotonic()
@@ -144,7 +147,7 @@ class DurableRoutes:
         if self._client.connection.closed or self._client.connection.node_died is not None:
             return
         started_at, requests = time.monotonic(), list[Any]()
-        for route in self.created.values():
+        for route in [*self.created.values()]:
             if route.state != UNBOUND:
                 deadline = started_at + (_BUSY_EXIT_S if route.work_count else _IDLE_EXIT_S)
                 route.max_pending_calls = -1

@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.interrupts.reentrancy import REENTRANT
-from zray.protocol import messages
+from zray.protocol import messages, outcome
 from zray.protocol.codec import Decoder, kinds_of, name_of
-from zray.protocol.ids import node_of, task_number_of
+from zray.protocol.ids import node_of, return_number, task_number_of
+from zray.protocol.refusals import CallHead, RunHead, head_of
+from zray.serialization.exceptions import encode_exception
 
 if TYPE_CHECKING:
     from zray.client.connection import Connection
@@ -288,6 +290,7 @@ class Receiver:
                 self._dispatch(*received)
         except Exception as second:  # Another process's mistake must not fail this one's get().
             self._log_malformed(received, second)
+            self._answer_malformed(received, second)
             return None
         return first
 
@@ -325,6 +328,33 @@ class Receiver:
                 "zray: refused a malformed %s of process %s (%d so far): %r",
                 *(name, sender.hex(), count, error),
             )
+
+    def _answer_malformed(self, received: Message, error: Exception) -> None:
+        """End the wait of a process whose calls or tasks this one cannot read."""
+        sender, header, _payloads = received
+        kind, connection = _DECODER.type_of(header), self._connection
+        answer: messages.ToClient
+        if kind is messages.Call and (call := head_of(header, CallHead)):
+            text = f"the actor's process has refused this call: {error}"
+            refusal = errors.RemoteProtocolError(text, peer=sender.hex())
+            result = outcome.error(encode_exception(refusal, where="actor"))
+            numbers = [
+                return_number(each.number, index)
+                for each in call.calls
+                for index in range(max(1, each.returns))
+            ]
+            answer = messages.Replies(numbers, [result] * len(numbers), True)
+        elif kind in (messages.Run, messages.StartActor) and sender == connection.node:
+            # The node retries or fails the work of a worker that has ended.
+            connection.node_lost(f"it has sent work that this process cannot read: {error}")
+            return
+        elif kind is messages.Run and (run := head_of(header, RunHead)):
+            answer = messages.TasksReturned(run.first, run.low, run.high)  # The node gets them.
+        else:
+            return
+        with connection.lock:
+            self._session.outbox.message(sender, answer)
+        self._sender.flush()
 
     # -- reading without a wait ------------------------------------------------------------------
 

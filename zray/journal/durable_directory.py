@@ -29,7 +29,7 @@ from zray import errors
 from zray.host.fsync import make_directory, sync_directory, write_atomically
 from zray.protocol import knobs
 from zray.protocol.packing import packb
-from zray.protocol.specs import DurableSpec
+from zray.protocol.specs import DurableSpec, location_of
 
 from .durable_manifest import MANIFEST_FILE, DirectoryManifest, Entry, pack_manifest
 from .durable_site import read_site
@@ -123,7 +123,7 @@ def prepare(directory: str, namespace: str, name: str) -> DurableSpec:
     with _typed_errors(directory):
         make_directory(directory, 0o700)
         _check_private(directory)
-        return DurableSpec(directory, namespace, name, initialize(directory))
+        return DurableSpec(location_of(directory), namespace, name, initialize(directory))
 
 
 def find_state(spec: DurableSpec) -> DurableSpec | None:
@@ -319,7 +319,10 @@ def _try_lock(path: str) -> bool:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+        is_locked = os.path.samestat(os.fstat(descriptor), os.lstat(path))
+    except (BlockingIOError, PermissionError, FileNotFoundError):
+        is_locked = False
+    if not is_locked:  # Another process has the lock, or has deleted the file since it was opened.
         os.close(descriptor)
         return False
     _held[path] = descriptor
@@ -359,6 +362,7 @@ def delete_state(spec: DurableSpec) -> None:
                 block, entry = manifest.find(stem_of(spec))
                 manifest.store(block, entry._replace(is_deleted=True))
             remove_files(spec)
+            os.unlink(f"{_stem(spec)}.lock")  # _try_lock() notices that.
     finally:
         unlock(spec)
 

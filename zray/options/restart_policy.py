@@ -10,6 +10,7 @@ from typing import Any
 
 from zray.errors import OptionError, OptionTypeError
 
+from .timeout import FOREVER_S
 from .validators import WrongTypeError
 
 
@@ -71,9 +72,9 @@ def _checked_count(value: Any) -> int:
     rule = "an integer >= 0, or -1 for no limit"
     if isinstance(value, bool) or not isinstance(value, numbers.Integral):
         raise _error(OptionTypeError, "max_restarts", value, rule)
-    if not -1 <= int(value) < 1 << 62:
+    if int(value) < -1:
         raise _error(OptionError, "max_restarts", value, rule)
-    return int(value)
+    return int(value) if int(value) < 1 << 62 else -1
 
 
 def _checked_window(value: Any) -> float | None:
@@ -82,15 +83,15 @@ def _checked_window(value: Any) -> float | None:
         raise _error(OptionTypeError, "window", value, rule)
     if value is not None and not value > 0:
         raise _error(OptionError, "window", value, rule)
-    return None if value is None or value == math.inf else float(value)
+    return None if value is None or value >= FOREVER_S else float(value)
 
 
 def _checked_backoff(value: Any) -> tuple[float, float]:
-    rule = "(shortest, longest) in seconds with 0 < shortest <= longest, or one number >= 0"
+    rule = "(shortest, longest) in seconds with 0 < shortest <= longest < 1e9, or one number >= 0"
     pair: Any = (value, value) if _is_number(value) else value
     if not (isinstance(pair, tuple | list) and len(pair) == 2 and all(map(_is_number, pair))):
         raise _error(OptionTypeError, "backoff", value, rule)
-    shortest, longest = map(float, pair)
+    shortest, longest = (math.inf if each >= FOREVER_S else float(max(each, -1)) for each in pair)
     if not (0 < shortest <= longest < math.inf or shortest == longest == 0):
         raise _error(OptionError, "backoff", value, rule)
     return shortest, longest

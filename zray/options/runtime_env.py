@@ -10,7 +10,7 @@ from typing import Any
 
 from zray.errors import RuntimeEnvSetupError, RuntimeEnvTypeError
 
-from .validators import WrongTypeError, WrongValueError, boolean
+from .validators import WrongTypeError, WrongValueError, boolean, utf8
 
 _NO_IMAGE = "start nodes in that image, and give them a label that tasks select"
 _NO_PROFILER = "start the nodes under it, or profile the function itself"
@@ -75,7 +75,7 @@ def _env_vars(part: str, value: Any) -> dict[str, str]:
     ):
         raise WrongTypeError(f"{part} must be a dict of strings")
     for name, text in value.items():
-        if not name or "=" in name or "\0" in name + text:
+        if not name or "=" in name or "\0" in utf8(name) + utf8(text):
             raise WrongValueError(f"{part} has {name!r}, which is not a valid environment variable")
     return dict(value)
 

@@ -6,11 +6,17 @@ A validator takes an option's name and the user's value, and returns the value i
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
+from zray.protocol.ids import RETURN_INDEX_MAX, TASK_NUMBER_BITS
+from zray.protocol.packing import encoding_error
 from zray.protocol.units import CPU, GPU, MEMORY, RESOURCE_UNITS, to_units
 
+_UNDECODED = "[\udc80-\udcff]"
+"""The bytes of a file name that are not UTF-8."""
+_ENDLESS = (1 << TASK_NUMBER_BITS) - 1
 NumReturns = int | Literal["streaming", "dynamic"]
 Validator = Callable[[str, Any], Any]
 
@@ -43,14 +49,18 @@ def _integer(_name: str, value: Any, expected: str = "an integer") -> int:
 
 
 def integer_from(least: int, *, but_not: int | None = None) -> Validator:
-    """Return a validator for integers from `least` up, except `but_not`."""
+    """Return a validator for integers from `least` up, except `but_not`.
+
+    Programs write sys.maxsize for "no limit". No process makes more calls than it can number, so a
+    larger value is stored as that count, which fits every message.
+    """
 
     def check(name: str, value: Any) -> int:
         number = _integer(name, value)
         if number < least or number == but_not:
             exception = "" if but_not is None else f" and not {but_not}"
             raise WrongValueError(f"it must be {least} or more{exception}")
-        return number
+        return min(number, _ENDLESS)
 
     return check
 
@@ -61,7 +71,7 @@ def directory_or_true(_name: str, value: Any) -> str | bool | None:
     path = value.__fspath__() if hasattr(value, "__fspath__") else value
     if not isinstance(path, str):
         raise WrongTypeError(f"it must be a path or True, not {type(value).__name__}")
-    if not path or not path.isprintable():
+    if not path or not re.sub(_UNDECODED, "", path).isprintable():
         raise WrongValueError("it must be the path of a directory, in printable characters")
     return path
 
@@ -77,6 +87,15 @@ def text(_name: str, value: Any) -> str:
     if not isinstance(value, str) or not value:
         kind = WrongValueError if value == "" else WrongTypeError
         raise kind("it must be a string that is not empty")
+    return utf8(value)
+
+
+def utf8(value: str) -> str:
+    """Accept a string that a message can carry."""
+    try:
+        value.encode()
+    except UnicodeEncodeError as error:
+        raise WrongValueError(str(encoding_error(error))) from None
     return value
 
 
@@ -111,7 +130,10 @@ def num_returns(name: str, value: Any) -> NumReturns:
         if value == "dynamic":
             return "dynamic"
         raise WrongValueError('it must be 0 or more, or "streaming" for a generator')
-    return int(integer_from(0)(name, value))
+    count: int = integer_from(0)(name, value)
+    if count > RETURN_INDEX_MAX:
+        raise WrongValueError(f'it must be at most {RETURN_INDEX_MAX}: use "streaming" for more')
+    return count
 
 
 def retry_exceptions(_name: str, value: Any) -> bool | tuple[type[BaseException], ...]:
@@ -133,7 +155,7 @@ def custom_resources(_name: str, value: Any) -> dict[str, float]:
     for resource in value:
         if not isinstance(resource, str) or not resource:
             raise WrongValueError("the name of a resource must be a string that is not empty")
-        if resource in options_of:
+        if utf8(resource) in options_of:
             raise WrongValueError(
                 f"{resource!r} must be requested with the option {options_of[resource]}"
             )

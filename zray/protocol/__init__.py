@@ -33,6 +33,7 @@ No module of this package opens a socket, reads a clock or draws a random number
     packing.py            Typed wrappers around msgpack.
     peer_messages.py      The table of messages between nodes.
     purposes.py           The purpose, and so the priority, of a request for an object.
+    refusals.py           Reads from a refused message what its sender waits for.
     relay.py              Envelopes for messages between processes on different nodes.
     replicas.py           The names under which the replicas of a served name are registered.
     roles.py              The roles of cluster members.

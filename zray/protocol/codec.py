@@ -19,6 +19,7 @@ from zray.errors import LocalProtocolError, RemoteProtocolError
 
 from . import knobs
 from .limits import CHANNEL_MESSAGE_BYTES_MAX
+from .packing import encoding_error
 from .sizes import check_size
 
 
@@ -76,8 +77,12 @@ def encode(message: Message) -> bytes:
 
     Raises:
         LocalProtocolError: the header is too large. The receiver would close the connection.
+        OptionError: a string has surrogates.
     """
-    header = encode_unbounded(message)
+    try:
+        header = encode_unbounded(message)
+    except UnicodeEncodeError as error:
+        raise encoding_error(error) from None
     if len(header) > CHANNEL_MESSAGE_BYTES_MAX:
         knobs.reached("CHANNEL_MESSAGE_BYTES_MAX")
         name = name_of(type(message))

@@ -4,8 +4,12 @@ A process id has 8 bytes: the 4 random bytes of its node and 4 of its own. The i
 or actor is the id of the process that created it, followed by a 64-bit number from that process's
 counter. A new id therefore needs no round trip, cannot collide, and identifies its owner node.
 
-An object number is ``return index (24 bits) << 40 | task number (40 bits)``. The first return value
-of a task has the task's own number, so a batch of tasks is a range of numbers.
+An object number is ``return index << 40 | task number (40 bits)``. The first return value of a task
+has the task's own number, so a batch of tasks is a range of numbers.
+
+An id holds the number as it is while the index has 23 bits. A later item of a generator takes the
+bits that its task number leaves unused: its id has a 1 bit, the width of the task number (5 bits),
+the index beyond 2**23, and the task number.
 """
 
 from collections.abc import Mapping
@@ -20,12 +24,15 @@ OBJECT_ID_BYTES = 16
 GROUP_ID_BYTES = 16
 TASK_NUMBER_BITS = 40
 _INDEX_BYTES = 3
+_WIDE, _WIDE_BITS, _WIDTH_MIN = 1 << 63, 58, 9
+"""The flag of such an id, its bits for the index and the task number, and the least width."""
 TASK_NUMBER_MAX = knobs.raises((1 << TASK_NUMBER_BITS) - 1)
 """The number of tasks, calls and objects that one process can create. Further ones raise
 UserError."""
-RETURN_INDEX_MAX = knobs.raises((1 << 24) - 1)
-"""The last item of a generator that can be an object. A later item raises UserError if it is too
-large for a message, or if its ref is passed on."""
+RETURN_INDEX_MAX = knobs.raises((1 << 23) - 1)
+"""The largest num_returns, and the items that any generator can yield as objects. If its caller had
+made fewer than 2**n calls before, it can yield 2**(58 - n) more. A later item raises UserError if
+it is too large for a message, or if its ref is passed on."""
 JOB_VARIABLE = "ZRAY_JOB_ID"
 """The environment variable with a worker's job: the id of the driver in hex."""
 OWNER_VARIABLE = "ZRAY_OWNER_ID"
@@ -92,15 +99,21 @@ def owner_in(env_vars: Mapping[str, str]) -> bytes:
 def object_id(process: ProcessId, number: int) -> ObjectId:
     """Return the 16-byte id of an object, given its owner and its object number."""
     try:
-        return process + number.to_bytes(8, "big")
+        return process + number.to_bytes(8, "big", signed=True)
     except OverflowError:
-        if number < 0:
-            raise
+        return process + _widened(number).to_bytes(8, "big")
+
+
+def _widened(number: int) -> int:
+    task, beyond = task_number_of(number), (number - _WIDE) >> TASK_NUMBER_BITS
+    width = max(_WIDTH_MIN, task.bit_length())
+    if beyond >> (_WIDE_BITS - width):
         knobs.reached("RETURN_INDEX_MAX")
         raise UserError(
-            f"item {number >> TASK_NUMBER_BITS} of a generator cannot be an object, because ids end"
-            f" at item {RETURN_INDEX_MAX}: end the generator before that, and call it again"
-        ) from None
+            f"item {number >> TASK_NUMBER_BITS} of a generator cannot be an object, because its ids"
+            " are used up: end the generator before that, and call it again"
+        )
+    return _WIDE | (width - _WIDTH_MIN) << _WIDE_BITS | beyond << width | task
 
 
 def owner_of(any_id: ObjectId) -> ProcessId:
@@ -110,7 +123,12 @@ def owner_of(any_id: ObjectId) -> ProcessId:
 
 def number_of(any_id: ObjectId) -> int:
     """Return the number of this object or actor within its owner."""
-    return int.from_bytes(any_id[PROCESS_ID_BYTES:], "big")
+    number = int.from_bytes(any_id[PROCESS_ID_BYTES:], "big")
+    if number < _WIDE:
+        return number
+    extra_width, rest = divmod(number - _WIDE, 1 << _WIDE_BITS)
+    beyond, task = divmod(rest, 1 << (_WIDTH_MIN + extra_width))
+    return _WIDE + (beyond << TASK_NUMBER_BITS) + task
 
 
 def return_number(task_number: int, index: int) -> int:
@@ -125,5 +143,7 @@ def task_number_of(number: int) -> int:
 
 def task_of(return_id: ObjectId) -> ObjectId:
     """Return the id of the task that produces an object: that of its first return value."""
+    if return_id[PROCESS_ID_BYTES] & 0x80:
+        return object_id(owner_of(return_id), task_number_of(number_of(return_id)))
     task_number_at = PROCESS_ID_BYTES + _INDEX_BYTES
     return return_id[:PROCESS_ID_BYTES] + bytes(_INDEX_BYTES) + return_id[task_number_at:]

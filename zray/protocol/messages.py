@@ -327,7 +327,8 @@ class Leased(ToClient, tag=12):
     """Grants a worker lease: the client may send RUN to this idle worker directly.
 
     worker is null if the request was refused. If revoked is true, other work is waiting and the
-    lease lasts for only one time slice.
+    lease lasts for only one time slice. owner is the process or actor with which the client's tasks
+    end. The client adds it to the spec in RUN, as the node does.
     """
 
     sender = "node"
@@ -335,6 +336,7 @@ class Leased(ToClient, tag=12):
     worker: ProcessId | None
     endpoint: str
     revoked: bool
+    owner: bytes = b""
 
 
 class TasksReturned(ToClient, tag=15):

@@ -3,13 +3,14 @@
 User values are pickled instead (zray/serialization).
 """
 
+import reprlib
 import struct
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import msgpack
 
-from zray.errors import RemoteProtocolError
+from zray.errors import OptionError, RemoteProtocolError
 
 from . import knobs
 
@@ -22,8 +23,27 @@ _LONG_BYTES_MIN = knobs.tunes(1024)
 
 def packb(value: Any) -> bytes:
     """Do as msgpack.packb() without options does, in two thirds of the time."""
-    packed: bytes = _Packer().pack(value)
+    try:
+        packed: bytes = _Packer().pack(value)
+    except UnicodeEncodeError as error:
+        raise encoding_error(error) from None
     return packed
+
+
+def encode_text(text: str) -> bytes:
+    """Return a name or key in UTF-8, or raise OptionError."""
+    try:
+        return text.encode()
+    except UnicodeEncodeError as error:
+        raise encoding_error(error) from None
+
+
+def encoding_error(error: UnicodeEncodeError) -> OptionError:
+    """Return the error for a name or key with surrogates, which no message can carry."""
+    return OptionError(
+        f"{reprlib.repr(error.object)} is not valid Unicode text, like a file name that is not"
+        " UTF-8. Pass ascii() of it, or os.fsencode() of it where bytes are allowed"
+    )
 
 
 def pack_os_strings(value: Any) -> bytes:

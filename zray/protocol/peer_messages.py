@@ -96,6 +96,13 @@ class Reply(PeerMessage, kw_only=True):
     request: Count = 0
 
 
+class Refused(Reply, tag=225, kw_only=True):
+    """Replaces the reply to a request that the sender could not handle."""
+
+    senders = _ALL
+    error: str
+
+
 # -- records inside messages -----------------------------------------------------------------------
 
 

@@ -30,6 +30,7 @@ GATEWAYS_NAMESPACE = "zray-gateways"
 """The namespace in which each gateway serves an object under its id."""
 GROUP_CLASS_PREFIX = "ActorGroup["
 """The start of the class name of a group's coordinator. No class statement can produce it."""
+_ESCAPED = "hex:"
 JOURNALED = ("replay", "state")
 """The values of `recovery` with which an actor keeps a journal."""
 
@@ -75,17 +76,33 @@ def is_anonymous(namespace: str) -> bool:
     return re.fullmatch(r"job-[0-9a-f]{16}", namespace) is not None
 
 
+def location_of(directory: str) -> str:
+    """Return an absolute path in a form that messages can carry, even if it is not UTF-8."""
+    try:
+        directory.encode()
+    except UnicodeEncodeError:
+        return _ESCAPED + directory.encode(errors="surrogateescape").hex()
+    return directory
+
+
 class DurableSpec(NamedTuple):
     """The identity of a durable actor, which outlives its id, and the place of its files."""
 
-    directory: str
-    """Empty for durable=True, whose journal is in the node's data directory."""
+    location: str
+    """`directory` as location_of() writes it."""
     namespace: str
     name: str
     token: str
     """The directory's random id. Another machine may have another directory of the same name."""
     stored_namespace: str | None = None
     """The other default namespace, if the directory has the actor's state under that one."""
+
+    @property
+    def directory(self) -> str:
+        """Empty for durable=True, whose journal is in the node's data directory."""
+        if not self.location.startswith(_ESCAPED):
+            return self.location
+        return bytes.fromhex(self.location.removeprefix(_ESCAPED)).decode(errors="surrogateescape")
 
     @property
     def stable_namespace(self) -> str:

@@ -27,7 +27,7 @@ def to_units(amount: float) -> int:
     Raises:
         ValueError: the amount is negative, not finite, too large, or nonzero but below one unit.
     """
-    if not math.isfinite(amount) or amount < 0:
+    if not 0 <= amount < math.inf:
         raise ValueError(f"{amount} is not a finite number >= 0")
     if isinstance(amount, int):
         units = amount * RESOURCE_UNITS

@@ -97,8 +97,9 @@ class ActorSubmitter:
         """Remote processes that apply backpressure. Calls to them wait here."""
         self.unlocated: dict[ActorId, ActorRoute] = {}
         """Routes whose calls wait for an ACTOR_STATE, so some thread must read the transport."""
-        self.durable: dict[bytes, ActorRoute] = {}
-        """The routes of durable actors by identity. Only the bound ones are in `routes`."""
+        self.durable: WeakValueDictionary[bytes, ActorRoute] = WeakValueDictionary()
+        """The routes of durable actors by identity. Only the bound ones are in `routes`, so an
+        unbound one goes with its last handle and call."""
         self.on_unbound_call: Callable[[], None] = lambda: None
         """Called if a call waits on an unbound route."""
         self.by_name: WeakValueDictionary[ActorName, ActorRoute] = WeakValueDictionary()

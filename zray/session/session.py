@@ -551,6 +551,7 @@ class Session:
         worker = message.worker
         if worker is not None:
             self.outbox.connect(worker, message.endpoint)
+            self.tasks.leases.owner = message.owner
         self.tasks.leases.on_leased(
             self.tasks.classes[message.class_no].scheduling_key, worker, is_revoked=message.revoked
         )

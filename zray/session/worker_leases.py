@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any
 from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, messages
 from zray.protocol.codec import encode_unbounded
-from zray.protocol.ids import ProcessId
+from zray.protocol.ids import OWNER_VARIABLE, ProcessId
 from zray.protocol.limits import (
     BATCH_TASKS,
     LEASED_BACKLOG_US,
@@ -108,6 +108,8 @@ class WorkerLeases:
         self._references = references
         self._batches = batches
         self._enqueue = enqueue
+        self.owner = b""
+        """The process or actor with which this process's tasks end, as LEASED has named it."""
         self.held: dict[ProcessId, Lease] = {}
         self.requested: dict[SchedulingKey, None] = {}
         self.waiting: dict[int, TaskBatch] = {}
@@ -240,6 +242,8 @@ class WorkerLeases:
         spec = None
         if task_class.number not in lease.known_classes:
             spec = task_class.spec
+            if self.owner:  # A retry through the node must have the same idempotency keys.
+                spec = spec._replace(env_vars={**spec.env_vars, OWNER_VARIABLE: self.owner.hex()})
             steps.append(partial(lease.known_classes.add, task_class.number))
         transferred: list[tuple[bytes, bytes]] = []
         if batch.keepalive:

@@ -12,6 +12,7 @@ from zray.client import global_state
 from zray.errors import GcsError
 from zray.protocol import messages
 from zray.protocol.limits import KV_VALUE_BYTES_MAX
+from zray.protocol.packing import encode_text
 from zray.protocol.sizes import check_option_size, check_size
 
 
@@ -20,7 +21,7 @@ def _request(op: str, key: str | bytes, namespace: str, *rest: Any) -> Any:
     advice = "store a hash of a longer name instead"
     check_option_size("a key of the key-value table", key, instead=advice, error_type=GcsError)
     check_option_size("a namespace", namespace, instead=advice, error_type=GcsError)
-    packed = key.encode() if isinstance(key, str) else key
+    packed = encode_text(key) if isinstance(key, str) else key
     return global_state.runtime().rpc.request(messages.Kv(op, [namespace, packed, *rest]))
 
 

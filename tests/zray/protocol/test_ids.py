@@ -12,6 +12,7 @@ from zray.protocol.ids import (
     external_process_id,
     node_id,
     node_of,
+    number_of,
     object_id,
     return_number,
     task_of,
@@ -42,8 +43,14 @@ def test_a_random_guest_id_never_collides_with_a_worker_id() -> None:
 
 
 @pytest.mark.reaches("protocol.ids.RETURN_INDEX_MAX")
-def test_an_item_beyond_the_width_of_the_return_index_raises_a_typed_error() -> None:
-    last = object_id(NODE, return_number(5, RETURN_INDEX_MAX))
-    assert task_of(last) == object_id(NODE, 5)
-    with pytest.raises(UserError, match="item 16777216 of a generator"):
-        object_id(NODE, return_number(5, RETURN_INDEX_MAX + 1))
+@pytest.mark.parametrize("width", [9, 13, 24, 40])
+def test_the_items_of_a_generator_take_the_bits_that_its_task_number_leaves(width: int) -> None:
+    last, ids = RETURN_INDEX_MAX + (1 << 58 - width), set[bytes]()
+    for task in (1 << width - 1, (1 << width) - 1):
+        for index in (RETURN_INDEX_MAX, RETURN_INDEX_MAX + 1, RETURN_INDEX_MAX + 2, last):
+            ids.add(item := object_id(NODE, return_number(task, index)))
+            assert number_of(item) == return_number(task, index)
+            assert task_of(item) == object_id(NODE, task)
+        with pytest.raises(UserError, match=f"item {last + 1} of a generator"):
+            object_id(NODE, return_number(task, last + 1))
+    assert len(ids) == 8
