@@ -178,9 +178,13 @@ class _Runtime(AllParts):
         self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
         self.control_handlers: dict[int, Any] = {}
         self.hooks = Hooks(before_wait=worker.send_step)
+        self.alarms: dict[Any, float] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._worker, name)
+
+    def set_alarm(self, _callback: Any, _at: float) -> None:
+        """Do nothing. test_dead_callers.py has the scenarios of a worker's alarms."""
 
     def hand_over(self, *_ending: Any, **_more: Any) -> None:
         """Do nothing. tests/property/test_kept_calls_machine.py has the model of a handover."""

@@ -290,7 +290,7 @@ class SimProcess:
             _first, low, _high = astuple(message)
             seen["tail requeued" if low else "whole batch requeued"] += 1
         elif isinstance(message, messages.Leased):
-            _class_number, worker, _endpoint, _revoked = astuple(message)
+            _class_number, worker, _endpoint, _revoked, _owner = astuple(message)
             seen["lease refused" if worker is None else "lease granted"] += 1
             seen["second lease granted"] += worker is not None and bool(tasks.leases.held)
             seen["batch waited for a grant"] += len(tasks.leases.waiting)
