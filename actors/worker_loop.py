@@ -26,7 +26,7 @@ from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.protocol import knobs, messages
 from zray.protocol.end_reasons import JOB_ENDED
-from zray.protocol.ids import node_of
+from zray.protocol.ids import node_of, owner_in
 from zray.protocol.known_classes import KNOWN_CLASSES_MAX
 from zray.protocol.limits import BLOCKED_AFTER_S
 from zray.protocol.packing import unpackb
@@ -95,6 +95,7 @@ class WorkerLoop(Worker):
         self.tasks = TaskExecutor(context, self.interrupts, self.blocked_notifier)
         self.actors = ActorExecutor(context)
         self.dispatcher = self.actors.dispatcher
+        self.actors.dead_callers.submitters = lambda: (client for client, _no in [*self.classes])
         self.idempotent_calls = IdempotentCalls(context)
         context.values.next_calls = self._next_calls
         self._early_cancels = self.dispatcher.callers.early_cancels
@@ -267,6 +268,9 @@ class WorkerLoop(Worker):
         runtime.receiver.wait_until(
             lambda: not (self._is_graceful_exit and runtime.session.is_needed)
         )
+        is_task_worker = self._is_graceful_exit and self.context.journaled is None
+        if is_task_worker and self.idempotent_calls.has_unreported:
+            self.idempotent_calls.report_finished()  # It may never have been idle.
         if is_blocked:
             runtime.sender.notify(messages.Unblocked())
         events.span.close(time.monotonic())
@@ -480,6 +484,8 @@ class WorkerLoop(Worker):
             if self.context.early_ready.actors:
                 self.context.early_ready.answer()
         elif isinstance(message, messages.Run):
+            if message.spec is not None:
+                self.actors.dead_callers.watch(message.client, owner_in(message.spec.env_vars))
             self._on_run(sender, message, payloads)
         elif isinstance(message, messages.StartActor):
             now = time.monotonic()
@@ -494,6 +500,10 @@ class WorkerLoop(Worker):
             self.context.values.set_credit(sender, message)
         elif isinstance(message, messages.ConsumerDied):
             self.context.outbound.consumed(message.consumer, message.number, -1, has_died=True)
+        elif isinstance(message, messages.Gone):
+            for key in [(client, no) for client, no in self.classes if client in message.ids]:
+                del self.classes[key]  # The node sends the spec with each task of a dead client.
+            self.actors.dead_callers.on_gone(message)
 
     def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""

@@ -39,7 +39,7 @@ from .failover.inheritance import Inheritance
 from .failover.lineage import LineageFailover
 from .gcs_client.function_table import RemoteFunctions
 from .gcs_client.gcs_service import GcsService
-from .handlers import consumer_probes, process_death
+from .handlers import consumer_probes, liveness, process_death
 from .handlers.commands import kill_worker, perform_objects
 from .handlers.process_rpc import code_arrived
 from .handlers.spillback import SpillbackHandlers
@@ -182,6 +182,7 @@ class Cluster:
 
         self.members.on_any_peer(peer_messages.LinkHello, self.on_hello)
         self.members.on(peer_messages.ProbeConsumer, partial(consumer_probes.on_peer_probe, self))
+        self.members.on_request(peer_messages.FindHeld, partial(liveness.on_peer_request, self))
         self.members.on(peer_messages.JobEnded, self._on_job_ended)
         arrivals, control = self.inbox.descriptors
         node.loop.watch(arrivals, self._readable, may_only_relay=True)
@@ -266,6 +267,13 @@ class Cluster:
         while self.inbox.departed:
             self._departed(self.inbox.departed.popleft())
 
+    def refuse(self, peer: bytes, error: Exception) -> None:
+        """Count and log a message of another node whose handler has failed."""
+        self.refused += 1
+        if self.refused < 100:
+            bug = None if isinstance(error, errors.ZrayError) else error
+            _log.warning(f"refused a message of node {peer.hex()}: {error!r}", exc_info=bug)
+
     def relay_only(self) -> None:
         """Handle incoming messages for as long as they only need relaying.
 
@@ -313,6 +321,8 @@ class Cluster:
         # reconnect.
         for lost in [each for each in self.losses if self.membership.is_dead(each)]:
             del self.losses[lost]
+            self.node.actor_manager.process_died(lost, "its node is dead")  # It may be a watcher.
+            process_death.unsubscribe(self.node, lost)
 
     # -- membership ------------------------------------------------------------------------------
 

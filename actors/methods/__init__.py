@@ -12,6 +12,7 @@ Calls:
     incarnations.py        matches each call to the incarnation that it is meant for
     reply_cache.py         keeps the replies that a broken peer link may lose
     timer_clock.py         the clock of stored timers, which the wall clock does not move
+    dead_callers.py        drops what is kept for callers that are gone for good
     self_waits.py          detects an actor that waits for a call to itself
     edge_chasing.py        the rule of the probes that find a cycle of waits between actors
     deadlocks.py           its I/O layer

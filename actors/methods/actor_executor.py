@@ -8,6 +8,7 @@ call starts. An exception from user code never ends the worker.
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import os
 import threading
@@ -43,6 +44,7 @@ from .batches import members_of
 from .call_executor import CallExecutor
 from .concurrency_groups import GroupLoops
 from .crashes import CrashHandler
+from .dead_callers import DeadCallers
 from .deadlocks import Deadlocks
 from .dispatcher import Dispatcher
 from .event_loop import EventLoop
@@ -56,6 +58,9 @@ from .upgrade import Upgrades
 
 IncarnationId = tuple[bytes, int]
 """An actor id and an incarnation number."""
+_GC_DELAY_S = 0.1
+_GC_OVERHEAD_RATIO = 50
+"""The collections after ended actors take at most 1/50 of a shared worker's time."""
 _now = time.monotonic
 
 
@@ -75,6 +80,8 @@ class ActorExecutor:
         )
         context.watch_tasks = self.watch_tasks
         self.deadlocks = Deadlocks(self.dispatcher, self.instances)
+        self.dead_callers = DeadCallers(self)
+        self.dispatcher.on_new_caller = self.dead_callers.watch
         self._self_waits = SelfWaits(self)
         self.threads = ThreadPools(self.dispatcher)
         self.loop: EventLoop | None = None
@@ -94,6 +101,7 @@ class ActorExecutor:
         the next incarnation needs."""
         self._initializing: dict[IncarnationId, ActorEnd | None] = {}
         """The actors whose async __init__ is running, each with any ActorEnd that came early."""
+        self._gc_at = 0.0
         self._upgrades = Upgrades(context)
         self._system_methods: dict[str, Callable[..., Any]] = {
             "__zray_checkpoint__": lambda instance: _recovery_of(instance).request_checkpoint(),
@@ -273,6 +281,8 @@ class ActorExecutor:
                 messages.ActorStarted([(start.actor, start.incarnation, instance.error)]),
             )
         context.outbound.actor_started()
+        if instance.mailbox.callers() or (instance.recovery and instance.recovery.callers()):
+            self.dead_callers.watch()
         if exits is not None:
             self._exit(instance, f"{instance.class_name}.__init__", exits)
 
@@ -296,17 +306,23 @@ class ActorExecutor:
     def _run_background_tasks(self, instance: Instance) -> None:
         """Run one iteration of a serial actor's loop, in place of a call."""
         assert instance.loop is not None
+        self.between_calls(instance, instance.loop.step, if_busy=instance.loop.postpone)
+
+    def between_calls(
+        self, instance: Instance, work: Callable[[], object], if_busy: Callable[[], object] = bool
+    ) -> None:
+        """Do some work in the context of a journaled actor, in place of a call."""
         with instance.lock:
             if instance.ended or instance.error is not None:
                 return
             if instance.busy or instance.info in self.creating:
-                instance.loop.postpone()
+                if_busy()
                 return
             instance.busy = True
         before = current_task.local.set(instance.running)
         try:
             with self._switched_to(instance):
-                instance.loop.step()
+                work()
         except SystemExit as error:
             self._exit(instance, "a task of its event loop", error)
         finally:
@@ -519,6 +535,25 @@ class ActorExecutor:
             is_needed = instance.busy or instance in self._retained.get(instance.actor, ())
         if self.context.shared and not is_needed:
             _take_value(instance)
+            if instance.recovery is not None:
+                self._collect_soon()
+
+    def _collect_soon(self) -> None:
+        """Free the parts of a closed journal, which hold objects and form reference cycles."""
+        runtime = self.context.runtime
+        with runtime.lock:
+            runtime.timers.set_alarm(self._on_collect_due, max(_now() + _GC_DELAY_S, self._gc_at))
+
+    def _on_collect_due(self) -> None:
+        self.context.call_soon(self._collect)
+
+    def _collect(self) -> None:
+        if self.dispatcher.switcher is not None:
+            self.dispatcher.switcher.release_removed()
+        started = _now()
+        gc.collect()
+        self._gc_at = _now() + (_now() - started) * _GC_OVERHEAD_RATIO
+        self.context.runtime.sender.flush()
 
     def _on_stopped(self, instance: Instance) -> None:
         """End an actor that runs no call and will start none."""

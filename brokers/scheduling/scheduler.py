@@ -290,8 +290,11 @@ class Scheduler:
             lessee=client,
             may_be_running=is_driver or not is_done,
         )
-        for class_key in [class_key for class_key in self.classes if class_key[0] == client]:
+        class_keys = [class_key for class_key in self.classes if class_key[0] == client]
+        for class_key in class_keys:
             del self.classes[class_key]
+        for worker in self.workers.values() if class_keys else ():
+            worker.known_classes.difference_update(class_keys)
         self.schedule()
 
     # -- workers ---------------------------------------------------------------------------------
@@ -639,7 +642,8 @@ class Scheduler:
         known, is_first = task_class.key in worker.known_classes, False
         if not known:
             is_first = must_start_over(worker.known_classes)
-            worker.known_classes.add(task_class.key)
+            if task_class.key in self.classes:  # A worker forgets the classes of a dead client.
+                worker.known_classes.add(task_class.key)
             worker.had_at_most_once_tasks |= task_class.runs_once
         self.commands.append(
             Run(

@@ -16,6 +16,7 @@ from .end_reasons import EndReason
 from .fields import (
     ActorId,
     AttemptId,
+    CallerId,
     CodeId,
     Count,
     CountOrMinusOne,
@@ -242,6 +243,13 @@ class ConsumerDied(ToWorker, tag=27):
     number: Count
 
 
+class Gone(ToWorker, tag=227):
+    """The reply to FIND_GONE: those of its ids that will never call again."""
+
+    sender = "node"
+    ids: list[CallerId]
+
+
 # -- messages for a client -------------------------------------------------------------------------
 
 
@@ -330,7 +338,8 @@ class Leased(ToClient, tag=12):
     """Grants a worker lease: the client may send RUN to this idle worker directly.
 
     worker is null if the request was refused. If revoked is true, other work is waiting and the
-    lease lasts for only one time slice.
+    lease lasts for only one time slice. owner is the process or actor with which the client's tasks
+    end. The client adds it to the spec in RUN, as the node does.
     """
 
     sender = "node"
@@ -338,6 +347,7 @@ class Leased(ToClient, tag=12):
     worker: ProcessId | None
     endpoint: str
     revoked: bool
+    owner: bytes = b""
 
 
 class TasksReturned(ToClient, tag=15):
@@ -818,6 +828,13 @@ class Journaled(Rpc, tag=69):
     actor: ActorId
     request: Count
     objects: list[ObjectId]
+
+
+class FindGone(Rpc, tag=226):
+    """Asks which of these processes and actors are gone for good. The reply is GONE."""
+
+    sender = "worker"
+    ids: list[CallerId]
 
 
 class CallsAnswered(Rpc, tag=231):

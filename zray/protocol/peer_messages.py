@@ -20,6 +20,7 @@ from .fields import (
     ActorId,
     Amounts,
     AttemptId,
+    CallerId,
     CodeId,
     Count,
     CountOrMinusOne,
@@ -93,6 +94,13 @@ class Reply(PeerMessage, kw_only=True):
     """The base of the replies, which repeat the id of their Request."""
 
     request: Count = 0
+
+
+class Refused(Reply, tag=225, kw_only=True):
+    """Replaces the reply to a request that the sender could not handle."""
+
+    senders = _ALL
+    error: str
 
 
 # -- records inside messages -----------------------------------------------------------------------
@@ -551,6 +559,19 @@ class CallsAnswered(PeerMessage, tag=kind_of(messages.CallsAnswered)):
 
     def is_authorized(self, sender: OwnedNodes, receiver: OwnedNodes) -> bool:
         return self.keeper in receiver
+
+
+class FindHeld(Request, tag=228, kw_only=True):
+    """Asks which of these processes and actors may still call, as far as the receiver knows."""
+
+    senders = _ALL
+    ids: list[CallerId]
+
+
+class Held(Reply, tag=229, kw_only=True):
+    """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps."""
+
+    ids: list[CallerId]
 
 
 class RenewActorLease(PeerMessage, tag=153):

@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any
 from zray.interrupts.atomic import atomically
 from zray.protocol import knobs, messages
 from zray.protocol.codec import encode_unbounded
-from zray.protocol.ids import ProcessId
+from zray.protocol.ids import OWNER_VARIABLE, ProcessId
 from zray.protocol.known_classes import must_start_over
 from zray.protocol.limits import (
     BATCH_TASKS,
@@ -109,6 +109,8 @@ class WorkerLeases:
         self._references = references
         self._batches = batches
         self._enqueue = enqueue
+        self.owner = b""
+        """The process or actor with which this process's tasks end, as LEASED has named it."""
         self.held: dict[ProcessId, Lease] = {}
         self.requested: dict[SchedulingKey, TaskClass] = {}
         """The pending requests, each with the class that the reply will name."""
@@ -242,6 +244,8 @@ class WorkerLeases:
         spec, is_first = None, False
         if task_class.number not in lease.known_classes:
             spec, is_first = task_class.spec, must_start_over(lease.known_classes)
+            if self.owner:  # A retry through the node must have the same idempotency keys.
+                spec = spec._replace(env_vars={**spec.env_vars, OWNER_VARIABLE: self.owner.hex()})
             steps.append(partial(lease.known_classes.add, task_class.number))
         transferred: list[tuple[bytes, bytes]] = []
         if batch.keepalive:
