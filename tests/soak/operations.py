@@ -82,6 +82,12 @@ class AsyncCounter:
         return value
 
 
+@operation
+def busy_loop_without_zray(_service, _round_number):
+    """Shows whether the machine's other load has changed."""
+    return bool(sum(range(3_000_000)))
+
+
 # -- tasks and objects -----------------------------------------------------------------------------
 
 

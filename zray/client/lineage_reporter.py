@@ -9,6 +9,7 @@ queried. It holds no references and never blocks a call. Excess records are drop
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -41,7 +42,8 @@ class _Parent:
     __slots__ = ("children", "execution", "reported", "task")
 
     def __init__(self, execution: Execution, children: list[int]) -> None:
-        self.execution = execution
+        self.execution = weakref.ref(execution)
+        """A concurrent call has an execution of its own, which ends by being dropped."""
         self.task = execution.submitter, execution.current_number()
         self.children = children
         self.reported = 0
@@ -134,7 +136,8 @@ class LineageReporter:
             del self._records[:count]
             for parent in self._parents[:]:
                 # Check this before reading the list.
-                is_finished = parent.execution.children is not parent.children
+                execution = parent.execution()
+                is_finished = execution is None or execution.children is not parent.children
                 records.extend(parent.new_records())
                 if is_finished:
                     self._parents.remove(parent)

@@ -103,6 +103,7 @@ class Execution:
     __slots__ = (
         *("cancelled", "children", "submitter", "exit_request", "name", "number", "info"),
         *("children_to_cancel", "deadline", "started_at", "task", "thread", "values", "method"),
+        "__weakref__",
     )
     children_to_cancel: list[int]
     """The children that had been submitted when the execution was cancelled."""

@@ -65,6 +65,10 @@ class TaskNumberBlocks:
         self._blocks: dict[tuple[int, int], tuple[int, int]] = {}
         """The next number and the remaining count, by task class and depth."""
 
+    def release(self, class_number: int) -> None:
+        for depth in range(_DEPTHS):
+            self._blocks.pop((class_number, depth), None)
+
     def take(self, task_class: TaskClass, depth: int) -> int:
         """Return a number for a task at this dependency depth."""
         key = (task_class.number, depth % _DEPTHS)

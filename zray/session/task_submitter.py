@@ -64,6 +64,8 @@ class TaskSubmitter:
     def register_class(self, spec: TaskSpec) -> TaskClass:
         """Register a task class with the node under a new number, and release the dropped ones."""
         if dropped := [each.key for each in self._dropped_classes]:
+            for number in dropped:
+                self.number_blocks.release(number)
             steps = [partial(self.classes.pop, number) for number in dropped]
             taken = partial(self._dropped_classes.__delitem__, slice(len(dropped)))
             # The message follows the last SUBMIT of these classes.

@@ -112,3 +112,13 @@ def test_a_record_that_lacks_references_is_counted(
     origins.record_call(9, "C", (1, 2, 3))
     origins.send()
     assert (client.sent, client.dropped) == ([[8, "C", [1, 2]], [9, "C", [1, 2]]], 1)
+
+
+def test_a_parent_is_reported_and_forgotten_after_its_execution_is_dropped(client, origins) -> None:
+    execution = Execution(CALLER, 7, "method", None)
+    execution.children = [3]
+    origins.track_parent(execution, execution.children)
+    del execution
+    origins.send()
+    assert client.sent == [[object_id(CALLER, 7), [3]]]
+    assert not origins._parents

@@ -153,7 +153,9 @@ def test_a_checkpoint_of_format_3_inherits_the_attempts_that_it_omits(path: str)
     written.append(
         CHECKPOINT, bytes.fromhex("0300000000000000119f038090c400c3c09090c0c090c0c00080")
     )
-    assert [[*each] for each in JournalContents(written.records()).attempt_records] == [record]
+    assert [[*each] for each in JournalContents(written.records()).attempt_records] == [
+        [*record, b""]
+    ]
 
 
 def test_a_checkpoint_keeps_the_stored_order_of_its_fields() -> None:
@@ -166,7 +168,15 @@ def test_a_checkpoint_keeps_the_stored_order_of_its_fields() -> None:
             for each in (call, [*call, [b"node", 1.0, 2.0, 0.0]])
         ],
         [[b"timer", b"placeholder", b"payload", 5.0, None, None]],
-        *([1, 2, 3], 40, [[b"caller", [4]]], [[8, 1.0, 0, 1, []]], ["socket"], 50, {b"caller": 5}),
+        *(
+            [1, 2, 3],
+            40,
+            [[b"caller", [4]]],
+            [[8, 1.0, 0, 1, [], b"origin"]],
+            ["socket"],
+            50,
+            {b"caller": 5},
+        ),
     ]
     packed = msgpack.packb(fields)
     header = b"\x03" + len(packed).to_bytes(8) + packed
