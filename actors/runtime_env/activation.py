@@ -135,6 +135,8 @@ class ActiveRuntimeEnv:
 
             self._modules = [cache_path(directory, name) for name in self.archives]
             self.working_dir = self._modules[0] if working_dir else None
+        if self.working_dir:  # The job's details may arrive before the worker has entered it.
+            self._python_path = [os.path.join(self.working_dir, each) for each in self._python_path]
 
     def has_files(self) -> bool:
         """Return whether all archives are unpacked on this node."""

@@ -161,9 +161,7 @@ class WorkerPool:
             os.set_blocking(descriptor, False)
             self._watch(descriptor, partial(self._read_output, worker, descriptor))
         message = encode(messages.Fork(process, dict(env), worker.region, worker.exec_error))
-        while not self.channel.flush():
-            self._wait_writable()
-        self.channel.queue(message, (out_write, err_write))
+        self._send(message, (out_write, err_write))
         os.close(out_write)
         os.close(err_write)
         return worker
@@ -182,9 +180,13 @@ class WorkerPool:
 
     def _notify(self, message: messages.ToZygote) -> None:
         if not isinstance(self.zygote, NoProcess):
-            self.channel.queue(encode(message))
-            while not self.channel.flush():
-                self._wait_writable()
+            self._send(encode(message))
+
+    def _send(self, packed: bytes, descriptors: tuple[int, ...] = ()) -> None:
+        """Send a whole message to the zygote. Nothing else would write the rest of a long one."""
+        self.channel.queue(packed, descriptors)
+        while not self.channel.flush():
+            self._wait_writable()
 
     def _free_regions(self) -> None:
         forgotten, self._forgotten = self._forgotten, []
@@ -195,7 +197,7 @@ class WorkerPool:
                 self._started_calls.free(worker.region)
 
     def _wait_writable(self) -> None:
-        # A descriptor cannot be queued after unsent bytes. Flushing them takes microseconds.
+        # The zygote reads at once, so this takes microseconds.
         self.channel.socket.setblocking(True)
         try:
             self.channel.flush()
@@ -325,9 +327,7 @@ class WorkerPool:
         """Have the zygote pause a worker whenever its slot in the lease table has expired."""
         descriptors = () if self._has_table else (table.read_only_fd,)
         self._has_table = True
-        while not self.channel.flush():
-            self._wait_writable()
-        self.channel.queue(encode(messages.FenceWorker(process, slot)), descriptors)
+        self._send(encode(messages.FenceWorker(process, slot)), descriptors)
 
     def has_processes(self, process: bytes) -> bool:
         """Return whether a worker or any of its descendants may still run."""

@@ -126,6 +126,12 @@ def test_a_function_keeps_its_working_dir_when_another_task_calls_it(project):
     assert ray.get(outer.remote(ref), timeout=30)[0] == 7
 
 
+def test_a_variable_may_be_longer_than_a_socket_buffer():
+    env = {"env_vars": {"LONG": "x" * 1_000_000}}
+    ref = ray.remote(runtime_env=env)(lambda: len(os.environ["LONG"])).remote()
+    assert ray.get(ref, timeout=30) == 1_000_000
+
+
 def test_a_variable_can_expand_variables_of_the_node():
     env = {"env_vars": {"MINE": "${HOME}:${NOT_SET_ANYWHERE}:$HOME"}}
     ref = ray.remote(runtime_env=env)(lambda: os.environ["MINE"]).remote()

@@ -48,8 +48,8 @@ HOMES = (
     Fault(
         "a dead owner node is taken over twice",
         "brokers/peers/membership.py",
-        "if row.successor and self.successors.get(row.node) != row.successor:",
-        "if row.successor:",
+        "elif self.successors.get(row.node) != row.successor:",
+        "else:",
         _MEMBERS + "test_a_failover_starts_once_however_often_the_table_is_read",
     ),
     Fault(

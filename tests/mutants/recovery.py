@@ -250,8 +250,8 @@ RECOVERY = (
     Fault(
         "a restarted actor gets no journal",
         "brokers/handlers/commands.py",
-        "        node.cluster.journals.transfer(command.actor, command.executing_node)\n",
-        "        pass\n",
+        "        node.cluster.journals.transfer(\n",
+        "        (lambda *_, **__: None)(\n",
         _NODES + "test_an_actor_survives_its_executing_node",
     ),
     Fault(

@@ -89,6 +89,9 @@ class FunctionTable:
         if refs:
             self._refs[digest] = refs
 
+    def kept(self, digest: bytes) -> Sequence[Any]:
+        return self._refs.get(digest, ())
+
     def has(self, digest: bytes) -> bool:
         return digest in self._exported
 

@@ -80,6 +80,6 @@ def portable_options(runtime: CoreWorker | None, options: Options) -> Options:
     runtime_env = options.runtime_env
     if runtime is None or not runtime_env or runtime_env.keys() <= {"env_vars", "config"}:
         return options
-    from zray.client.runtime_env_upload import upload_for_values
+    from zray.client.runtime_env_upload import upload_for_pickle
 
-    return replace(options, runtime_env=upload_for_values(runtime, runtime_env))
+    return replace(options, runtime_env=upload_for_pickle(runtime, runtime_env))

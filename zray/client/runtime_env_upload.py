@@ -13,7 +13,7 @@ import hashlib
 import mmap
 import os
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import IO, Any
 
@@ -42,29 +42,47 @@ _PART_BYTES = knobs.tunes(4 << 20, tiny=64 << 10)
 _GCS_PREFIX, _OBJECTS_PREFIX = "gcs-", "objects-"
 
 
-def persist(runtime: CoreWorker, parts: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy a runtime_env's archives to the GCS, and return the runtime_env with their new names."""
-    with runtime.functions.uploading():
-        return _persist(runtime, parts)
+class CarriedArchive(str):
+    """The name of an archive in a value. Its parts are references of that value, and so they last
+    as long as it does: after a drain, and in the journal of a durable actor.
+    """
+
+    refs: Sequence[ObjectRef[Any]]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return carried_archive, (parse_files_name(self)[0], self.refs)
 
 
-def _persist(runtime: CoreWorker, parts: Mapping[str, Any]) -> dict[str, Any]:
+def carried_archive(digest: str, refs: Sequence[ObjectRef[Any]]) -> CarriedArchive:
+    """Name an archive by its parts, which a resume gives new ids. Stored pickles name this."""
+    list_id = _hash(b"".join(ref.id for ref in refs))
+    name = CarriedArchive(files_name(digest, _OBJECTS_PREFIX + list_id.hex()))
+    name.refs = refs
+    return name
+
+
+def _map_archives(parts: Mapping[str, Any], change: Callable[[str], str]) -> dict[str, Any]:
+    """Return an uploaded runtime_env with another name for each of its archives."""
     result = dict(parts)
     if "working_dir" in result:
-        result["working_dir"] = _persist_archive(runtime, result["working_dir"])
+        result["working_dir"] = change(result["working_dir"])
     if "py_modules" in result:
-        result["py_modules"] = [_persist_archive(runtime, entry) for entry in result["py_modules"]]
+        result["py_modules"] = [*map(change, result["py_modules"])]
     for installer in INSTALLERS:
         if local := result.get(installer, {}).get("local"):
             records = {name: LocalFiles(*fields) for name, fields in local.items()}
-            persisted = {
-                name: entry._replace(
-                    archive=entry.archive and _persist_archive(runtime, entry.archive)
-                )
+            changed = {
+                name: entry._replace(archive=entry.archive and change(entry.archive))
                 for name, entry in records.items()
             }
-            result[installer] = {**result[installer], "local": persisted}
+            result[installer] = {**result[installer], "local": changed}
     return result
+
+
+def persist(runtime: CoreWorker, parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy a runtime_env's archives to the GCS, and return the runtime_env with their new names."""
+    with runtime.functions.uploading():
+        return _map_archives(parts, partial(_persist_archive, runtime))
 
 
 def upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
@@ -73,15 +91,37 @@ def upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any
     Raises:
         RuntimeEnvSetupError: a directory, a module or the requirements cannot be read.
     """
+
+    def publish(name: str) -> str:
+        if isinstance(name, CarriedArchive):
+            return _list_objects(runtime, parse_files_name(name)[0], name.refs)
+        return name
+
     with runtime.functions.uploading():
-        return _upload(runtime, runtime_env)
+        return _map_archives(_upload(runtime, runtime_env), publish)
 
 
-def upload_for_values(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
-    """Do upload() for a runtime_env that travels in a value, and keep its files for the job."""
+def upload_for_job(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """Do upload(), and keep the files for as long as this process's job."""
     uploaded = upload(runtime, runtime_env)
     runtime.functions.pin(ids_in_text(repr(uploaded)))
     return uploaded
+
+
+def upload_for_pickle(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """Do upload() for the options of a remote function or class that is being pickled."""
+    if functions.is_exporting():  # A durable actor's class can't capture references.
+        return upload_for_job(runtime, runtime_env)
+
+    def carry(name: str) -> str:
+        refs = runtime.functions.kept(_list_id(name))
+        if not refs:  # It is in the GCS, or another process has pinned it.
+            runtime.functions.pin([_list_id(name)])
+        return carried_archive(parse_files_name(name)[0], refs) if refs else name
+
+    uploaded = upload(runtime, runtime_env)
+    runtime.functions.pin(ids_in_text(uploaded.get(HOOK) or ""))
+    return _map_archives(uploaded, carry)
 
 
 def _upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
@@ -230,6 +270,11 @@ def _put(runtime: CoreWorker, file: IO[bytes]) -> str:
         for start in range(0, len(data), _OBJECT_BYTES)
     )
     refs = [runtime.objects.put(part, partial(ObjectRef, runtime)) for part in parts]
+    return _list_objects(runtime, digest, refs)
+
+
+def _list_objects(runtime: CoreWorker, digest: str, refs: Sequence[ObjectRef[Any]]) -> str:
+    """Store the list of an archive's objects, and return the archive's name."""
     list_id = _put_code(runtime, b"".join(ref.id for ref in refs), refs)
     runtime.functions.keep(list_id, refs)
     return files_name(digest, _OBJECTS_PREFIX + list_id.hex())
@@ -259,9 +304,13 @@ def _persist_archive(runtime: CoreWorker, name: str) -> str:
 
 
 def _put_code(runtime: CoreWorker, data: bytes, refs: Sequence[ObjectRef[Any]] = ()) -> bytes:
-    digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
+    digest = _hash(data)
     runtime.functions.store(digest, data, refs)
     return digest
+
+
+def _hash(data: bytes) -> bytes:
+    return hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
 
 
 def _setup_error(text: str) -> RuntimeEnvSetupError:

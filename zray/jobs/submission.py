@@ -10,7 +10,7 @@ from typing import Any
 import zray
 from zray import errors
 from zray.client import global_state
-from zray.client.runtime_env_upload import persist, upload_for_values
+from zray.client.runtime_env_upload import persist, upload_for_job
 from zray.host.paths import printable
 from zray.jobs.supervisor import JobSupervisor
 from zray.jobs.table import JobTable
@@ -47,7 +47,7 @@ def submit(directory: str, spec: JobSpec) -> None:
     runtime = global_state.connect(directory, log_to_driver=False, details=details)
     global_state.set_runtime(runtime)
     try:
-        spec = spec.with_runtime_env(upload_for_values(runtime, spec.runtime_env))
+        spec = spec.with_runtime_env(upload_for_job(runtime, spec.runtime_env))
         spec = spec._replace(entrypoint=_listed(spec.entrypoint))
         # Ray runs an entrypoint on the head, and scripts refer to the files there.
         node = _choose_node(prefers_head=bool(spec.shell_command))

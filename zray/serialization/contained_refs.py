@@ -80,6 +80,17 @@ def record(ref: Any) -> bool:
     return False
 
 
+def innermost() -> CodeType | None:
+    """Return the code of the function that collects the references of this thread's pickle."""
+    collector = open_collectors.get(get_ident())
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code in implicit_collectors or (collector and frame is collector.function):
+            return frame.f_code
+        frame = frame.f_back
+    return None
+
+
 def _is_on_stack(function: FrameType, frame: FrameType | None) -> bool:
     """Return whether `frame` is the frame of a function or of one of its callees."""
     while frame is not None and frame is not function:

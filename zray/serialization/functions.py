@@ -54,6 +54,11 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
     return hashlib.blake2b(data, digest_size=FUNCTION_ID_BYTES).digest(), data, refs
 
 
+def is_exporting() -> bool:
+    """Return False only if this thread is pickling a value, which can have references."""
+    return contained_refs.innermost() in (export.__code__, None)
+
+
 def load(data: bytes) -> Any:
     """Load a function or class that export() has pickled.
 
