@@ -227,7 +227,7 @@ def test_the_default_directory_may_be_deleted_by_a_reboot(
     kill(place, first)
     shutil.rmtree(first["directory"])
     shutil.rmtree(files)
-    (state,) = Path(place.env["XDG_STATE_HOME"], "zray").iterdir()
+    (state,) = filter(Path.is_dir, Path(place.env["XDG_STATE_HOME"], "zray").iterdir())
     assert stat.S_IMODE(state.stat().st_mode) == 0o700
     second = start_default()
     assert second.get("address") == first.get("address")

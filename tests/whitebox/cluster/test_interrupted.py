@@ -72,7 +72,7 @@ def a_round(echo: Any, *, waits_for_weights: bool) -> Any:
     """Run a round of tasks that appear short, so that they are split among leased workers."""
     tasks = global_state.runtime().session.tasks
     wait_until(lambda: zray.get(same.remote(0)) == 0 and tasks.leases.held)
-    for task_class in tasks.classes:
+    for task_class in tasks.living_classes():
         task_class.estimate_us, task_class.may_pipeline = 2000, True
     weights = echo.same.remote(1) if waits_for_weights else 1
     return zray.get([same.remote(weights) for _ in range(6)])
@@ -84,7 +84,7 @@ def a_window() -> Any:
     wait_until(lambda: zray.get(same.remote(0)) == 0 and runtime.session.tasks.leases.held)
     refs = []
     for number in range(5):
-        for task_class in runtime.session.tasks.classes:
+        for task_class in runtime.session.tasks.living_classes():
             task_class.estimate_us, task_class.may_pipeline = 1000, True
         refs.append(same.remote(number))
         zray.wait(refs[-1:], timeout=0)  # Flushes this task by itself.
