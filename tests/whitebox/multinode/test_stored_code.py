@@ -167,18 +167,24 @@ def test_values_keep_the_classes_of_an_ended_job_wherever_they_wait(directories,
 
 
 SPILLER = """
-refs = [zray.put(value(f"c{number}", 10**6)) for number in range(12)]
-zray.get(zray.get_actor("keeper").keep.remote(refs))
+for number in range(12):
+    zray.get(zray.get_actor("keeper").keep.remote([zray.put(value(f"c{number}", 10**6))]))
 """
 
 
 def test_spilled_values_keep_their_classes(promptly, own_nodes, no_leaks):
     with zray.init("local", num_cpus=1, namespace="shared", object_store_memory=40 << 20):
         keeper = zray.remote(num_cpus=0)(Keeper).options(name="keeper").remote()
-        sentinel = bytes.fromhex(
-            run(PRELUDE + SPILLER + SENTINEL, global_state.runtime().directory)
-        )
-        wait_until(lambda: not is_stored(sentinel), 60)
+        directory = global_state.runtime().directory
+        run(PRELUDE + SPILLER, directory)
+        others = []
+
+        def has_spilled():
+            others.append(zray.put(numpy.ones(10**6)))
+            return "ON_DISK" in [row["state"] for row in state.list_objects()]
+
+        wait_until(has_spilled, 30)
+        await_collection(directory)
         assert zray.get(keeper.describe.remote(), timeout=30) == [f"c{n}" for n in range(12)]
 
 
