@@ -11,6 +11,7 @@ process's messages until the lineage of the references in them is replicated.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import shutil
 from pathlib import Path
@@ -256,10 +257,19 @@ class LineageReplicas:
         replicas = self.replicas.setdefault((node, incarnation), {})
         replica = replicas.get(job)
         if replica is None:
-            path = self._path / f"{node.hex()}-{incarnation}" / (job or "none")
+            path = self._directory_of(node, incarnation) / (job or "none")
             log = self._local_tables.open_replica_log(path, message.bytes_max)
             replica = replicas[job] = _Replica(log)
         return replica
+
+    def _directory_of(self, node: NodeId, incarnation: int) -> Path:
+        return self._path / f"{node.hex()}-{incarnation}"
+
+    def _discard_all(self, node: NodeId, incarnation: int) -> None:
+        for replica in self.replicas.pop((node, incarnation), {}).values():
+            replica.log.discard()
+        with contextlib.suppress(OSError):  # It may never have been created.
+            self._directory_of(node, incarnation).rmdir()
 
     def handle_lineage_ended(self, node: NodeId, message: peer_messages.LineageEnded) -> None:
         """Handle LINEAGE_ENDED: delete the replica of another node's ended job."""
@@ -268,7 +278,7 @@ class LineageReplicas:
         if replica is not None:
             replica.log.discard()
         if not replicas:
-            self.replicas.pop((node, message.incarnation), None)
+            self._discard_all(node, message.incarnation)
 
     def indexes_of(self, node: NodeId) -> dict[str, LineageIndex]:
         """Return an index of each job's replica of a dead node's lineage."""
@@ -299,8 +309,7 @@ class LineageReplicas:
         ]
         for key in sealed[: max(0, len(sealed) - SEALED_MAX)]:
             knobs.reached("SEALED_MAX")
-            for replica in self.replicas.pop(key).values():
-                replica.log.discard()
+            self._discard_all(*key)
 
     # -- inspection ------------------------------------------------------------------------------
 

@@ -43,7 +43,7 @@ def test_a_message_ends_at_the_position_where_the_next_must_begin(cluster, repli
 
 
 @pytest.mark.reaches("brokers.lineage.replicas.SEALED_MAX", 1)
-def test_only_the_lineage_of_the_latest_dead_nodes_is_kept(cluster, replicas):
+def test_only_the_lineage_of_the_latest_dead_nodes_is_kept(cluster, replicas, tmp_path):
     for node in (ONE, TWO):
         replicas.handle_lineage(node, Lineage(1, JOB, [0, 1], 1 << 20), pack_blob([b"record"]))
     cluster.membership.dead_incarnations = {ONE: 1}
@@ -53,6 +53,7 @@ def test_only_the_lineage_of_the_latest_dead_nodes_is_kept(cluster, replicas):
     replicas._seal()
     assert list(replicas.replicas) == [(TWO, 1)]
     assert replicas.indexes_of(ONE) == {}
+    assert [each.name for each in (tmp_path / "copies").iterdir()] == [f"{TWO.hex()}-1"]
 
 
 def test_a_replica_has_the_size_limit_of_its_writer(cluster, replicas):
