@@ -41,7 +41,7 @@ _SILENCE_S = knobs.tunes(600.0)
 
 
 class CodeHolders:
-    """What one node knows about the code that is in use."""
+    """This service reports which function-table entries a node and its processes still use."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -18,7 +18,7 @@ _WORTH_BYTES = knobs.tunes(1 << 20, tiny=1)
 """Less garbage than this is not worth a search of all values, except once in _SMALL_GARBAGE_S."""
 _SMALL_GARBAGE_S = 60.0
 _ENTRY_BYTES = 2048
-"""What an entry costs besides its own bytes: rows, and the caches of the processes."""
+"""The assumed overhead of one function-table entry, for its GCS rows and cached copies."""
 
 
 def unreachable(index: Mapping[bytes, IndexRow], roots: Iterable[bytes]) -> set[bytes]:

@@ -1253,7 +1253,7 @@ class EventsRequest(Control, tag=90):
 
 
 class CodeSearch(IntEnum):
-    """Where a holder looks for the entries of the function table (brokers/code/collector.py)."""
+    """Which data a process scans for code IDs during a collection (brokers/code/collector.py)."""
 
     SPECS = 0
     VALUES = 1
