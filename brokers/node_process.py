@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.host import installation, node_directory, node_port, resources
+from zray.host.malloc_tuning import HeapTrimmer
 from zray.host.slurm_allocation import Allocation
 from zray.journal.journal_store import JournalStore
 from zray.net import node_sockets, tokens, unix_stream
@@ -53,6 +54,7 @@ from .processes.loop import Loop
 from .processes.worker_pool import WorkerPool
 from .processes.zygote_process import NoZygote, Zygote
 from .restart import ENDING_SIGNALS, settings_for_restart
+from .state_api.usage import process_usage
 
 if TYPE_CHECKING:
     from zray.net.curve import ClusterKeys
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
+_TRIM_S = 2.0
 _GC_THRESHOLD = 20_000
 """The threshold of the youngest garbage collector generation, in net allocations."""
 _LAST_LINE_MAX = knobs.counts(4000)
@@ -94,6 +97,8 @@ def serve(
     if not node.embedded:
         node.loop.spawn(collect_job_files(node))
     _tune_gc()
+    trimmer = HeapTrimmer(lambda: process_usage(os.getpid())["memory_bytes"])
+    node.loop.call_every(_TRIM_S, trimmer.tick)
     crashed = True
     try:
         with _observed_by_tests(node):

@@ -7,7 +7,7 @@ fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.
 installation.py       Keeps running processes on their release if zray's files are replaced.
 log_stream.py         Timestamped lines in node.log.
-malloc_tuning.py      Makes malloc retain freed memory for reuse.
+malloc_tuning.py      Makes malloc retain some freed memory for reuse, and release the rest.
 node_directory.py     The ownership, lock and stale files of a node's directory.
 node_port.py          Remembers a node's port across restarts.
 node_release.py       Detects a running node of an incompatible release.

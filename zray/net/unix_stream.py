@@ -311,6 +311,8 @@ class Channel:
         if self._poller is not None:
             self._poller.unregister(self.fileno())
         self.socket.close()
+        self.outbound.clear()  # The owner's record may live on, and a backlog can be large.
+        self.outbound_bytes = 0
         while self.descriptors:
             os.close(self.descriptors.popleft())
 

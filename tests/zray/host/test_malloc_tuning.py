@@ -67,3 +67,27 @@ def test_memory_freed_by_a_thread_is_returned_to_the_system() -> None:
     command = [sys.executable, "-c", THREAD]
     used_bytes = int(subprocess.run(command, capture_output=True, check=True).stdout)
     assert used_bytes < 300 << 20, "the process used 450 MB at its peak"
+
+
+BURST = """
+import psutil
+from zray.host.malloc_tuning import HeapTrimmer, retain_freed_memory
+
+def memory():
+    return psutil.Process().memory_info().rss
+
+retain_freed_memory()
+trimmer = HeapTrimmer(memory)
+burst = [b"x" * 10_000_000 for _ in range(40)]
+del burst[:-1]
+print(memory())
+trimmer.tick()
+print(memory())
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has malloc_trim")
+def test_memory_below_a_live_block_is_returned_to_the_system() -> None:
+    output = subprocess.run([sys.executable, "-c", BURST], capture_output=True, check=True).stdout
+    before, after = map(int, output.split())
+    assert before > 400_000_000 > 100_000_000 > after
