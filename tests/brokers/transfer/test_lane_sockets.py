@@ -102,10 +102,6 @@ def impatient(monkeypatch):
     monkeypatch.setattr(transfer_sockets, "_UNUSED_S", 1.0)
 
 
-def footprint():
-    return psutil.Process().num_threads(), psutil.Process().num_fds()
-
-
 def thread_times():
     return {each.id: each.user_time + each.system_time for each in psutil.Process().threads()}
 
@@ -117,12 +113,17 @@ def test_lanes_have_threads_and_descriptors_only_while_objects_move(nodes, impat
     links = [end.bulk._loop.link for end in nodes.ends]
     nodes.until(lambda: not source.bulk._loop.transfer.lanes.routes)
     nodes.until(lambda: not any(link.has_lane_threads for link in links))
-    threads, descriptors = footprint()
+    # A thread of a closed context may still be exiting, so the test counts the new ones.
+    threads, descriptors = thread_times().keys(), psutil.Process().num_fds()
+
+    def are_lanes_gone():
+        return thread_times().keys() <= threads and psutil.Process().num_fds() <= descriptors
+
     for _ in range(2):
         nodes.widen(source, puller)
-        assert footprint()[0] >= threads + 8
+        assert len(thread_times().keys() - threads) >= 8
         assert bool(source.bulk.statistics()["plain_sent_bytes"]) == bool(options)
-        nodes.until(lambda: footprint()[0] <= threads and footprint()[1] <= descriptors)
+        nodes.until(are_lanes_gone)
     assert not puller.bulk.refused_connections
 
 
