@@ -78,11 +78,13 @@ class _Collector(ABC):
     async def run(self) -> None:
         while True:
             await self._loop.sleep(POLL_S)
-            if self._is_in_charge:
-                try:
-                    await self._cycle_if_due()
-                except errors.ZrayError as error:  # Such as a lost node or GCS leader.
-                    _log.debug(f"a collection of code is postponed: {error}")
+            if not self._is_in_charge:
+                self._is_indexed = False
+                continue
+            try:
+                await self._cycle_if_due()
+            except errors.ZrayError as error:  # Such as a lost node or GCS leader.
+                _log.debug(f"a collection of code is postponed: {error}")
 
     async def _cycle_if_due(self) -> None:
         after = None if self._is_indexed else b""
@@ -111,6 +113,8 @@ class _Collector(ABC):
         await self._loop.sleep(_TRANSIT_S)
         garbage = await self._mark(index, garbage, CodeSearch.SPECS)
         garbage = await self._mark(index, garbage, CodeSearch.FINAL)
+        if not garbage:
+            return False
         # An entry that was uploaded meanwhile needs the older entries that it names.
         latest = await self._read_index()
         garbage = unreachable(
@@ -167,10 +171,7 @@ class _GcsCollector(_Collector):
 
     @property
     def _is_in_charge(self) -> bool:
-        gcs = self._cluster.gcs
-        is_leader = gcs.is_joined and gcs.leader_tracker.is_leader_local
-        self._is_indexed &= is_leader
-        return is_leader and self._node.revival.catalog.is_loaded
+        return self._cluster.gcs.has_local_leader and self._node.revival.catalog.is_loaded
 
     async def _execute(self, command: commands.Command) -> Any:
         return await self._cluster.gcs.tables.request(command)

@@ -10,7 +10,6 @@ search the pickles that it holds (zray/client/code_holders.py).
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
@@ -33,9 +32,10 @@ if TYPE_CHECKING:
     from ..cluster import Cluster
     from ..node import Node
 
-_log = logging.getLogger(__name__)
-
 _IDS_PER_MESSAGE = knobs.tunes(20_000, tiny=8)
+_JOB_PINS_MAX = knobs.rebuilds(4096, tiny=8)
+"""The classes and closures that a node pins for one job. The values of workers that start later
+contain theirs."""
 _SILENCE_S = knobs.tunes(600.0)
 """A process that has not answered for this long is a problem in `status`."""
 
@@ -64,6 +64,13 @@ class CodeHolders:
             owner_node = node_of(bytes.fromhex(job))
             if owner_node in cluster.members:
                 cluster.members.send(owner_node, peer_messages.PinCode(job, code_ids))
+
+    def has_room(self, job: str) -> bool:
+        """Return whether a new worker of a job may pin its classes and closures."""
+        if len(self._pins.get(job, ())) < _JOB_PINS_MAX:
+            return True
+        knobs.reached("_JOB_PINS_MAX")
+        return False
 
     def _on_remote_pin(self, _peer: NodeId, message: peer_messages.PinCode) -> None:
         self._pins.setdefault(message.job, set()).update(message.code)
@@ -97,11 +104,7 @@ class CodeHolders:
     async def _on_find(
         self, _peer: NodeId, message: peer_messages.FindCode
     ) -> peer_messages.CodeFound:
-        try:
-            needed = await self.needed(set(message.code), message.search)
-        except errors.ZrayError as error:
-            _log.debug(f"this node keeps all code, because its search has failed: {error}")
-            return peer_messages.CodeFound(code=message.code)
+        needed = await self.needed(set(message.code), message.search)
         return peer_messages.CodeFound(code=sorted(needed))
 
     async def needed(self, code_ids: set[bytes], search: CodeSearch) -> set[bytes]:

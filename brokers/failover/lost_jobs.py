@@ -63,9 +63,7 @@ class LostJobs:
     @property
     def _is_leader(self) -> bool:
         cluster = self._node.cluster
-        return cluster is None or (
-            cluster.gcs.is_joined and cluster.gcs.leader_tracker.is_leader_local
-        )
+        return cluster is None or cluster.gcs.has_local_leader
 
     async def _find(self) -> list[str]:
         tables = self._node.shared_tables

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from zray.errors import GcsError
 from zray.protocol import knobs
+from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import name_of
 from zray.protocol.journal_records import JournalRecord
 from zray.protocol.packing import packb, unpackb
@@ -37,7 +38,7 @@ from .apply_deaths import (
     update_inheritance,
 )
 from .commands import CHUNK_BYTES_MAX, FUNCTION_CHUNKS_MAX, PAGE_LEN_MAX, Command
-from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord, code_hash
+from .records import ActorRecord, JobRecord, LeaseSettings, NodeRecord
 
 REPLY_BYTES_MAX = knobs.raises(1 << 20)
 """The size of the values that one GCS transaction may read. A larger transaction raises GcsError,

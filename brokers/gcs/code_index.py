@@ -9,12 +9,11 @@ stamp that the collector has seen, so it spares an entry that a process has uplo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from zray.protocol import knobs
-from zray.protocol.code_ids import CODE_ID_BYTES, ids_in_list, ids_in_pickle
+from zray.protocol.code_ids import CODE_ID_BYTES, ids_in_entry
 from zray.protocol.packing import unpackb
 
 from ..storage.store import Delete, Put, State, Write
@@ -25,8 +24,6 @@ from .records import Record
 
 LAST_STAMP = b"\0"
 """The key of the row that has the latest stamp. It sorts before the rows of the entries."""
-_LIST_BYTES_MAX = knobs.tunes(64 << 10)
-"""The list of an archive's parts is smaller than this."""
 _AFTER_CHUNKS = b"\xff\xff"
 """An id with this suffix sorts after the keys of all its chunks."""
 
@@ -51,10 +48,7 @@ def _stamped(state: State, code_id: bytes, row: IndexRow) -> list[Write]:
 
 def add(state: State, code_id: bytes, code: bytes) -> list[Write]:
     """Return the writes that index a new entry. The entries that it names were uploaded first."""
-    named: Iterable[bytes] = ids_in_pickle(code)
-    if len(code) < _LIST_BYTES_MAX and len(code) % CODE_ID_BYTES == 0:
-        named = [*named, *ids_in_list(code)]
-    names = sorted(each for each in set(named) if state.get("functions", each) is not None)
+    names = sorted(each for each in ids_in_entry(code) if state.get("functions", each) is not None)
     return _stamped(state, code_id, IndexRow(0, len(code), names))
 
 

@@ -6,7 +6,6 @@ Times are in seconds on the clock of the process that wrote the record.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from hashlib import blake2b
 from typing import Any, ClassVar, Self, cast
 
 import msgpack
@@ -15,11 +14,6 @@ from msgspec.structs import astuple
 
 from zray.errors import GcsError
 from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S, NODE_LEASE_S_MIN
-
-
-def code_hash(code: bytes) -> bytes:
-    """Return the 16-byte hash that identifies a piece of code."""
-    return blake2b(code, digest_size=16).digest()
 
 
 class Record(Struct, frozen=True):

@@ -12,12 +12,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from zray.errors import GcsError
+from zray.protocol.code_ids import code_hash
 
 from ..storage.store import State, Writable
 from ..storage.write_batch import WriteBatch
 from .apply import apply
 from .commands import Command, FunctionGet, Paged
-from .records import code_hash
 
 
 def run(store: Writable, commands: Iterable[Command], now: float = 0.0) -> list[Any]:

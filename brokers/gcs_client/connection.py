@@ -86,6 +86,11 @@ class GcsConnection:
         self.session.hold_until_joined()
         cluster.members.on_any_peer(peer_messages.GcsReply, self.on_fragment)
 
+    @property
+    def has_local_leader(self) -> bool:
+        """Whether this node has joined its cluster and runs the GCS leader."""
+        return self.is_joined and self.leader_tracker.is_leader_local
+
     def on_located(self) -> None:
         """Join the cluster, after the first report of where its GCS is."""
         self.is_located = True

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol import knobs, peer_messages
+from zray.protocol.code_ids import code_hash
 from zray.protocol.ids import NodeId, node_of
 
-from ..gcs.records import code_hash
 from ..processes.loop import SWEEP_S
 
 if TYPE_CHECKING:

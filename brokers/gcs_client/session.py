@@ -27,6 +27,7 @@ from zray.errors import (
     RemoteProtocolError,
 )
 from zray.protocol import knobs
+from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import encode, name_of
 from zray.protocol.limits import NODE_LEASE_S_MIN
 
@@ -40,7 +41,6 @@ from ..gcs.commands import (
     Command,
     decode_command,
 )
-from ..gcs.records import code_hash
 from ..processes.futures import Future
 from .topic_replica import TopicReplica
 from .watches import RANGES_MAX, OnRange, WatchedRanges

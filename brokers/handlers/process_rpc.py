@@ -171,6 +171,8 @@ def _reply_with_code(node: Node, process: Process, function: bytes, code: bytes)
             _wait_for_code(node, process, function)
             return
         process.knows_job = True
+        if details is not None and not node.code_holders.has_room(job):
+            details = {**details, "may_pin": False}
     node.sender.reply(process, [code, details])
 
 

@@ -23,9 +23,10 @@ from zray.journal.durable_directory import salvage_advice
 from zray.journal.journal import DamagedFileError
 from zray.journal.journal_store import JournalStore
 from zray.protocol import peer_messages
+from zray.protocol.code_ids import ids_in_text, with_dependencies
 from zray.protocol.ids import ActorId, NodeId
 from zray.protocol.journal_records import Holder, JournalRecord, Manifest
-from zray.protocol.runtime_env import code_ids
+from zray.protocol.runtime_env import ENVIRONMENT_VARIABLE
 
 from .disk_jobs import DiskJobs
 from .journal_catalog import Snapshot
@@ -157,12 +158,10 @@ class JournalClaims:
         """Store a durable actor's code where no GCS does. Return the error's text, or ""."""
         if self._node.cluster is not None or not record.is_durable:
             return ""
-        code_of = self._node.local_tables.code_of
+        roots = [record.class_id, *ids_in_text(record.spec.env_vars.get(ENVIRONMENT_VARIABLE, ""))]
         try:
             code = self._store.read_code(record.actor)
-            for code_id in (record.class_id, *code_ids(record.spec.env_vars, code_of)):
-                if (blob := code_of(code_id)) is not None:
-                    code[code_id] = blob
+            code |= with_dependencies(roots, self._node.local_tables.code_of)
             self._store.write_code(record.actor, code)
         except (OSError, errors.GcsError) as error:
             return str(error)

@@ -26,6 +26,7 @@ from zray.journal.journal import DamagedJournalError, first_record, remove_journ
 from zray.journal.journal_reader import CREATION
 from zray.journal.journal_store import JournalStore
 from zray.protocol import knobs
+from zray.protocol.code_ids import with_dependencies
 from zray.protocol.ids import JOB_VARIABLE, ActorId, NodeId, external_process_id, object_id
 from zray.protocol.journal_records import (
     ENDED,
@@ -499,7 +500,8 @@ class Revival:
         node, job = self._node, record.job["job"]
         node.processes.jobs[job] = record.job
         with contextlib.suppress(OSError):
-            for code_id, code in store.read_code(record.actor).items():
+            stored = store.read_code(record.actor)
+            for code_id, code in with_dependencies(stored, stored.get).items():
                 node.local_tables.store_function(code_id, code)
                 node.shared_tables.put_function(code_id, code)
         self.track(record)

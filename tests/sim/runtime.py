@@ -22,9 +22,9 @@ from tests.sim.process import (
 )
 from tests.sim.scripts import PURE, kind_of
 from tests.sim.values import error_outcome, pack, unpack, user_error
-from zray.brokers.gcs.records import code_hash
 from zray.protocol import messages, outcome
 from zray.protocol.arguments import ArgumentRecord, StoredValues
+from zray.protocol.code_ids import code_hash
 from zray.protocol.ids import object_id, return_number, task_number_of
 from zray.protocol.specs import TaskSpec, decode_actor
 from zray.session.batches import MODE_CALLS, MODE_MAP, TaskBatch, TaskClass

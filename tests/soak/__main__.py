@@ -28,7 +28,8 @@ RETENTION = {
     "EVENTS_MAX": 5000,
     "EVENTS_UNSENT_MAX": 4096,
     "FUNCTIONS_COUNTED_MAX": 50,
-    "LINEAGE_BYTES_MAX": 4 << 20,
+    # Each of a log's eight segments has 3 MiB of LMDB's buffers, so the warm-up must fill them all.
+    "LINEAGE_BYTES_MAX": 512 << 10,
     "LOG_BYTES_MAX": 64 << 10,
     "actors.methods.incarnations._REMEMBERED_MAX": 100,
     "actors.methods.mailbox._EARLY_CANCELS_MAX": 100,
@@ -37,6 +38,7 @@ RETENTION = {
     "brokers.actor_manager.recent_names._NAMES_MAX": 20,
     "brokers.cluster._ENDED_JOBS_MAX": 10,
     "brokers.cluster._LOST_NODES_MAX": 4,
+    "brokers.code.holders._JOB_PINS_MAX": 128,
     "brokers.gcs.gc.ENDED_ROWS_MAX": 5,
     "brokers.gcs.leader._PRUNE_CHANGES": 50,
     "brokers.gcs.raft_node.HISTORY_LEN": 200,

@@ -264,7 +264,10 @@ def queue_item(_service, _round_number):
 
 @zray.remote(max_calls=1)
 def add_from_new_process(ledger):
-    return zray.get(ledger.add.remote())
+    class Note:
+        pid = os.getpid()
+
+    return zray.get(ledger.add.remote(Note()))
 
 
 @operation

@@ -43,6 +43,8 @@ class FunctionTable:
         self._refs: dict[bytes, Sequence[Any]] = {}
         self._pinned: dict[bytes, None] = {}
         self._pinned_bytes = 0
+        self._may_pin = True
+        """False in a worker whose job had pinned too much when the worker started."""
         self._uploads: list[None] = []
         """One item for each upload in progress, whose entries nothing names yet."""
         self._postponed: dict[bytes, bytes] = {}
@@ -52,6 +54,8 @@ class FunctionTable:
         self._prune_at = 0
         self.archives: dict[Any, str] = {}
         """The names of the uploaded directories and modules of runtime_envs, by their contents."""
+        self.archive_copies: dict[str, str] = {}
+        """The names of the archives that this process has copied to the GCS, by their hash."""
         self.independent: set[bytes] = set()
         """The functions that do not seem to need the job's preloaded modules."""
         self.families = ClosureFamilies()
@@ -116,6 +120,8 @@ class FunctionTable:
     def put_if_room(self, digest: bytes, data: bytes) -> bool:
         """Do put(), unless this process has pinned too much. Return whether values may name it."""
         if digest not in self._pinned:
+            if not self._may_pin:
+                return False
             if len(self._pinned) >= _PINS_MAX:
                 knobs.reached("_PINS_MAX")
                 return False
@@ -158,6 +164,7 @@ class FunctionTable:
         """Return the data that any process has stored under this hash."""
         data, job = self._rpc.request(messages.GetFunction(digest, is_optional))
         if job is not None and self._hooks.worker is not None:
+            self._may_pin = job.pop("may_pin", True)
             self._hooks.worker.on_job(job)
         return bytes(data)
 

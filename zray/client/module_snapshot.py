@@ -7,7 +7,6 @@ the script's folder. The archive has each file under its absolute path, and a Mo
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import io
 import json
 import os
@@ -22,9 +21,9 @@ from zray.errors import RuntimeEnvSetupError
 from zray.host import archives, script_folder
 from zray.host.paths import file_checksum, folder_identity, to_portable
 from zray.protocol import knobs
+from zray.protocol.code_ids import code_hash
 from zray.protocol.limits import SCRIPT_MODULES_BYTES_MAX, SCRIPT_MODULES_FILES_MAX
 from zray.protocol.runtime_env import MANIFEST, SNAPSHOT_ROOT, ModuleManifest
-from zray.serialization.functions import FUNCTION_ID_BYTES
 
 from .own_modules import own_modules
 
@@ -75,7 +74,7 @@ class Snapshot:
     @property
     def record(self) -> tuple[str, str, str]:
         """The folder, the identity and the digest for a ScriptModules."""
-        digest = hashlib.blake2b(self.data, digest_size=FUNCTION_ID_BYTES).hexdigest()
+        digest = code_hash(self.data).hex()
         identity = folder_identity(self.folder or os.sep)
         return to_portable(self.folder), identity, digest if self.data else ""
 

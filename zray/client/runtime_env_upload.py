@@ -3,13 +3,13 @@
 upload() archives each path once and replaces it with a content-addressed name, from which read()
 fetches the archive in any process of the job. An archive is stored as objects of the uploading
 process, and an entry of the function table lists them. They are freed when that process exits, or
-when the entry is collected. A detached actor outlives its driver, so persist() copies its archives
-to the function table. Ignored files are never uploaded.
+when the entry is collected. A detached actor outlives its driver, and so may exported code that
+captures a remote function. persist() copies their archives to the function table. Ignored files are
+never uploaded.
 """
 
 from __future__ import annotations
 
-import hashlib
 import mmap
 import os
 import tempfile
@@ -22,7 +22,7 @@ from zray.errors import RuntimeEnvSetupError, SerializationError
 from zray.host import archives
 from zray.host.requirements import LocalPath, Requirements
 from zray.protocol import knobs
-from zray.protocol.code_ids import ids_in_list, ids_in_text
+from zray.protocol.code_ids import code_hash, ids_in_list, ids_in_text
 from zray.protocol.runtime_env import (
     FILES,
     HOOK,
@@ -34,7 +34,6 @@ from zray.protocol.runtime_env import (
 from zray.refs import ObjectRef, restore
 from zray.serialization import functions
 
-_HASH_BYTES = 16
 _OBJECT_BYTES = knobs.tunes(16 << 20)
 """The size of an archive's parts in the object store."""
 _PART_BYTES = knobs.tunes(4 << 20, tiny=64 << 10)
@@ -55,7 +54,7 @@ class CarriedArchive(str):
 
 def carried_archive(digest: str, refs: Sequence[ObjectRef[Any]]) -> CarriedArchive:
     """Name an archive by its parts, which a resume gives new ids. Stored pickles name this."""
-    list_id = _hash(b"".join(ref.id for ref in refs))
+    list_id = code_hash(b"".join(ref.id for ref in refs))
     name = CarriedArchive(files_name(digest, _OBJECTS_PREFIX + list_id.hex()))
     name.refs = refs
     return name
@@ -110,8 +109,9 @@ def upload_for_job(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[
 
 def upload_for_pickle(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     """Do upload() for the options of a remote function or class that is being pickled."""
-    if functions.is_exporting():  # A durable actor's class can't capture references.
-        return upload_for_job(runtime, runtime_env)
+    if functions.is_exporting():  # The code's entry names the archives, and so it keeps them.
+        with runtime.functions.uploading():
+            return upload_for_job(runtime, persist(runtime, upload(runtime, runtime_env)))
 
     def carry(name: str) -> str:
         refs = runtime.functions.kept(_list_id(name))
@@ -228,9 +228,7 @@ def _upload_contents(
     uploads = runtime.functions.archives
     name = uploads.get(key)
     if name is None or not runtime.functions.use(_list_id(name)):
-        for old_key, old_name in [*uploads.items()]:
-            if not runtime.functions.has(_list_id(old_name)):
-                uploads.pop(old_key, None)
+        _forget_collected(runtime, uploads)
         with tempfile.TemporaryFile() if not is_archive else open(path, "rb") as file:
             if is_archive:
                 archives.validate(file, path)
@@ -238,6 +236,12 @@ def _upload_contents(
                 _pack(contents, file)
             name = uploads[key] = _put(runtime, file)
     return name
+
+
+def _forget_collected(runtime: CoreWorker, archives: dict[Any, str]) -> None:
+    for key, name in [*archives.items()]:
+        if not runtime.functions.has(_list_id(name)):
+            archives.pop(key, None)
 
 
 def _list_id(name: str) -> bytes:
@@ -261,7 +265,7 @@ def _put(runtime: CoreWorker, file: IO[bytes]) -> str:
     import numpy
 
     data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    digest = hashlib.blake2b(data, digest_size=_HASH_BYTES).hexdigest()
+    digest = code_hash(data).hex()
     for name in [*runtime.functions.archives.values()]:
         if parse_files_name(name)[0] == digest and runtime.functions.use(_list_id(name)):
             return name
@@ -295,22 +299,23 @@ def _persist_archive(runtime: CoreWorker, name: str) -> str:
     digest, location = parse_files_name(name)
     if location.startswith(_GCS_PREFIX):
         return name
+    copies = runtime.functions.archive_copies
+    if (copy := copies.get(digest)) is not None and runtime.functions.use(_list_id(copy)):
+        return copy
+    _forget_collected(runtime, copies)
     names = b""
     for part in read(runtime, name):
         data = memoryview(part).cast("B")
         for start in range(0, len(data), _PART_BYTES):
             names += _put_code(runtime, bytes(data[start : start + _PART_BYTES]))
-    return files_name(digest, _GCS_PREFIX + _put_code(runtime, names).hex())
+    copy = copies[digest] = files_name(digest, _GCS_PREFIX + _put_code(runtime, names).hex())
+    return copy
 
 
 def _put_code(runtime: CoreWorker, data: bytes, refs: Sequence[ObjectRef[Any]] = ()) -> bytes:
-    digest = _hash(data)
+    digest = code_hash(data)
     runtime.functions.store(digest, data, refs)
     return digest
-
-
-def _hash(data: bytes) -> bytes:
-    return hashlib.blake2b(data, digest_size=_HASH_BYTES).digest()
 
 
 def _setup_error(text: str) -> RuntimeEnvSetupError:

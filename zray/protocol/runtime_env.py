@@ -8,10 +8,9 @@ therefore follow the work to any node without a message of their own. Uploaded f
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .code_ids import ids_in_list
 from .limits import ENVIRONMENT_SETUP_S
 
 ENVIRONMENT_VARIABLE = "ZRAY_ENVIRONMENT"
@@ -174,17 +173,3 @@ def parse_files_name(name: str) -> tuple[str, str]:
     """Return the hash and the location in the name of uploaded files."""
     _files, digest, location = name.split(":")
     return digest, location
-
-
-def code_ids(
-    variables: Mapping[str, str], code_of: Callable[[bytes], bytes | None]
-) -> Iterator[bytes]:
-    """Yield the entries of the function table that a detached actor's runtime_env may need.
-
-    These are its setup hook, and for each archive the list of its parts and those parts.
-    """
-    text = variables.get(ENVIRONMENT_VARIABLE, "")
-    for is_archive, digest in re.findall(r'(?:(:gcs-)|")([0-9a-f]{32})"', text):
-        yield (code_id := bytes.fromhex(digest))
-        parts = (code_of(code_id) or b"") if is_archive else b""
-        yield from ids_in_list(parts)

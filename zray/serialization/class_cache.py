@@ -29,6 +29,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from zray.errors import SerializationError
 from zray.protocol import knobs
+from zray.protocol.code_ids import CODE_ID_BYTES
 
 from . import bindings, class_state, functions, sources, stored_code
 from .reducers import by_value_pickler
@@ -95,7 +96,7 @@ sources.clear_on_new_session(_last_installed)
 
 def forget(digests: set[bytes]) -> None:
     """Drop the loaded classes of definitions that the GCS deletes."""
-    for key in [key for key in [*_loaded] if key[: functions.FUNCTION_ID_BYTES] in digests]:
+    for key in [key for key in [*_loaded] if key[:CODE_ID_BYTES] in digests]:
         _loaded.pop(key, None)
     for cls, loaded in [*_last_installed.items()]:
         if loaded.definition.digest in digests:

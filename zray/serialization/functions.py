@@ -5,7 +5,6 @@ Nothing is cached here. The caller keeps one loaded copy for each id.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import pickle
 import sys
@@ -16,11 +15,11 @@ from typing import Any
 from zray.errors import NotInitializedError, SerializationError, ZrayError
 from zray.interrupts.atomic import succeeds_on_retry
 from zray.protocol import knobs
+from zray.protocol.code_ids import code_hash
 from zray.protocol.limits import FUNCTION_BYTES_MAX, FUNCTION_BYTES_WARN
 
 from . import contained_refs, reducers, sys_path
 
-FUNCTION_ID_BYTES = 16
 _ZRAY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
@@ -51,7 +50,7 @@ def export(code: Any, pickler: Any = None) -> tuple[bytes, bytes, list[Any]]:
     finally:
         refs = contained_refs.stop(collected)
     _check_size(_unwrapped(code), len(data))
-    return hashlib.blake2b(data, digest_size=FUNCTION_ID_BYTES).digest(), data, refs
+    return code_hash(data), data, refs
 
 
 def is_exporting() -> bool:

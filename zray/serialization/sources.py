@@ -9,7 +9,6 @@ node. If the text is unavailable, the code still runs.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import io
 import linecache
 import os
@@ -21,9 +20,9 @@ from typing import Any, NamedTuple
 
 from zray.errors import ZrayError
 from zray.protocol import knobs
+from zray.protocol.code_ids import code_hash
 from zray.protocol.limits import FUNCTION_BYTES_WARN
 
-SOURCE_ID_BYTES = 16
 _RECHECK_S = 1.0
 """A file may be edited and run again within a session, so it is checked again after this time."""
 _FILES_MAX = knobs.rebuilds(256, tiny=2)
@@ -148,4 +147,4 @@ def _read(code: CodeType, known: _Text | None) -> _Text:
     data = "".join(lines).encode("utf-8", "surrogatepass")
     if not data or len(data) > FUNCTION_BYTES_WARN:
         return _Text(b"", b"", lines, now)
-    return _Text(hashlib.blake2b(data, digest_size=SOURCE_ID_BYTES).digest(), data, lines, now)
+    return _Text(code_hash(data), data, lines, now)

@@ -14,11 +14,11 @@ from zray.brokers.code.objects import named_by_objects
 from zray.brokers.gcs import commands
 from zray.brokers.gcs.apply import function_commands
 from zray.brokers.gcs.code_index import LAST_STAMP, IndexRow
-from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs.standalone import read_function, run
 from zray.brokers.storage.memory_store import MemoryStore
 from zray.brokers.storage.store import Delete
 from zray.brokers.storage.write_batch import write
+from zray.protocol.code_ids import code_hash, with_dependencies
 from zray.serialization import blob
 
 LARGE = os.urandom(2 * commands.CHUNK_BYTES_MAX + 1)
@@ -57,6 +57,19 @@ def test_an_entry_keeps_those_that_it_names():
     function, archive = upload(store, pickle.dumps(["f", text])), upload(store, first + second)
     assert schedule.unreachable(index_of(store), [function, archive]) == {other}
     assert schedule.unreachable(index_of(store), [archive]) == {other, function, text}
+
+
+def test_entries_are_ordered_so_that_each_is_indexed_with_what_it_names():
+    part, hook = LARGE, b"hook"
+    archive = code_hash(part)
+    options = [f"files:{'f' * 32}:gcs-{code_hash(archive).hex()}", code_hash(hook).hex()]
+    cls = pickle.dumps(options)
+    entries = {code_hash(each): each for each in (cls, archive, part, hook, b"unused")}
+    store = MemoryStore()
+    for code in with_dependencies([code_hash(cls)], entries.get).values():
+        upload(store, code)
+    assert len(index_of(store)) == 4
+    assert not schedule.unreachable(index_of(store), [code_hash(cls)])
 
 
 def test_the_code_of_an_earlier_release_is_indexed():

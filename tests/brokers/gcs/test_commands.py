@@ -11,12 +11,13 @@ from zray.brokers.gcs import apply_deaths, gc
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply import apply
 from zray.brokers.gcs.commands import Command, decode_command
-from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
+from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.brokers.gcs.standalone import read_function
 from zray.brokers.raft.configuration import Configuration
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.write_batch import WriteBatch
 from zray.errors import GcsError, RemoteProtocolError
+from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import encode, kinds_of, name_of
 from zray.protocol.journal_records import ENDED, RECORD_PREFIX
 from zray.protocol.packing import packb

@@ -12,7 +12,6 @@ from zray.brokers.gcs import leader, wire
 from zray.brokers.gcs.apply import HANDLERS
 from zray.brokers.gcs.commands import Command
 from zray.brokers.gcs.leader import UPLOAD_TIMEOUT_S
-from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs_client.session import QUEUE_LEN_MAX
 from zray.errors import (
     GcsError,
@@ -21,6 +20,7 @@ from zray.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
+from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import encode
 from zray.protocol.packing import packb
 

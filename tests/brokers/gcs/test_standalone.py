@@ -11,12 +11,13 @@ import pytest
 from tests.knobs import shrunk
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs.apply import function_commands
-from zray.brokers.gcs.records import ActorRecord, NodeRecord, code_hash
+from zray.brokers.gcs.records import ActorRecord, NodeRecord
 from zray.brokers.gcs.standalone import read, read_all, read_function, run
 from zray.brokers.storage.lmdb_store import LmdbStore
 from zray.brokers.storage.store import Delete
 from zray.brokers.storage.write_batch import write
 from zray.errors import GcsError
+from zray.protocol.code_ids import code_hash
 
 
 @pytest.fixture

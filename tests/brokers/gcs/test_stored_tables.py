@@ -14,8 +14,9 @@ import pytest
 from tests.brokers.gcs.gcs_world import World
 from zray.brokers.gcs import commands as gcs_commands
 from zray.brokers.gcs import wire
-from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord, code_hash
+from zray.brokers.gcs.records import ActorRecord, JobRecord, NodeRecord
 from zray.brokers.lineage.local_tables import LocalTables
+from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import encode
 from zray.protocol.ids import object_id, process_id
 

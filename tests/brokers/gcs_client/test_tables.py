@@ -19,7 +19,6 @@ from zray.brokers.actor_manager.manager import ActorManager
 from zray.brokers.actor_manager.remote_actors import RemoteActors
 from zray.brokers.actor_manager.termination import ActorTerminations
 from zray.brokers.gcs import commands as gcs_commands
-from zray.brokers.gcs.records import code_hash
 from zray.brokers.gcs_client.function_table import RemoteFunctions
 from zray.brokers.gcs_client.tables import GcsTables
 from zray.brokers.lineage.local_tables import LocalTables
@@ -31,6 +30,7 @@ from zray.brokers.processes.jobs import JOB_VARIABLE
 from zray.brokers.processes.registry import Processes
 from zray.brokers.resources.node_resources import Grant
 from zray.errors import ClusterError, GcsError, GcsUnavailableError
+from zray.protocol.code_ids import code_hash
 from zray.protocol.ids import object_id, process_id
 from zray.protocol.roles import Role
 from zray.protocol.specs import ActorSpec, Lifecycle, MethodSpec

@@ -13,7 +13,6 @@ from zray.brokers.journals.revival_texts import why_away
 from zray.journal.journal_store import JournalStore, pack_manifest, unpack_manifest
 from zray.protocol.ids import JOB_VARIABLE, OWNER_VARIABLE
 from zray.protocol.journal_records import ENDED, LIVE, LOST, Holder, JournalRecord, Manifest
-from zray.protocol.runtime_env import code_ids, merge_runtime_env
 from zray.protocol.specs import ActorSpec, DurableSpec, Lifecycle
 
 FORMAT_1 = Path(__file__).with_name("format_1.manifest")
@@ -109,15 +108,6 @@ def test_a_revived_actor_keeps_its_labels_and_variables_but_not_its_node_or_job(
     assert revived.where == ["DEFAULT", b"", False, {"zone": "a"}]
     assert revived.env_vars == {JOB_VARIABLE: "new", "MODE": "fast"}
     assert (revived.pins, lifecycle.is_revived) == ([], True)
-
-
-def test_the_code_of_a_runtime_env_includes_the_parts_of_its_archives() -> None:
-    parts = {
-        "working_dir": f"files:{'f' * 32}:gcs-{FIRST.hex()}",
-        "worker_process_setup_hook": THIRD.hex(),
-    }
-    found = code_ids(merge_runtime_env({}, parts), {FIRST: SECOND, THIRD: b"hook"}.get)
-    assert sorted(found) == [FIRST, SECOND, THIRD]
 
 
 def test_a_manifest_of_format_1_is_read() -> None:

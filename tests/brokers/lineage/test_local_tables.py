@@ -9,13 +9,13 @@ import msgpack
 import pytest
 
 from tests.knobs import shrunk
-from zray.brokers.gcs.records import code_hash
 from zray.brokers.lineage.job_logs import FlushedRange
 from zray.brokers.lineage.local_tables import _LOGGED_FAILURES_MAX, LocalTables
 from zray.brokers.storage.store import Delete
 from zray.brokers.storage.write_batch import write
 from zray.errors import GcsError, GcsUnavailableError, RemoteProtocolError
 from zray.protocol import outcome
+from zray.protocol.code_ids import code_hash
 from zray.protocol.rows import Batch
 from zray.protocol.specs import ActorSpec
 

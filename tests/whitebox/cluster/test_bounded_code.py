@@ -8,6 +8,7 @@ import weakref
 import pytest
 
 import zray
+from zray.client import global_state
 
 
 def make_function(size):
@@ -75,6 +76,19 @@ def test_classes_beyond_the_count_of_a_process_travel_in_their_values(one_worker
 @pytest.mark.reaches("client.function_table._PINNED_BYTES_MAX", 20_000)
 def test_classes_beyond_the_bytes_of_a_process_travel_in_their_values(one_worker):
     echo_new_classes()
+
+
+@pytest.mark.reaches("brokers.code.holders._JOB_PINS_MAX", 8)
+def test_a_job_that_keeps_starting_workers_stops_pinning_their_classes(one_worker):
+    @zray.remote(max_calls=1)
+    def count_pins(number):
+        value = instance_of_new_class(number)
+        assert [zray.get(zray.put(value)).number for _ in range(3)] == [number] * 3
+        return len(global_state.runtime().functions._pinned), value
+
+    counts, values = zip(*(zray.get(count_pins.remote(each)) for each in range(12)), strict=True)
+    assert [each.number for each in values] == [*range(12)]
+    assert counts[0] > counts[-1] == 0
 
 
 @pytest.mark.reaches("serialization.sources._FILES_MAX", 4)

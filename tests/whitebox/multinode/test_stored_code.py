@@ -2,6 +2,7 @@
 
 import gc
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -201,6 +202,64 @@ def test_an_actor_keeps_its_class_and_files_and_they_go_with_it(directories, tmp
     assert is_stored(class_id)
     zray.kill(service)
     wait_until(lambda: not is_stored(class_id), 60)
+
+
+CAPTURE = """
+import os, sys, zray
+
+def mark():
+    os.environ["MARK"] = " by the hook"
+
+@zray.remote(runtime_env={"working_dir": sys.argv[2], "worker_process_setup_hook": mark})
+def read():
+    return open("data.txt").read() + os.environ["MARK"]
+
+@zray.remote(num_cpus=0, name="service", lifetime="detached")
+class Service:
+    def read(self):
+        return zray.get(read.remote())
+
+    def ready(self):
+        pass
+
+zray.init(address=sys.argv[1], namespace="shared")
+options = {"recovery": "state", "durable": True} if sys.argv[3:] else {}
+zray.get(Service.options(**options).remote().ready.remote())
+"""
+
+
+def test_a_class_keeps_the_files_of_a_remote_function_that_it_captures(directories, tmp_path):
+    (files := tmp_path / "files").mkdir()
+    (files / "data.txt").write_text("kept")
+    run(CAPTURE, directories[1], files)
+    (files / "data.txt").unlink()
+    await_collection(directories[1])
+    assert zray.get(zray.get_actor("service").read.remote(), timeout=30) == "kept by the hook"
+
+
+def test_a_durable_class_keeps_those_files_after_its_node_restarts(
+    promptly, own_nodes, no_leaks, tmp_path
+):
+    def command(*words):
+        subprocess.run([sys.executable, "-m", "zray.cli", *words, "--dir", node], check=True)
+
+    node, files = str(tmp_path / "node"), tmp_path / "files"
+    files.mkdir()
+    (files / "data.txt").write_text("kept")
+    command("start", "--num-cpus", "1")
+    try:
+        run(CAPTURE, node, files, "durable")
+        (files / "data.txt").unlink()
+        command("stop")
+        shutil.rmtree(Path(node, "gcs"))  # The actor's own files have a copy of its code.
+        command("start", "--num-cpus", "1")
+        with zray.init(address=node, namespace="shared"):
+            service = zray.get_actor("service")
+            zray.get(service.ready.remote(), timeout=30)
+            await_collection(node)
+            assert zray.get(service.read.remote(), timeout=30) == "kept by the hook"
+    finally:
+        command("stop")
 
 
 def own_class_id(_instance):
