@@ -59,6 +59,9 @@ def test_an_actor_survives_its_executing_node(cluster: Cluster) -> None:
         cluster.kill_node(host_of(cluster, log))
         assert zray.get(late, timeout=30) == list(range(500, 600))
         assert zray.get(log.all.remote(), timeout=20) == list(range(600))
+    # Without the transfer, the new node would repair the missing journal and hide the fault.
+    logs = [Path(node.directory, "node.log").read_text() for node in cluster.nodes]
+    assert not [text for text in logs if "damaged journal" in text]
 
 
 def test_a_checkpoint_does_not_mix_up_the_arguments_of_queued_calls(cluster: Cluster) -> None:

@@ -6,6 +6,7 @@ from tests.mutants.durable import DURABLE
 from tests.mutants.failover import HOMES
 from tests.mutants.fast_paths import SHORT_WAYS
 from tests.mutants.fault import Fault
+from tests.mutants.months import MONTHS
 from tests.mutants.raft import VOTERS
 from tests.mutants.recovery import RECOVERY
 from tests.mutants.retention import RETENTION
@@ -273,4 +274,5 @@ FAULTS = (
     *VERSIONS,
     *TRANSFERS,
     *RETENTION,
+    *MONTHS,
 )

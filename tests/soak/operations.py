@@ -265,8 +265,9 @@ def queue_item(_service, _round_number):
 @zray.remote(max_calls=1)
 def add_from_new_process(ledger):
     class Note:
-        pid = os.getpid()
+        pass
 
+    Note.pid = os.getpid()
     return zray.get(ledger.add.remote(Note()))
 
 

@@ -1,0 +1,74 @@
+"""Mutants of the handling of slow disks, clocks, new nodes, job files and key rotations."""
+
+from __future__ import annotations
+
+from tests.mutants.fault import Fault
+
+_SLOW_DISKS = "tests/sim/test_voters.py::test_slow_syncs_only_delay_writes"
+_SHARDS = "tests/multinode/test_shard_moves.py::"
+
+MONTHS = (
+    Fault(
+        "months: a voter sends no Raft heartbeats during a sync",
+        "brokers/gcs/raft_node.py",
+        "        self.raft.tick_during_sync(now, sync_s, may_withdraw=self._may_withdraw)\n",
+        "",
+        _SLOW_DISKS,
+    ),
+    Fault(
+        "months: lease renewals wait for a slow sync",
+        "brokers/gcs/raft_node.py",
+        "        if leader is None or not raft.may_serve or self._leader_term != raft.term:",
+        "        if True:",
+        _SLOW_DISKS,
+    ),
+    Fault(
+        "months: timers follow the skewed clock of their new node",
+        "actors/methods/timer_clock.py",
+        "            self._offset = by_age\n",
+        "            pass\n",
+        _SHARDS + "test_timers_keep_their_pace_after_a_failover",
+    ),
+    Fault(
+        "months: shards stay on the old nodes",
+        "brokers/actor_manager/shard_moves.py",
+        "        may_move = coordinator == self._own and not self._is_any_draining\n",
+        "        may_move = False\n",
+        _SHARDS + "test_shards_spread_over_new_nodes_without_a_failed_call_or_a_restart",
+    ),
+    Fault(
+        "months: several shards move at once",
+        "brokers/actor_manager/shard_balancer.py",
+        " or self._is_moving(now):",
+        ":",
+        "tests/brokers/actor_manager/test_shard_balancer.py",
+    ),
+    Fault(
+        "months: a failover during a move uses a restart",
+        "brokers/actor_manager/spec_replication.py",
+        "actor.is_moving or self._moves_with_drain(worker),",
+        "False,",
+        "tests/brokers/test_draining.py::test_a_failover_during_a_move_uses_no_restart",
+    ),
+    Fault(
+        "months: the files of a pruned job stay",
+        "brokers/processes/job_files.py",
+        "sorted(set(job_ids) - kept)",
+        "()",
+        "tests/whitebox/cluster/test_job_files.py",
+    ),
+    Fault(
+        "months: the operators of an entrypoint are quoted",
+        "zray/alias/command.py",
+        "        return not is_last ",
+        "        return False ",
+        "tests/zray/cli/test_job_options.py -k only_operators_and_variables",
+    ),
+    Fault(
+        "months: a retirement does not name the members without the new key",
+        "zray/net/acl.py",
+        "if at < position[public])",
+        "if False)",
+        "tests/multinode/test_missed_rotation.py",
+    ),
+)
