@@ -46,7 +46,7 @@ RETENTION = {
     "brokers.lineage.local_tables._DEAD_ACTORS_MAX": 100,
     "brokers.lineage.local_tables._DEAD_IDS_PER_GROUP": 20,
     "brokers.lineage.local_tables._ENDED_JOBS_MAX": 5,
-    "brokers.lineage.replicas.SEALED_MAX": 2,
+    "brokers.lineage.replicas.SEALED_MAX": 1,
     "brokers.objects.restart_pins._ENDED_MAX": 100,
     "brokers.placement_groups.reservations._SETTLED_MAX": 20,
     "brokers.processes.log_forwarding._RECENT_WORKERS_MAX": 10,

@@ -36,8 +36,8 @@ def echo(value):
 
 
 @zray.remote
-def total(*refs):
-    return sum(zray.get([echo.remote(each) for each in refs]))
+def total_length(*values):
+    return sum(map(len, zray.get([echo.remote(each) for each in values])))
 
 
 @zray.remote
@@ -100,8 +100,10 @@ def task(_service, round_number):
 
 @operation
 def nested_task(_service, _round_number):
-    assert zray.get([total.remote(1, 2, 3) for _ in range(5)]) == [6] * 5
-    return 5
+    """Also fills the lineage log of every node within the warm-up."""
+    parents = [total_length.options(**on(number)) for number in range(6)]
+    assert zray.get([each.remote(*[bytes(2000)] * 3) for each in parents]) == [6000] * 6
+    return 6
 
 
 @operation
