@@ -109,10 +109,26 @@ class SpecReplication:
         """Drop the replicas of a node that has reconnected. It will send them all again."""
         self.replicas.pop(node, None)
         self._journals.pop(node, None)
+        self.prune_pids()
+
+    @property
+    def owner_nodes(self) -> list[NodeId]:
+        """The nodes from which this one has a spec or a journal."""
+        return [*(self.replicas | self._journals)]
+
+    def prune_pids(self) -> None:
+        """Forget the workers of the actors whose replicas are gone."""
+        replicas = (replica for each in self.replicas.values() for replica in each.values())
+        workers = {actor.worker for actor, _job in replicas}
+        self.pids = {worker: pid for worker, pid in self.pids.items() if worker in workers}
 
     def journal_replicated(self, owner_node: NodeId, actor_id: ActorId) -> None:
         """Record that this node has a complete replica of the owner node's copy of a journal."""
         self._journals.setdefault(owner_node, set()).add(actor_id)
+
+    def journal_deleted(self, actor_id: ActorId) -> None:
+        for actors in self._journals.values():
+            actors.discard(actor_id)
 
     def has_journal(self, owner_node: NodeId, actor_id: ActorId) -> bool:
         return actor_id in self._journals.get(owner_node, ())

@@ -178,6 +178,7 @@ class ActorFailover:
         self.worker_failover.take_over(
             owner_node, [actor for actor, _details in actors], self.spec_replication.pids
         )
+        self.spec_replication.prune_pids()
         to_restart = [actor.actor for actor, _details in actors if actor.worker is None]
         self._cluster.lease_enforcement.fence_taken_over(owner_node, to_restart)
         for actor, details in actors:
@@ -248,13 +249,14 @@ class ActorFailover:
             self._end_orphans()
         for owner_node in [
             owner_node
-            for owner_node in self.spec_replication.replicas
+            for owner_node in self.spec_replication.owner_nodes
             if owner_node in membership.dead_incarnations
         ]:
             # Another node has taken it over.
             for actor, _job in self.spec_replication.pop_replicas(owner_node):
                 if actor.journal_node == owner_node:
                     self._node.revival.remove_journal(actor.actor)
+            self.spec_replication.prune_pids()
         gcs = self._cluster.gcs
         if self._jobs:
             actors = self._node.actor_manager.actors.values()

@@ -364,6 +364,7 @@ class JournalReplication:
 
     def on_journal_delete(self, _peer: NodeId, message: peer_messages.JournalDelete) -> None:
         self.on_actor_died(message.actor)
+        self._cluster.actor_failover.spec_replication.journal_deleted(message.actor)
         self._node.restart_pins.remote_actor_ended(message.actor)
 
     def on_actor_died(self, actor: ActorId) -> None:

@@ -33,12 +33,14 @@ RETENTION = {
     "LOG_BYTES_MAX": 64 << 10,
     "actors.methods.incarnations._REMEMBERED_MAX": 100,
     "actors.methods.mailbox._EARLY_CANCELS_MAX": 100,
+    "actors.methods.reply_cache.CACHE_BYTES_MAX": 64 << 10,
     "brokers.actor_manager.manager._CLASSES_MAX": 20,
     "brokers.actor_manager.manager._DEATHS_MAX": 100,
     "brokers.actor_manager.recent_names._NAMES_MAX": 20,
     "brokers.cluster._ENDED_JOBS_MAX": 10,
     "brokers.cluster._LOST_NODES_MAX": 4,
     "brokers.code.holders._JOB_PINS_MAX": 128,
+    "brokers.draining._STOPPED_MAX": 8,
     "brokers.gcs.gc.ENDED_ROWS_MAX": 5,
     "brokers.gcs.leader._PRUNE_CHANGES": 50,
     "brokers.gcs.raft_node.HISTORY_LEN": 200,
@@ -47,7 +49,9 @@ RETENTION = {
     "brokers.lineage.local_tables._DEAD_IDS_PER_GROUP": 20,
     "brokers.lineage.local_tables._ENDED_JOBS_MAX": 5,
     "brokers.lineage.replicas.SEALED_MAX": 1,
+    "brokers.objects.remote_objects._PRUNE_STEP": 8,
     "brokers.objects.restart_pins._ENDED_MAX": 100,
+    "brokers.peers.acl_sync._ADDRESSES_MAX": 16,
     "brokers.placement_groups.reservations._SETTLED_MAX": 20,
     "brokers.processes.log_forwarding._RECENT_WORKERS_MAX": 10,
     "brokers.processes.registry._RECENTLY_DEAD_MAX": 100,
@@ -56,12 +60,16 @@ RETENTION = {
     "brokers.storage.wal_store.ENTRIES_BYTES_MAX": 1 << 20,
     "brokers.storage.wal_store.REPLAYED_ENTRIES": 200,
     "client.function_table._PINS_MAX": 64,
+    "host.malloc_tuning._RETAINED_BYTES_MIN": 1 << 20,
+    "host.malloc_tuning._TRIM_STEP_BYTES": 1 << 20,
     "journal.journal._COMPACT_BYTES": 1 << 20,
+    "net.curve_router._NAMES_MAX": 64,
     "net.peer_inbox._TOMBSTONE_S": 30.0,
     "protocol.known_classes.KNOWN_CLASSES_MAX": 32,
     "remote_function._VARIANTS_MAX": 32,
     "serialization.class_cache._ENTRIES_MAX": 32,
     "serialization.sources._FILES_MAX": 8,
+    "session.eager_results._FLOWS_MAX": 64,
 }
 _LEASE_S = 5.0
 """Longer than that of a test cluster, because an hour on a busy machine has stalls."""
@@ -75,7 +83,8 @@ def start_cluster(cluster):
     zray.init(cluster.address, namespace=NAMESPACE, log_to_driver=False)
 
 
-def sample(cluster):
+def sample(service):
+    cluster = service.cluster
     yield from growth.sample_process("driver", os.getpid())
     for number, node in enumerate(cluster.nodes):
         yield from growth.sample_node(f"node {number}", node)
@@ -83,12 +92,13 @@ def sample(cluster):
         yield from growth.sample_process(f"node {number}: a task worker", pid)
     for row in state.list_actors(filters=[("name", "=", "ledger"), ("state", "=", "ALIVE")]):
         yield from growth.sample_process("the durable service", row["pid"])
+    yield from growth.sample_process("a shard", zray.get(service.accounts[0].pid.remote()))
 
 
 def churn(cluster, *, seconds, rounds, only):
     """Run rounds. Return the samples of each curve with their times, and the operations' counts."""
     service, began = Service(cluster), time.monotonic()
-    samples, counts = defaultdict(list), Counter()
+    samples, counts = defaultdict(growth.Samples), Counter()
     visits = itertools.cycle([each for each in VISITS.items() if not only or each[0] in only])
     operations = [each for each in OPERATIONS.items() if not only or each[0] in only]
     for round_number in range(rounds):
@@ -97,12 +107,12 @@ def churn(cluster, *, seconds, rounds, only):
         for name, operation in (*operations, *itertools.islice(visits, 1)):
             started = time.perf_counter()
             count = operation(service, round_number)
-            samples[name, "ms"].append((now, (time.perf_counter() - started) / count * 1000))
+            samples[name, "ms"].add(now, (time.perf_counter() - started) / count * 1000)
             counts[name] += count
         service.check()
-        for key, value in sample(cluster):
-            samples[key].append((now, value))
-    return samples, counts
+        for key, value in sample(service):
+            samples[key].add(now, value)
+    return {key: each.rows() for key, each in samples.items()}, counts
 
 
 def curves_of(samples):

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from array import array
 from statistics import median
 from typing import NamedTuple
 
@@ -25,6 +26,20 @@ TOLERANCES = {
     "threads": Tolerance(3, 0.05),
     "ms": Tolerance(0.1, 0.5),
 }
+
+
+class Samples:
+    """The values of one quantity with their times. Tuples would show as growth of the driver."""
+
+    def __init__(self):
+        self._times, self._values = array("f"), array("f")
+
+    def add(self, at, value):
+        self._times.append(at)
+        self._values.append(value)
+
+    def rows(self):
+        return [*zip(self._times, self._values, strict=True)]
 
 
 class Curve(NamedTuple):

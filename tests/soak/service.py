@@ -1,5 +1,7 @@
 """The actors that live for the whole soak test."""
 
+import os
+
 import zray
 
 NAMESPACE = "soak"
@@ -43,6 +45,9 @@ class Account:
 
     def read(self):
         return self.balance
+
+    def pid(self):
+        return os.getpid()
 
 
 class Model:

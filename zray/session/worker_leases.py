@@ -304,6 +304,8 @@ class WorkerLeases:
             if is_revoked or worker in self._revoked_early:
                 lease.is_revoked = self.is_turn_running = True
                 self._revoked_early.discard(worker)
+        if not self.requested:
+            self._revoked_early.clear()  # No LEASED is on its way, so these have crossed a return.
         self._submit_waiting()
         unused = self.held.get(worker or b"")
         if unused is not None and not unused.batches and (unused.is_revoked or self._pause):
@@ -320,7 +322,7 @@ class WorkerLeases:
         lease = self.held.get(worker)
         if lease is None:
             # REVOKE_LEASE is sent only once, on another channel than LEASED, and may overtake it.
-            # If it has crossed a RETURN_LEASE instead, one later lease ends early, which is
+            # If it has crossed a RETURN_LEASE instead, the next lease may end early, which is
             # harmless.
             self._revoked_early.add(worker)
         elif not lease.batches and (self._batches or not busy):

@@ -107,6 +107,8 @@ def test_a_running_actor_keeps_running_under_the_successor(
     world.tell()
     ((actor, _job),) = world.keeps.pop_replicas(HOME)
     assert world.keeps.pids == {WORKER: PID}
+    world.keeps.prune_pids()
+    assert not world.keeps.pids
     heir = ActorManager(shared_workers_max=1)
     heir.take_over(actor, HOME, "its home is dead")
     heir.check()
