@@ -265,7 +265,7 @@ def _put(runtime: CoreWorker, file: IO[bytes]) -> str:
     import numpy
 
     data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    digest = code_hash(data).hex()
+    digest = code_hash(memoryview(data)).hex()
     for name in [*runtime.functions.archives.values()]:
         if parse_files_name(name)[0] == digest and runtime.functions.use(_list_id(name)):
             return name

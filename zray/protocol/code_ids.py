@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
-from mmap import mmap
 
 from . import knobs
 
@@ -26,7 +25,7 @@ _LIST_BYTES_MAX = knobs.tunes(64 << 10)
 """The list of an archive's parts is smaller than this."""
 
 
-def code_hash(code: bytes | mmap) -> bytes:
+def code_hash(code: bytes | memoryview) -> bytes:
     """Return the id of an entry."""
     return blake2b(code, digest_size=CODE_ID_BYTES).digest()
 

@@ -285,6 +285,7 @@ def test_a_lease_that_is_revoked_from_the_start_runs_the_waiting_task(client, ov
 
 
 def test_an_early_revocation_applies_to_one_lease_of_that_worker(client):
+    client.leases.requested["another key"] = None
     client.leases.on_revoked(OTHER, busy=False)
     client.lease(WORKER)
     assert not client.leases.is_turn_running
@@ -292,6 +293,14 @@ def test_an_early_revocation_applies_to_one_lease_of_that_worker(client):
         client.leases.requested[client.plain.scheduling_key] = None
         client.grant(OTHER)
         assert client.sent(messages.ReturnLease) == [[OTHER]] * is_returned
+
+
+def test_a_revocation_that_has_crossed_a_return_is_forgotten(client):
+    client.leases.on_revoked(OTHER, busy=False)
+    client.lease(WORKER)
+    client.leases.requested[client.plain.scheduling_key] = None
+    client.grant(OTHER)
+    assert client.sent(messages.ReturnLease) == []
 
 
 def test_a_repeated_grant_does_not_revive_a_returned_lease(client):
