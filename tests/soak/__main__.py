@@ -16,7 +16,7 @@ from pathlib import Path
 from unittest import mock
 
 import zray
-from tests.knobs import shrunk
+from tests.knobs import MEMOIZED, shrunk
 from tests.soak import growth
 from tests.soak.operations import OPERATIONS, on
 from tests.soak.service import NAMESPACE, Service
@@ -24,6 +24,7 @@ from tests.soak.visitors import VISITS, SoakCluster
 from zray.util import state
 
 RETENTION = {
+    MEMOIZED: 64,
     "DETACHED_JOBS_KEPT": 2,
     "EVENTS_MAX": 5000,
     "EVENTS_UNSENT_MAX": 4096,
