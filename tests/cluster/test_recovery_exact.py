@@ -226,6 +226,9 @@ class Interacting:
             file.write(".")
         return vars(self)
 
+    def work(self, seconds):
+        time.sleep(seconds)
+
     def send(self, other):
         other.add.remote()
 
@@ -249,10 +252,19 @@ def test_put_get_and_calls_are_journaled_without_a_checkpoint(node, tmp_path, is
     checkpoints, other = tmp_path / "checkpoints", Counter.options(recovery=target).remote()
     actor = Interacting.options(isolation=isolation).remote(checkpoints)
     get([other.add.remote(0), actor.ask_for_array.remote(other)])  # Both import numpy.
-    before = checkpoints.read_text()
+
+    def count_after_work(seconds):
+        get(actor.work.remote(seconds))
+        get(actor.work.remote(0))  # A checkpoint follows the reply.
+        return len(checkpoints.read_text())
+
+    # A checkpoint is also due after 0.2 s of calls, so the test begins right after one.
+    first = count_after_work(0)
+    wait_until(lambda: count_after_work(0.25) > first, 30)
+    began, before = time.monotonic(), count_after_work(0)
     for method in (actor.send, actor.ask, actor.ask_for_array, actor.keep):
         get(method.remote(other))
-    assert checkpoints.read_text() == before
+    assert count_after_work(0) == before or time.monotonic() - began > 0.15
     for _ in range(2):  # The second replay needs what the first has pinned.
         crash(actor)
         assert get(actor.read.remote()) == ([1, 3, 4], [5, 0])
