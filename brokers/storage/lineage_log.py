@@ -2,7 +2,8 @@
 
 Records are opaque bytes, numbered from 0 in order of arrival. append() only queues them, and
 flush() writes them as blobs with a crc32. The blobs are stored in segments, one LMDB directory
-each. If the log exceeds its size limit, it drops whole segments, the oldest first.
+each. If the log exceeds its size limit, it drops whole segments, the oldest first. Only the
+newest segment stays open, so the log's memory and descriptors do not grow with its size.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import struct
 import threading
 import zlib
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
 from typing import ClassVar, Self
@@ -222,7 +224,7 @@ class LineageLog:
             or self._needs_new_segment
         ):
             segment = self._open_segment(self._flushed)
-            self._segments.append(segment)
+            self._add_segment(segment)
             self._needs_new_segment = False
         written, stored_bytes = 0, segment.stored_bytes
         try:
@@ -289,6 +291,21 @@ class LineageLog:
         )
         return _Segment(first, environment)
 
+    def _add_segment(self, segment: _Segment) -> None:
+        if self._segments:
+            self._segments[-1].environment.suspend()
+        self._segments.append(segment)
+
+    @contextmanager
+    def _opened(self, segment: _Segment) -> Generator[lmdb.Environment]:
+        """Yield a segment's environment, and suspend it afterwards unless it is the newest."""
+        environment = segment.environment.environment()
+        try:
+            yield environment
+        finally:
+            if segment is not self._segments[-1]:
+                segment.environment.suspend()
+
     def _recover(self) -> int:
         """Open the existing segments, and return the position after the last intact record."""
         position = 0
@@ -315,7 +332,7 @@ class LineageLog:
                 # The segment is empty, because the process was killed while deleting it.
                 self._remove(segment)
                 continue
-            self._segments.append(segment)
+            self._add_segment(segment)
             position = max(position, end)
         return position
 
@@ -426,7 +443,7 @@ class LineageLog:
         size = 0
         target = _POSITION.pack(position)
         try:
-            with segment.environment.environment().begin() as txn:
+            with self._opened(segment) as environment, environment.begin() as txn:
                 cursor = txn.cursor()
                 is_positioned = cursor.set_range(target)
                 if floor and (not is_positioned or cursor.key() != target):
@@ -447,9 +464,9 @@ class LineageLog:
     def sync(self) -> None:
         """Block until all flushed records are on disk."""
         with self._disk_lock:
-            environments = [segment.environment for segment in self._segments[-2:]]
-            for environment in environments:
-                environment.sync()
+            for segment in self._segments[-2:]:
+                with self._opened(segment):
+                    segment.environment.sync()
 
     def statistics(self) -> LineageLogStatistics:
         with self._disk_lock, self._queue_lock:

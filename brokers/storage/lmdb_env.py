@@ -206,6 +206,7 @@ class LmdbEnvironment:
         self._checkpoint = Checkpoint(path)
         self.is_stuck = False
         """Whether a failed write has made LMDB refuse every operation until reopen()."""
+        self._is_suspended = False
         try:
             path.mkdir(mode=0o700, exist_ok=True)
             if (path / _DAMAGE_MARKER).exists():
@@ -323,12 +324,20 @@ class LmdbEnvironment:
         self._env = self._open()
         self.is_stuck = False
 
+    def suspend(self) -> None:
+        """Free LMDB's 3 MiB of buffers and its descriptors until the next environment().
+
+        All handles and transactions become invalid.
+        """
+        self._env.close()
+        self._is_suspended = True
+
     def environment(self) -> lmdb.Environment:
         """Return LMDB's handle.
 
         Raises:
             ForkedProcessError: this process is a forked child of the one that opened it.
-            GcsUnavailableError: the environment is closed.
+            GcsUnavailableError: the environment is closed, or can't be opened after suspend().
         """
         if self._lock.inherited:
             raise ForkedProcessError(
@@ -337,6 +346,11 @@ class LmdbEnvironment:
             )
         if self.closed:
             raise GcsUnavailableError(f"{self.path} is closed")
+        if self._is_suspended:
+            try:
+                self._env, self._is_suspended = self._open(), False
+            except OSError as error:
+                raise GcsUnavailableError(f"{self.path} cannot be opened: {error}") from error
         return self._env
 
     @property

@@ -9,6 +9,7 @@ import textwrap
 import threading
 from contextlib import closing
 
+import psutil
 import pytest
 
 from zray.brokers.storage.lineage_log import LineageLog, unpack_blob
@@ -66,6 +67,25 @@ def test_a_scan_crosses_segments_and_leaves_no_transaction_open(tmp_path):
 
 
 @pytest.mark.slow
+def test_only_the_newest_segment_stays_open(tmp_path):
+    def open_segments():
+        paths = (each.path for each in psutil.Process().open_files())
+        return sum(each.startswith(str(tmp_path)) and each.endswith("lock.mdb") for each in paths)
+
+    records = specs(0, 400, 1000)
+    with small(tmp_path) as ledger:
+        ledger.append(records)
+        ledger.flush()
+        assert ledger.statistics().segments > 3
+        assert open_segments() == 1
+        assert list(ledger.scan()) == list(enumerate(records))
+        ledger.sync()
+        assert open_segments() == 1
+    with small(tmp_path) as ledger:
+        assert open_segments() == 1
+        assert ledger.read(0) == records[0]
+
+
 def test_the_oldest_segments_are_dropped_and_counted_at_the_cap(tmp_path):
     with small(tmp_path) as ledger:
         for start in range(1000):
