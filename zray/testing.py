@@ -69,15 +69,24 @@ class Cluster:
     """A cluster of nodes on this machine. It is empty until add_node() is called.
 
     Use it as a context manager to stop all nodes on exit. It cannot simulate a network partition:
-    that needs administrator rights, and a node paused with SIGSTOP is slow, not partitioned. No
-    network lies between its nodes, so they have the shortest lease, 2 s.
+    that needs administrator rights, and a node paused with SIGSTOP is slow, not partitioned.
 
     Args:
         keys: whether to generate keys, so that other users of this machine cannot join the cluster
             or run code on it. On a private machine, False saves the cost of encryption.
+        lease_s: the time after which a silent node is declared dead. The default is the shortest,
+            because no network lies between the nodes. Raise it if a busy machine may stall a node
+            for that long.
+
+    Raises:
+        OptionError: a value is invalid.
     """
 
-    def __init__(self, *, keys: bool = True) -> None:
+    def __init__(self, *, keys: bool = True, lease_s: float = NODE_LEASE_S_MIN) -> None:
+        resolved = config.resolve(
+            {"lease_s": lease_s}, environ={}, directory=os.sep, called="Cluster()"
+        )
+        self._lease_s = resolved.values["lease_s"]
         self._nodes: list[TestNode] = []
         self._keys: str | None = None
         self._issued_keys: list[str] = []
@@ -177,7 +186,7 @@ class Cluster:
             **{name: resolved.values[name] for name in transfers if resolved.is_explicit(name)},
         }
         if cluster["head"]:
-            cluster["leases"] = {"lease_s": NODE_LEASE_S_MIN}
+            cluster["leases"] = {"lease_s": self._lease_s}
         directory = nodes.new_directory()
         if self._keys is not None:
             cluster["keys"] = self._issue_keys(is_head=cluster["head"])

@@ -13,7 +13,6 @@ import sys
 import time
 from collections import Counter, defaultdict
 from pathlib import Path
-from unittest import mock
 
 import zray
 from tests.knobs import MEMOIZED, shrunk
@@ -29,7 +28,6 @@ RETENTION = {
     "EVENTS_MAX": 5000,
     "EVENTS_UNSENT_MAX": 4096,
     "FUNCTIONS_COUNTED_MAX": 50,
-    # Each of a log's eight segments has 3 MiB of LMDB's buffers, so the warm-up must fill them all.
     "LINEAGE_BYTES_MAX": 512 << 10,
     "LOG_BYTES_MAX": 64 << 10,
     "actors.methods.incarnations._REMEMBERED_MAX": 100,
@@ -42,6 +40,7 @@ RETENTION = {
     "brokers.cluster._LOST_NODES_MAX": 4,
     "brokers.code.holders._JOB_PINS_MAX": 128,
     "brokers.draining._STOPPED_MAX": 8,
+    "brokers.failover.inheritance._NEW_NODES_MIN": 1,
     "brokers.gcs.gc.ENDED_ROWS_MAX": 5,
     "brokers.gcs.leader._PRUNE_CHANGES": 50,
     "brokers.gcs.raft_node.HISTORY_LEN": 200,
@@ -78,9 +77,8 @@ _WARM_UP = 1 / 3
 
 
 def start_cluster(cluster):
-    with mock.patch("zray.testing.NODE_LEASE_S_MIN", _LEASE_S):
-        for number in range(3):
-            cluster.add_node(resources={f"node{number}": 10}, voter=True)
+    for number in range(3):
+        cluster.add_node(resources={f"node{number}": 10}, voter=True)
     zray.init(cluster.address, namespace=NAMESPACE, log_to_driver=False)
 
 
@@ -128,7 +126,7 @@ def curves_of(samples):
 
 
 def run(*, seconds=float("inf"), rounds=sys.maxsize, only=()):
-    with shrunk(RETENTION), SoakCluster() as cluster:
+    with shrunk(RETENTION), SoakCluster(lease_s=_LEASE_S) as cluster:
         start_cluster(cluster)
         try:
             return churn(cluster, seconds=seconds, rounds=rounds, only=only)
