@@ -280,6 +280,11 @@ def _enter_cluster(node: Node, settings: dict[str, Any]) -> None:
         # head.
         before = node_port.load(node.directory)
         port = before if is_port_free(host, before) else 0
+        if port != before:
+            _log.warning(
+                f"this node's former port {before} is in use, so it takes another one. Nodes and"
+                " drivers that know only the old address can't find it: give it a fixed --port"
+            )
     key_role = Role(settings.get("key_role", node.role))
     io = _open_cluster_io(node, {**settings, "host": host, "port": port}, keys, key_role=key_role)
     cluster = Cluster(node, io, LeaseTable.create(), keys=keys, key_role=key_role)
