@@ -159,7 +159,7 @@ def code_arrived(node: Node, function: bytes, code: bytes) -> None:
 
 def _reply_with_code(node: Node, process: Process, function: bytes, code: bytes) -> None:
     """Reply with code. The first such reply to a worker also carries the details of its job."""
-    details = None
+    details, may_pin = None, True
     if not process.knows_job:
         job = node.job_of(process)
         details = node.processes.jobs.get(job)
@@ -171,9 +171,8 @@ def _reply_with_code(node: Node, process: Process, function: bytes, code: bytes)
             _wait_for_code(node, process, function)
             return
         process.knows_job = True
-        if details is not None and not node.code_holders.has_room(job):
-            details = {**details, "may_pin": False}
-    node.sender.reply(process, [code, details])
+        may_pin = details is None or node.code_holders.has_room(job)
+    node.sender.reply(process, [code, details, may_pin])
 
 
 def _wait_for_code(node: Node, process: Process, function: bytes) -> None:

@@ -162,9 +162,9 @@ class FunctionTable:
 
     def fetch(self, digest: bytes, *, is_optional: bool = False) -> bytes:
         """Return the data that any process has stored under this hash."""
-        data, job = self._rpc.request(messages.GetFunction(digest, is_optional))
+        data, job, may_pin = self._rpc.request(messages.GetFunction(digest, is_optional))
         if job is not None and self._hooks.worker is not None:
-            self._may_pin = job.pop("may_pin", True)
+            self._may_pin = may_pin
             self._hooks.worker.on_job(job)
         return bytes(data)
 

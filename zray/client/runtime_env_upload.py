@@ -111,7 +111,9 @@ def upload_for_pickle(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> di
     """Do upload() for the options of a remote function or class that is being pickled."""
     if functions.is_exporting():  # The code's entry names the archives, and so it keeps them.
         with runtime.functions.uploading():
-            return upload_for_job(runtime, persist(runtime, upload(runtime, runtime_env)))
+            stored = persist(runtime, upload(runtime, runtime_env))
+            runtime.functions.pin(ids_in_text(repr(stored)))
+        return stored
 
     def carry(name: str) -> str:
         refs = runtime.functions.kept(_list_id(name))

@@ -969,8 +969,9 @@ class Preload(Request, tag=107):
 class GetFunction(Request, tag=35):
     """Requests code by its hash.
 
-    The reply, [code, job], is sent once the code is available. On a worker's first request, job has
-    the import path of its driver. A request for optional data, such as the source text of an
+    The reply, [code, job, may_pin], is sent once the code is available. On a worker's first
+    request, job has the import path of its driver, and may_pin says whether the node has room for
+    more pinned classes of that job. A request for optional data, such as the source text of an
     earlier run, fails after a short time.
     """
 
