@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Never
 
+from msgspec import Struct
+
 from zray.protocol import peer_messages
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 from zray.protocol.rows import ActorAge
@@ -22,6 +24,18 @@ from .manager import ALIVE, Actor
 
 Job = dict[str, Any]
 """The details that a worker needs about its job."""
+
+
+class Replica(Struct, frozen=True):
+    """The successor's copy of another node's actor.
+
+    Args:
+        pid: the pid of the worker in which the actor may keep running, or 0.
+    """
+
+    actor: Actor
+    job: Job | None
+    pid: int
 
 
 class SpecReplication:
@@ -49,12 +63,10 @@ class SpecReplication:
         """This node's successor, or b"" if it has none or none is known."""
         self.replicated: set[ActorId] = set()
         """The actors that the successor has a replica of."""
-        self.replicas: dict[NodeId, dict[ActorId, tuple[Actor, Job | None]]] = {}
+        self.replicas: dict[NodeId, dict[ActorId, Replica]] = {}
         """The replicas of other nodes' actors, by owner node."""
         self._journals: dict[NodeId, set[ActorId]] = {}
         """By owner node: the actors whose journal has an up-to-date replica on this node."""
-        self.pids: dict[ProcessId, int] = {}
-        """The pids of the workers in which those actors may keep running."""
         self.outbox: Outbox[Never] = Outbox()
 
     # -- as the owner node -----------------------------------------------------------------------
@@ -109,18 +121,11 @@ class SpecReplication:
         """Drop the replicas of a node that has reconnected. It will send them all again."""
         self.replicas.pop(node, None)
         self._journals.pop(node, None)
-        self.prune_pids()
 
     @property
     def owner_nodes(self) -> list[NodeId]:
         """The nodes from which this one has a spec or a journal."""
         return [*(self.replicas | self._journals)]
-
-    def prune_pids(self) -> None:
-        """Forget the workers of the actors whose replicas are gone."""
-        replicas = (replica for each in self.replicas.values() for replica in each.values())
-        workers = {actor.worker for actor, _job in replicas}
-        self.pids = {worker: pid for worker, pid in self.pids.items() if worker in workers}
 
     def journal_replicated(self, owner_node: NodeId, actor_id: ActorId) -> None:
         """Record that this node has a complete replica of the owner node's copy of a journal."""
@@ -142,35 +147,30 @@ class SpecReplication:
         actor.journal_node, actor.is_moving = row.journal_at, row.is_moving
         if row.age is not None:
             actor.epoch, actor.born_at = row.age.epoch, self._clock() - row.age.seconds
+        pid = 0
         if row.worker is not None:
-            worker, pid = row.worker
-            actor.worker, actor.state = worker, ALIVE
-            self.pids[worker] = pid
+            actor.worker, pid = row.worker
+            actor.state = ALIVE
         actor.watchers.clear()
         replicas = self.replicas.setdefault(owner_node, {})
         before = replicas.get(actor_id)
-        replicas[actor_id] = actor, row.job
-        if before is not None and actor.journal_node not in (before[0].journal_node, owner_node):
+        replicas[actor_id] = Replica(actor, row.job, pid)
+        if before is not None and actor.journal_node not in (before.actor.journal_node, owner_node):
             # The actor has moved, and replicates to its owner node from now on.
             self._journals.get(owner_node, set()).discard(actor_id)
-        return None if before is None else self._drop_pid(before[0], actor.worker)
-
-    def _drop_pid(self, actor: Actor, worker: ProcessId | None = None) -> Actor:
-        if actor.worker is not None and actor.worker != worker:
-            self.pids.pop(actor.worker, None)
-        return actor
+        return None if before is None else before.actor
 
     def remove_replica(self, owner_node: NodeId, actor_id: ActorId) -> Actor | None:
         """Handle FORGET_ACTOR: remove and return a replica."""
         replica = self.replicas.get(owner_node, {}).pop(actor_id, None)
         self._journals.get(owner_node, set()).discard(actor_id)
-        return None if replica is None else self._drop_pid(replica[0])
+        return None if replica is None else replica.actor
 
-    def pop_replicas(self, owner_node: NodeId) -> list[tuple[Actor, Job | None]]:
+    def pop_replicas(self, owner_node: NodeId) -> list[Replica]:
         """Remove and return the replicas of a dead node's actors, sorted by id."""
         replicas = self.replicas.pop(owner_node, {})
         for actor_id in self._journals.pop(owner_node, set()) & replicas.keys():
-            replicas[actor_id][0].has_replica = True
+            replicas[actor_id].actor.has_replica = True
         return [replicas[actor_id] for actor_id in sorted(replicas)]
 
 

@@ -159,7 +159,7 @@ class CodeHolders:
         yield from self._node.actor_manager.actors.values()
         if (cluster := self._node.cluster) is not None:
             for replicas in cluster.actor_failover.spec_replication.replicas.values():
-                yield from (actor for actor, _job in replicas.values())
+                yield from (replica.actor for replica in replicas.values())
 
     def _kept_arguments(self) -> Iterator[bytes]:
         yield from (actor.arguments for actor in self._actors() if actor.arguments)

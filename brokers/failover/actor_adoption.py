@@ -22,6 +22,7 @@ from ..peers.members import Member
 from ..scheduling.orphans import Orphans
 
 if TYPE_CHECKING:
+    from ..actor_manager.spec_replication import Replica
     from ..cluster import Cluster
 
 _ALREADY_DEAD = "it had ended when its actor's owner node was lost"
@@ -95,25 +96,18 @@ class WorkerFailover:
 
     # -- on the successor ------------------------------------------------------------------------
 
-    def take_over(
-        self, owner_node: NodeId, actors: Iterable[Actor], pids: dict[ProcessId, int]
-    ) -> None:
-        """Take over the workers of a dead node's actors. An actor left without a worker restarts.
-
-        Args:
-            pids: the pids of the workers.
-        """
+    def take_over(self, owner_node: NodeId, replicas: Iterable[Replica]) -> None:
+        """Take over the workers of a dead node's actors. An actor without a worker restarts."""
         chosen: dict[NodeId, list[ProcessId]] = {each.node: [] for each in self._members.nodes}
-        for actor in actors:
+        for replica in replicas:
+            actor = replica.actor
             if actor.worker is None:
                 continue
             executing_node = node_of(actor.worker)
             if executing_node in chosen:
                 chosen[executing_node].append(actor.worker)
                 self._node.scheduler.spillback.take_over(actor.worker, executing_node, actor.env)
-                self._cluster.spillback_handlers.add_remote_worker(
-                    actor.worker, pids.pop(actor.worker, 0)
-                )
+                self._cluster.spillback_handlers.add_remote_worker(actor.worker, replica.pid)
                 self._cluster.lease_enforcement.take_over_running(actor.actor, actor.worker)
             elif not self._reclaim_local_worker(actor):
                 actor.worker = None

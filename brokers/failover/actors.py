@@ -170,18 +170,17 @@ class ActorFailover:
         """Take over the actors of a dead owner node."""
         node = self._node
         cause = f"its owner node {owner_node.hex()} is dead"
-        actors = self.spec_replication.pop_replicas(owner_node)
+        replicas = self.spec_replication.pop_replicas(owner_node)
+        actors = [each.actor for each in replicas]
         gcs = self._cluster.gcs
-        for actor, _details in actors:
+        for actor in actors:
             if self._has_job_ended(actor.ends_with):
                 actor.worker = None  # The actor ends with its driver.
-        self.worker_failover.take_over(
-            owner_node, [actor for actor, _details in actors], self.spec_replication.pids
-        )
-        self.spec_replication.prune_pids()
-        to_restart = [actor.actor for actor, _details in actors if actor.worker is None]
+        self.worker_failover.take_over(owner_node, replicas)
+        to_restart = [actor.actor for actor in actors if actor.worker is None]
         self._cluster.lease_enforcement.fence_taken_over(owner_node, to_restart)
-        for actor, details in actors:
+        for replica in replicas:
+            actor, details = replica.actor, replica.job
             job = actor.spec.env_vars[JOB_VARIABLE]
             has_job_ended = self._has_job_ended(job)
             if details is not None:
@@ -253,10 +252,9 @@ class ActorFailover:
             if owner_node in membership.dead_incarnations
         ]:
             # Another node has taken it over.
-            for actor, _job in self.spec_replication.pop_replicas(owner_node):
-                if actor.journal_node == owner_node:
-                    self._node.revival.remove_journal(actor.actor)
-            self.spec_replication.prune_pids()
+            for replica in self.spec_replication.pop_replicas(owner_node):
+                if replica.actor.journal_node == owner_node:
+                    self._node.revival.remove_journal(replica.actor.actor)
         gcs = self._cluster.gcs
         if self._jobs:
             actors = self._node.actor_manager.actors.values()

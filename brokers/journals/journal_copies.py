@@ -92,9 +92,9 @@ class JournalCopies:
     def _standing_by(self) -> Iterator[tuple[NodeId, Actor]]:
         """Yield the actors that this node would take over, each with its owner node."""
         for owner_node, replicas in self._specs.replicas.items():
-            for actor, _job in replicas.values():
-                if actor.spec.survives_node:
-                    yield owner_node, actor
+            for replica in replicas.values():
+                if replica.actor.spec.survives_node:
+                    yield owner_node, replica.actor
 
 
 def _has_state(actor: Actor) -> bool:

@@ -78,8 +78,9 @@ def test_the_successor_restarts_an_actor_after_the_old_incarnation_has_stopped(
     world.home.worker_assigned(ACTOR, WORKER, Grant(1, {}), in_shared_worker=False)
     world.changed()
     assert set(world.tell()) == {ReplicateActor}
-    ((actor, job),) = world.keeps.pop_replicas(HOME)
-    assert job == JOB
+    (replica,) = world.keeps.pop_replicas(HOME)
+    actor = replica.actor
+    assert replica.job == JOB
     heir = ActorManager(shared_workers_max=1)
     heir.take_over(actor, HOME, "its home is dead")
     assert (actor.state, actor.incarnation, actor.spec) == (
@@ -105,10 +106,9 @@ def test_a_running_actor_keeps_running_under_the_successor(
     world.home.started(WORKER, ACTOR, 0, None)
     world.changed()
     world.tell()
-    ((actor, _job),) = world.keeps.pop_replicas(HOME)
-    assert world.keeps.pids == {WORKER: PID}
-    world.keeps.prune_pids()
-    assert not world.keeps.pids
+    (replica,) = world.keeps.pop_replicas(HOME)
+    actor = replica.actor
+    assert replica.pid == PID
     heir = ActorManager(shared_workers_max=1)
     heir.take_over(actor, HOME, "its home is dead")
     heir.check()
@@ -125,7 +125,8 @@ def test_a_shared_actor_restarts_on_failover(world: World) -> None:
     world.home.started(WORKER, ACTOR, 0, None)
     world.changed()
     world.tell()
-    ((actor, _job),) = world.keeps.pop_replicas(HOME)
+    (replica,) = world.keeps.pop_replicas(HOME)
+    actor = replica.actor
     assert actor.worker is None
 
 
@@ -153,3 +154,21 @@ def test_the_successor_drops_its_replicas_when_the_owner_node_reconnects(world: 
     world.tell()
     world.keeps.node_joined(HOME)
     assert world.keeps.pop_replicas(HOME) == []
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_deleted_journal_is_no_replica_in_a_failover(world: World, is_deleted: bool) -> None:
+    world.create(survives="node")
+    world.tell()
+    world.keeps.journal_replicated(HOME, ACTOR)
+    if is_deleted:
+        world.keeps.journal_deleted(ACTOR)
+    (replica,) = world.keeps.pop_replicas(HOME)
+    assert replica.actor.has_replica is not is_deleted
+
+
+def test_a_dead_node_that_has_replicated_only_a_journal_is_forgotten(world: World) -> None:
+    world.keeps.journal_replicated(HOME, ACTOR)
+    assert world.keeps.owner_nodes == [HOME]
+    assert world.keeps.pop_replicas(HOME) == []
+    assert world.keeps.owner_nodes == []
