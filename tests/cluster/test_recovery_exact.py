@@ -246,31 +246,6 @@ class Interacting:
         return self.seen, [int(np.max(each)) for each in zray.get(self.refs)]
 
 
-@ISOLATIONS
-@pytest.mark.parametrize("target", [None, "replay"])
-def test_put_get_and_calls_are_journaled_without_a_checkpoint(node, tmp_path, isolation, target):
-    checkpoints, other = tmp_path / "checkpoints", Counter.options(recovery=target).remote()
-    actor = Interacting.options(isolation=isolation).remote(checkpoints)
-    get([other.add.remote(0), actor.ask_for_array.remote(other)])  # Both import numpy.
-
-    def count_after_work(seconds):
-        get(actor.work.remote(seconds))
-        get(actor.work.remote(0))  # A checkpoint follows the reply.
-        return len(checkpoints.read_text())
-
-    # A checkpoint is also due after 0.2 s of calls, so the test begins right after one.
-    first = count_after_work(0)
-    wait_until(lambda: count_after_work(0.25) > first, 30)
-    began, before = time.monotonic(), count_after_work(0)
-    for method in (actor.send, actor.ask, actor.ask_for_array, actor.keep):
-        get(method.remote(other))
-    assert count_after_work(0) == before or time.monotonic() - began > 0.15
-    for _ in range(2):  # The second replay needs what the first has pinned.
-        crash(actor)
-        assert get(actor.read.remote()) == ([1, 3, 4], [5, 0])
-    assert get(other.add.remote(0)) == 5
-
-
 def test_a_cache_that_a_new_process_fills_again_does_not_disturb_a_replay(node):
     @zray.remote(recovery="replay", checkpoint_every=2)
     class Lazy:

@@ -60,6 +60,15 @@ def test_drain_reads_everything_if_a_message_exactly_fills_one_read(ends, beside
     assert received == [large, b"behind it"]
 
 
+def test_a_closed_channel_drops_its_backlog(ends):
+    _sock, channel = ends
+    channel.queue(bytes(16 << 20))
+    assert channel.outbound
+    channel.close()
+    assert not channel.outbound
+    assert channel.outbound_bytes == 0
+
+
 def test_an_oversized_message_is_rejected(ends):
     sock, channel = ends
     channel.message_bytes_max = 10
