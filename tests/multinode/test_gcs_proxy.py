@@ -213,10 +213,12 @@ def test_the_gcs_learns_of_a_killed_node_before_its_lease_expires(cluster: Clust
     assert known_to(cluster.nodes[0]) == 1
 
 
-def test_a_value_larger_than_a_link_frame_round_trips_through_the_gcs(cluster: Cluster) -> None:
-    cluster.add_node(num_cpus=1)
-    node = cluster.add_node(num_cpus=1)
-    zray.init(node.directory)
-    value = os.urandom(48 << 20)
-    assert kv.put("large", value)
-    assert kv.get("large") == value
+@pytest.mark.usefixtures("own_nodes", "no_leaks")
+def test_a_value_larger_than_a_link_frame_round_trips_through_the_gcs() -> None:
+    # A virtual machine may need seconds for the page faults of a copy of this size.
+    with Cluster(lease_s=30) as cluster:
+        cluster.add_node(num_cpus=1)
+        with zray.init(cluster.add_node(num_cpus=1).directory):
+            value = os.urandom(48 << 20)
+            assert kv.put("large", value)
+            assert kv.get("large") == value

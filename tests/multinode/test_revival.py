@@ -10,6 +10,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import stat
 from collections.abc import Iterator
 from functools import partial
@@ -213,7 +214,10 @@ def test_a_private_node_refuses_durable_true() -> None:
         counter_class().options(durable=True).remote()
 
 
-@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+# No other test uses this address, so none takes the head's port while it is down.
+@pytest.mark.parametrize(
+    "role", [(), ("--head", "--host", "127.0.63.1")], ids=["standalone", "head"]
+)
 def test_the_default_directory_may_be_deleted_by_a_reboot(
     place: Place, role: tuple[str, ...]
 ) -> None:
@@ -234,6 +238,16 @@ def test_the_default_directory_may_be_deleted_by_a_reboot(
     assert add(second) == 4
     with connected(second):
         assert zray.get(zray.get_actor("visits").read.remote("note")) == "from the working_dir"
+
+
+def test_a_node_warns_if_its_former_port_is_in_use(place: Place) -> None:
+    first = start(place, "a", "--head", "--host", "127.0.63.2")
+    stop(place, first)
+    host, port = first["address"].split(":")
+    with socket.create_server((host, int(port))):
+        second = start(place, "a", "--head", "--host", host)
+    assert second["address"] != first["address"]
+    assert f"former port {port} is in use" in Path(second["directory"], "node.log").read_text()
 
 
 # -- several nodes -------------------------------------------------------------------------------

@@ -13,7 +13,9 @@ import psutil
 import pytest
 
 import zray
+from tests.cluster.nodes import Place
 from tests.house.sources import ROOT
+from tests.multinode.test_voters import SMALL
 from tests.waiting import wait_until
 from zray.errors import GetTimeoutError, NodeStartError, OptionError
 from zray.testing import Cluster, TestNode
@@ -33,6 +35,16 @@ def lives(process: psutil.Process) -> bool:
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
+
+
+def test_a_cluster_has_the_lease_that_it_was_given(place: Place) -> None:
+    with pytest.raises(OptionError, match="lease_s"):
+        Cluster(lease_s=1)
+    with Cluster(lease_s=7) as cluster:
+        head = cluster.add_node(num_cpus=1)
+        join = ("--join", head.address, "--keys", str(cluster.keys), "--lease-s", "5")
+        refused = place.run("start", "--dir", str(place.folder / "no"), *SMALL, *join)
+    assert "the cluster has lease_s=7" in refused.stdout
 
 
 def test_a_task_runs_on_the_node_that_has_its_resources(cluster: Cluster) -> None:
