@@ -20,6 +20,7 @@ from tests.soak import growth
 from tests.soak.operations import OPERATIONS, on
 from tests.soak.service import NAMESPACE, Service
 from tests.soak.visitors import VISITS, SoakCluster
+from zray.protocol import knobs
 from zray.util import state
 
 RETENTION = {
@@ -60,6 +61,7 @@ RETENTION = {
     "brokers.storage.wal_store.ENTRIES_BYTES_MAX": 1 << 20,
     "brokers.storage.wal_store.REPLAYED_ENTRIES": 200,
     "client.function_table._PINS_MAX": 64,
+    "client.placement_groups._CACHE_MAX": 20,
     "host.malloc_tuning._RETAINED_BYTES_MIN": 1 << 20,
     "host.malloc_tuning._TRIM_STEP_BYTES": 1 << 20,
     "journal.journal._COMPACT_BYTES": 1 << 20,
@@ -70,6 +72,8 @@ RETENTION = {
     "serialization.class_cache._ENTRIES_MAX": 32,
     "serialization.sources._FILES_MAX": 8,
     "session.eager_results._FLOWS_MAX": 64,
+    "session.eager_results._UNREAD_MAX": 256,
+    "session.unhandled_errors._CAUSES_MAX": 64,
 }
 _LEASE_S = 5.0
 """Longer than that of a test cluster, because an hour on a busy machine has stalls."""
@@ -142,6 +146,10 @@ def main():
     )
     parser.add_argument("--samples", type=Path, help="write all samples to this JSON file")
     options = parser.parse_args()
+    if knobs.MEMOIZED not in os.environ.get(knobs.VALUES_VARIABLE, ""):
+        # This process is the long-lived driver, and its caches got their sizes at the import.
+        with shrunk(RETENTION):
+            os.execv(sys.executable, sys.orig_argv)
     samples, counts = run(seconds=60 * options.minutes, only=options.only)
     if options.samples:
         options.samples.write_text(json.dumps([[*key, rows] for key, rows in samples.items()]))
