@@ -325,12 +325,12 @@ class GcsSession:
         Raises:
             GcsUnavailableError: as for request().
         """
-        parts: list[bytes] = []
-        deadline = self._now + timeout_s
+        self._request_chunk(function_id, [], self._now + timeout_s, done)
 
-        def request_chunk(index: int) -> None:
-            command = gcs_commands.FunctionGet(function_id, index)
-            self.request(command, on_chunk, timeout_s=max(0.0, deadline - self._now))
+    def _request_chunk(
+        self, function_id: bytes, parts: list[bytes], deadline: float, done: Done
+    ) -> None:
+        """Request the chunk that follows `parts`, and then the rest of the code."""
 
         def on_chunk(result: Any, error: GcsError | None) -> None:
             if error is not None or result is None:
@@ -340,7 +340,7 @@ class GcsSession:
             parts.append(chunk)
             if len(parts) * CHUNK_BYTES_MAX < code_bytes:
                 try:
-                    request_chunk(len(parts))
+                    self._request_chunk(function_id, parts, deadline, done)
                 except GcsUnavailableError as full:
                     done(None, full)
                 return
@@ -352,7 +352,8 @@ class GcsSession:
                 return
             done(code, None)
 
-        request_chunk(0)
+        command = gcs_commands.FunctionGet(function_id, len(parts))
+        self.request(command, on_chunk, timeout_s=max(0.0, deadline - self._now))
 
     # ---------------------------------------------------------------------------------- watching
 

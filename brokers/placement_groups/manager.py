@@ -200,19 +200,20 @@ class PlacementGroupManager:
 
         store.get(group_table.name_key(str(fields[0]), str(fields[1])), on_name)
 
-    def _rows(self, _process: Process, fields: list[Any], reply: _Reply) -> None:
+    def _rows(self, process: Process, fields: list[Any], reply: _Reply) -> None:
         store, groups = self._get_store(), None if fields[0] is None else [_group_id(fields[0])]
 
-        def answer(_result: Any, error: Exception | None) -> None:
-            if error is not None:
-                reply(None, error)
-            elif self._members is None or self.table.is_read:
-                reply(self.rows(groups), None)
+        def ask_again(_result: Any, error: Exception | None) -> None:
+            if error is None:
+                self._rows(process, fields, reply)
             else:
-                # Any request is answered after the pending read of the table, or times out.
-                store.get(group_table.spec_key(b""), answer)
+                reply(None, error)
 
-        answer(None, None)
+        if self._members is None or self.table.is_read:
+            reply(self.rows(groups), None)
+        else:
+            # Any request is answered after the pending read of the table, or times out.
+            store.get(group_table.spec_key(b""), ask_again)
 
     def rows(self, groups: list[bytes] | None = None) -> list[dict[str, Any]]:
         """Return a row of plain types for each of these groups, or for all groups.

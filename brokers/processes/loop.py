@@ -107,7 +107,7 @@ class Loop:
         """Start a periodic timer. A late node does not make up for the calls that it missed."""
 
         def fire() -> None:
-            self.call_at(self.now + interval_s, fire)
+            self.call_every(interval_s, callback)
             callback()
 
         self.call_at(self.now + interval_s, fire)

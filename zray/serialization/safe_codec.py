@@ -157,38 +157,44 @@ def decode_data(inband: memoryview, buffers: Sequence[memoryview], *, writable: 
     Raises SerializationError if an array does not have the size of its buffer, and ValueError,
     TypeError or msgpack's errors if the bytes are malformed in another way.
     """
+    return _Decoder(buffers, is_writable=writable).read(inband)
 
-    depth = 0
 
-    def read(packed: bytes | memoryview) -> Any:
+class _Decoder:
+    """Decodes the MessagePack bytes of one blob."""
+
+    __slots__ = ("_buffers", "_depth", "_is_writable")
+
+    def __init__(self, buffers: Sequence[memoryview], *, is_writable: bool) -> None:
+        self._buffers, self._is_writable = buffers, is_writable
+        self._depth = 0
+
+    def read(self, packed: bytes | memoryview) -> Any:
         # Only clients in other languages send MessagePack timestamps.
-        return msgpack.unpackb(packed, ext_hook=extension, strict_map_key=False, timestamp=3)
+        return msgpack.unpackb(packed, ext_hook=self._extension, strict_map_key=False, timestamp=3)
 
-    def extension(code: int, packed: bytes) -> Any:
+    def _extension(self, code: int, packed: bytes) -> Any:
         if code in (_ARRAY, _SCALAR):
-            array, is_read_only = _rebuild_array(read(packed), buffers)
+            array, is_read_only = _rebuild_array(self.read(packed), self._buffers)
             if code == _SCALAR:
                 return array[()]
-            if is_read_only and not writable:
+            if is_read_only and not self._is_writable:
                 array.flags.writeable = False
             return array
         constructor = _CONSTRUCTORS.get(code)
         if constructor is None:
             raise ValueError(f"an extension of the unknown kind {code}")
-        return constructor(nested(packed) if code in _NESTED else packed)
+        return constructor(self._nested(packed) if code in _NESTED else packed)
 
-    def nested(packed: bytes) -> Any:
-        nonlocal depth
-        if depth >= _DEPTH_MAX:
+    def _nested(self, packed: bytes) -> Any:
+        if self._depth >= _DEPTH_MAX:
             knobs.reached("_DEPTH_MAX")
             raise ValueError(f"tuples and sets are nested more than {_DEPTH_MAX} deep")
-        depth += 1
+        self._depth += 1
         try:
-            return read(packed)
+            return self.read(packed)
         finally:
-            depth -= 1
-
-    return read(inband)
+            self._depth -= 1
 
 
 def _rebuild_array(fields: Any, buffers: Sequence[memoryview]) -> tuple[Any, bool]:
