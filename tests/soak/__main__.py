@@ -6,6 +6,7 @@ is 1 if a result is wrong or a curve is not flat.
 """
 
 import argparse
+import gc
 import itertools
 import json
 import os
@@ -88,6 +89,8 @@ def start_cluster(cluster):
 
 def sample(service):
     cluster = service.cluster
+    # This driver's own dropped classes are cycles, which CPython may keep for half an hour.
+    gc.collect()
     yield from growth.sample_process("driver", os.getpid())
     for number, node in enumerate(cluster.nodes):
         yield from growth.sample_node(f"node {number}", node)
