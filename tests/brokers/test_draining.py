@@ -238,7 +238,7 @@ def test_a_failover_during_a_move_uses_no_restart(step: str) -> None:
         return
     sender.set_successor(OTHER, owner.actors.values())
     receiver.store_replica(OWN, sender.outbox.take()[0].message)
-    [(actor, _job)] = receiver.pop_replicas(OWN)
+    [actor] = [each.actor for each in receiver.pop_replicas(OWN)]
     successor = ActorManager(shared_workers_max=1)
     successor.take_over(actor, OWN, "its owner node is dead")
     successor.worker_died(worker, "it had ended")

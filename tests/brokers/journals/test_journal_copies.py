@@ -79,7 +79,7 @@ class World:
 
     def fail_over(self) -> Actor:
         self.successor.lose(OWNER)
-        ((actor, _job),) = self.successor.specs.pop_replicas(OWNER)
+        [actor] = [each.actor for each in self.successor.specs.pop_replicas(OWNER)]
         if actor.journal_node == OWNER:
             actor.worker = None
         self.successor.manager.take_over(actor, OWNER, "its owner node is dead")
