@@ -66,7 +66,6 @@ def test_a_scan_crosses_segments_and_leaves_no_transaction_open(tmp_path):
         assert [position for position, _ in scan] == list(range(1, 101))
 
 
-@pytest.mark.slow
 def test_only_the_newest_segment_stays_open(tmp_path):
     def open_segments():
         paths = (each.path for each in psutil.Process().open_files())
@@ -86,6 +85,7 @@ def test_only_the_newest_segment_stays_open(tmp_path):
         assert ledger.read(0) == records[0]
 
 
+@pytest.mark.slow
 def test_the_oldest_segments_are_dropped_and_counted_at_the_cap(tmp_path):
     with small(tmp_path) as ledger:
         for start in range(1000):
