@@ -11,6 +11,7 @@ the node resumes normal operation, or with `force` stops anyway.
 
 SIGTERM begins a forced drain. That one waits only briefly for drivers and actors, because those
 that have not moved by then never will, and it does not wait at all if no other node stays.
+SIGTERM may mean only a restart, so a voter keeps its vote.
 """
 
 from __future__ import annotations

@@ -111,6 +111,7 @@ from .state_api.health import event_totals
 from .state_api.peer_queries import PeerQueries
 from .state_api.process_queries import ProcessQueries
 from .state_api.recent_counts import SAMPLE_S, RecentCounts
+from .version_follower import VersionFollower
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -244,6 +245,7 @@ class Node:
         self.context, self.inbox, self.peers = io.context, io.inbox, io.peers
         self.processes = Processes()
         self.sender = ProcessSender(self)
+        self.version = VersionFollower(self)
         self.log_forwarder = LogForwarder(
             self.node_id,
             self.sender,
@@ -301,6 +303,7 @@ class Node:
         self.cluster = cluster
         self.shared_tables = cluster.gcs.tables
         self.scheduler.spillback.in_cluster = True
+        self.version.join(cluster)
         self.placement_groups.join(cluster)
         self.revival.join(cluster)
         self.code_holders.join(cluster)
@@ -356,7 +359,7 @@ class Node:
         """Return whether a stopping node must keep running to hand over its part in the GCS."""
         cluster = self.cluster
         return cluster is not None and cluster.gcs_service.is_handing_over(
-            permanently=cluster.draining.is_draining
+            permanently=cluster.draining.is_draining and not cluster.draining.is_terminating
         )
 
     def _run_iteration(
@@ -613,15 +616,15 @@ class Node:
             # First, because it may fail.
             self.peers.connect(process_id, details["endpoint"] + LISTENER_SUFFIX)
         process = self.processes.join(process_id, role, pid, stream, details)
+        welcome: dict[str, Any] = {"node": self.node_id, "cluster_version": self.version.current}
         if role == "observer":
-            stream.queue(encode(messages.Welcome({"node": self.node_id})))
+            stream.queue(encode(messages.Welcome(welcome)))
             self.loop.watch(stream.fileno(), lambda: self._read_control_channel(process))
             return
         self.processes.by_routing_id[self.routing_id(process_id)] = process
         self.objects.process_joined(process_id)
         descriptors = self.store.segment.fds()
-        welcome = {
-            "node": self.node_id,
+        welcome |= {
             "secret": self.secret,
             "endpoint": self.inbox.endpoint,
             "capacity": self.store.segment.capacity_bytes,

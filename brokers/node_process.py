@@ -34,11 +34,11 @@ from zray.protocol import knobs, messages
 from zray.protocol.autoscaling import LAUNCH_LABEL
 from zray.protocol.codec import encode
 from zray.protocol.ids import NODE_PREFIX_BYTES, node_id
-from zray.protocol.limits import LINEAGE_BYTES_MAX, PROTOCOL_VERSION, SIGTERM_DRAIN_S
+from zray.protocol.limits import LINEAGE_BYTES_MAX, SIGTERM_DRAIN_S
 from zray.protocol.roles import Role
 from zray.protocol.sizes import truncated
 from zray.protocol.units import STORE
-from zray.protocol.version import release_name
+from zray.protocol.version import own_release
 from zray.store.segment import Segment, default_capacity_bytes
 
 from .code.collector import start_collectors
@@ -244,8 +244,9 @@ def _write_report(node: Node, settings: dict[str, Any]) -> dict[str, Any]:
         "started_at": node.started_at,
         "temporary": node.embedded or "parent" in settings,
         "role": node.role,
-        "release": release_name(),
-        "protocol": PROTOCOL_VERSION,
+        "release": str(own_release()),
+        "protocol": own_release().newest,
+        "oldest_protocol": own_release().oldest,
         "snapshot": installation.snapshot_path(),
         "address": None if node.cluster is None else node.cluster.inbox.address,
     }
@@ -404,8 +405,8 @@ def _last_line(directory: str) -> str:
 
 def _on_signal(node: Node, number: int) -> None:
     node.will_restart = False
-    # A voter that drains gives up its vote for good, and SIGTERM may mean only a restart.
-    if number == signal.SIGTERM and node.cluster is not None and node.cluster.gcs_proxy is None:
+    # A drain would save nothing if the GCS stops with this node.
+    if number == signal.SIGTERM and node.cluster and not node.cluster.gcs_service.is_indispensable:
         drain_s = node.settings["cluster"].get("drain_s", SIGTERM_DRAIN_S)
         if drain_s and node.role is Role.NODE:
             node.cluster.draining.on_sigterm(drain_s)

@@ -15,14 +15,14 @@ from msgspec.structs import replace
 from zray.errors import GcsError
 from zray.protocol import knobs
 from zray.protocol.code_ids import code_hash
-from zray.protocol.codec import name_of
+from zray.protocol.codec import name_of, too_new_text
 from zray.protocol.journal_records import JournalRecord
 from zray.protocol.packing import packb, unpackb
 from zray.protocol.replicas import public_name, replica_namespace
 
 from ..raft.configuration import Configuration, RaftMember, cluster_mismatch_text, descends_from
 from ..storage.store import Change, Delete, Entry, Put, ScanResult, State, Write
-from . import code_index, commands
+from . import cluster_version, code_index, commands
 from .apply_deaths import (
     INCARNATIONS,
     Applied,
@@ -50,9 +50,9 @@ _READ_STEP = knobs.tunes(64, tiny=2)
 """The rows that one scan loads for a page, so that a page of large values ends early."""
 _DROP_STEP = knobs.waits(8, tiny=1)
 """The chunks of an unfinished upload that one step deletes. The next step takes the rest."""
-_LEASE_SETTINGS = ("settings", b"leases")
-_DEFAULT_LEASES = LeaseSettings()
+_LEASE_SETTINGS = (commands.SETTINGS_TABLE, b"leases")
 """The table and the key of the cluster's LeaseSettings."""
+_DEFAULT_LEASES = LeaseSettings()
 CONFIG_COMMANDS = frozenset((commands.VoterAdd, commands.VoterRemove, commands.VotersSet))
 """The commands that change the Raft configuration."""
 
@@ -162,8 +162,11 @@ def _join(state: State, command: commands.Join, now: float) -> Applied:
         inherited=() if previous is None or previous.state == "dead" else previous.inherited,
         lease_s=leases.lease_s,
         grace_s=leases.grace_s,
+        release=command.release.name,
+        protocol=command.release.newest,
     )
     return incarnation, [
+        *cluster_version.admit(state, command.release),
         Put(INCARNATIONS, node_id, incarnation.to_bytes(8, "big")),
         Put("nodes", node_id, record.pack()),
     ]
@@ -575,6 +578,8 @@ HANDLERS: dict[type[Command], Handler] = {
     commands.Refused: _refused,
     commands.LeaseSettings: _lease_settings,
     commands.Join: _join,
+    commands.Releases: cluster_version.releases,
+    commands.RaiseVersion: cluster_version.raise_version,
     commands.Leave: _leave,
     commands.Successor: _successor,
     commands.Inheritance: update_inheritance,
@@ -631,4 +636,6 @@ def apply(state: State, command: Command, now: float) -> Applied:
     handler = HANDLERS.get(type(command))
     if handler is None:
         raise GcsError(f"{name_of(type(command))} does not operate on the tables")
+    if command.since and command.since > (version := cluster_version.stored(state)):
+        raise GcsError(too_new_text(type(command), version))
     return handler(state, command, now)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Annotated, Any, Literal, NamedTuple
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from zray.errors import RemoteProtocolError
 from zray.protocol import knobs
@@ -18,6 +18,7 @@ from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb
 from zray.protocol.roles import PEER_ROLES
 from zray.protocol.specs import check_actor_spec
+from zray.protocol.version import Release, own_release
 
 from ..raft.log import VOTER_ID_BYTES
 from ..storage.store import CHANGES_MAX, KEY_BYTES_MAX
@@ -30,10 +31,15 @@ invariants."""
 KEYS_TABLE = "keys"
 """The table of the cluster's authorized keys. permissions.py restricts access to it."""
 
+SETTINGS_TABLE = "settings"
+"""The table of the lease settings and the cluster version."""
+
 CODE_INDEX = "code"
 """The table that indexes the table "functions" (code_index.py)."""
 
-TYPED_TABLES = frozenset(("nodes", "jobs", "actors", "names", "functions", CODE_INDEX))
+TYPED_TABLES = frozenset(
+    ("nodes", "jobs", "actors", "names", "functions", CODE_INDEX, SETTINGS_TABLE)
+)
 PAGE_LEN_MAX = knobs.waits(1000)
 """The rows in one page of a range. The client asks for the next page."""
 
@@ -178,6 +184,17 @@ class Join(Write, tag=6):
     host: str
     pid: Count
     role: Annotated[str, _one_of(*PEER_ROLES)]
+    release: Release = field(default_factory=own_release)
+
+
+class Releases(Read, tag=54):
+    """Returns [the cluster version, a MemberRelease for each living node and running driver]."""
+
+
+class RaiseVersion(Write, tag=55):
+    """Raises the cluster version if all members can use it. Returns whether it has changed."""
+
+    version: Count
 
 
 class Leave(Write, tag=7):
@@ -612,6 +629,8 @@ class _Job(_Map):
     namespace: str = ""
     started_at: float = 0
     parent_job: str = ""
+    release: str = ""
+    protocol: Count = 0
 
 
 class _JournalChanges(_Map):

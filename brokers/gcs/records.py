@@ -14,12 +14,15 @@ from msgspec.structs import astuple
 
 from zray.errors import GcsError
 from zray.protocol.limits import NODE_GRACE_S, NODE_LEASE_S, NODE_LEASE_S_MIN
+from zray.protocol.version import Release, own_release
 
 
 class Record(Struct, frozen=True):
     """A record that is stored as the msgpack array [SCHEMA, *fields in order].
 
-    A new schema only appends fields with defaults, so records of older schemas stay readable.
+    A release only appends fields with defaults, so older records stay readable. A reader ignores
+    unknown fields, and drops them if it rewrites the record. A new field is therefore reliable only
+    from its cluster version on. Releases up to 0.3 read no unknown field, so SCHEMA keeps them out.
     """
 
     SCHEMA: ClassVar[int] = 1
@@ -46,7 +49,7 @@ class Record(Struct, frozen=True):
                 f"a {cls.__name__} of schema {schema} cannot be read by this release, which knows "
                 f"{cls.SCHEMA}; start the release that wrote the store"
             )
-        return cls(*values)
+        return cls(*values[: len(cls.__struct_fields__)])
 
 
 class ActorRecord(Record, frozen=True):
@@ -84,7 +87,7 @@ class ActorRecord(Record, frozen=True):
 class JobRecord(Record, frozen=True):
     """One driver's run. Times are seconds of the caller's clock; `ended_at` is 0 while it runs."""
 
-    SCHEMA: ClassVar[int] = 2
+    SCHEMA: ClassVar[int] = 3
     STATES: ClassVar[tuple[str, ...]] = ("running", "succeeded", "failed", "stopped")
 
     job_id: bytes
@@ -99,18 +102,23 @@ class JobRecord(Record, frozen=True):
     exit_code: int | None = None
     parent_job: str = ""
     """The id of the detached job that this driver runs or submits."""
+    release: str = ""
+    protocol: int = 0
+    """The driver's release, and the newest protocol version that it can use."""
 
 
 def new_job(driver: bytes, pid: int, hello: Mapping[str, Any], now: float) -> dict[str, Any]:
     """Return the fields of JOB_START for a driver, given the details of its HELLO."""
-    texts = {name: hello.get(name) or "" for name in ("entrypoint", "namespace", "parent_job")}
-    return {"job_id": driver, "driver_id": driver, "driver_pid": pid, "started_at": now, **texts}
+    fields = {name: hello.get(name) or "" for name in ("entrypoint", "namespace", "parent_job")}
+    release = Release(*hello.get("release", own_release()))
+    fields |= {"release": release.name, "protocol": release.newest}
+    return {"job_id": driver, "driver_id": driver, "driver_pid": pid, "started_at": now, **fields}
 
 
 class NodeRecord(Record, frozen=True):
     """The record of one node. `incarnation` increases each time that the node joins."""
 
-    SCHEMA: ClassVar[int] = 2
+    SCHEMA: ClassVar[int] = 3
     STATES: ClassVar[tuple[str, ...]] = ("alive", "dead")
 
     node_id: bytes
@@ -134,6 +142,9 @@ class NodeRecord(Record, frozen=True):
     GCS and the node's successor count the same lease even while the setting changes. Rows of
     schema 1 have the default, which was the only lease of their release."""
     grace_s: float = NODE_GRACE_S
+    release: str = ""
+    protocol: int = 0
+    """The node's release, and the newest protocol version that it can use."""
 
 
 class LeaseSettings(Record, frozen=True):

@@ -30,12 +30,13 @@ from zray import errors
 from zray.net.gcs_stream import GcsEndpoint
 from zray.net.poller import READABLE, new_poller
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import knobs
+from zray.protocol import knobs, version
 from zray.protocol.packing import packb
 
 from ..storage.recovery import open_with_recovery
 from ..storage.voter_id import load_voter_id
 from ..storage.wal_store import WalStore, open_wal_store
+from . import cluster_version
 from .heartbeat_thread import HeartbeatThread
 from .permissions import Permissions
 from .proxied_clients import (
@@ -99,7 +100,7 @@ class GcsServer:
             server outlives its parent.
 
     Raises:
-        GcsError: the files are damaged.
+        GcsError: the files are damaged, or their cluster version is too new.
     """
 
     def __init__(
@@ -120,6 +121,8 @@ class GcsServer:
         self.stopping: str | None = None
         self.wakeup = WakeupFd()
         self._store = store
+        self._version_revision = -1
+        self._follow_cluster_version()
         self._node_connection = b""
         """The connection of the local node, which also carries the Raft messages."""
         self._sent_leader_info: tuple[object, ...] | None = None
@@ -202,7 +205,18 @@ class GcsServer:
         now = time.monotonic()  # The installation of a snapshot may have taken long.
         self.raft_node.run(now, time.time(), self._peers.send, self._peers.can_send)
         self._check_commit_failures(now)
+        self._follow_cluster_version()
         self._publish_leader_info(now)
+
+    def _follow_cluster_version(self) -> None:
+        """Raise GcsError if the version is too new, because this voter must then never lead."""
+        if self._store.revision == self._version_revision:
+            return
+        self._version_revision = self._store.revision
+        stored, own = cluster_version.stored(self._store), version.own_release()
+        if stored > own.newest:
+            raise errors.GcsError(own.refusal(stored))
+        version.use(stored)
 
     def _receive_all(self, now: float) -> None:
         peers = self._peers

@@ -23,7 +23,7 @@ _CHANGES: dict[str, Callable[[bytes], Command]] = {
     "remove": gcs_commands.VoterRemove,
     "lead": gcs_commands.VoterLead,
 }
-_OPERATOR_TIMEOUT_S = 8.0
+OPERATOR_TIMEOUT_S = 8.0
 """The timeout for an operator's request to the GCS. It must be below the 10 s after which
 zray/launch/admin_client.py considers this node dead."""
 
@@ -71,7 +71,7 @@ class VoterAdmin:
         return await self._request(gcs_commands.Backup(cursor))
 
     async def _request(self, command: Command) -> Any:
-        return await self._cluster.gcs.session.call(command, timeout_s=_OPERATOR_TIMEOUT_S)
+        return await self._cluster.gcs.session.call(command, timeout_s=OPERATOR_TIMEOUT_S)
 
 
 def _row(voter: list[Any]) -> dict[str, Any]:

@@ -236,7 +236,7 @@ class GcsService:
         gcs.session.outage_reason = (
             "" if can_write else self.leader_tracker.describe_missing_voters(linked)
         )
-        awaited = "" if gcs.is_joined else self.leader_tracker.describe_missing_quorum(linked)
+        awaited = self.describe_wait()
         if awaited not in ("", self._awaited):
             _log.warning(awaited)
         self._awaited = awaited
@@ -300,6 +300,22 @@ class GcsService:
         except OSError as error:
             _log.warning(f"{keys.directory} can't have the voters' addresses: {error}")
 
+    @property
+    def is_indispensable(self) -> bool:
+        """Whether the GCS would have no quorum without this node."""
+        if self._cluster.gcs_proxy is None:
+            return False
+        tracker = self.leader_tracker
+        linked = {each.address for each in self._cluster.members.values()}
+        return tracker.failure_tolerance(linked) < (tracker.own in tracker.voters)
+
+    def describe_wait(self) -> str:
+        """Return why a node that has not joined has no quorum of voters, or ""."""
+        cluster = self._cluster
+        linked = {each.address for each in cluster.members.values()}
+        text = "" if cluster.gcs.is_joined else self.leader_tracker.describe_missing_quorum(linked)
+        return ". ".join((text, *cluster.rejections.describe())) if text else ""
+
     def is_handing_over(self, *, permanently: bool) -> bool:
         """Return whether a stopping node must keep running to transfer its GCS leadership or vote.
 
@@ -344,8 +360,8 @@ class GcsService:
 
         def answered(incarnation: Any, error: errors.GcsError | None) -> None:
             done(incarnation, error)
-            if type(error) is errors.GcsError and "cluster" in addresses:
-                # The local replica belongs to another cluster. Only the operator can resolve that.
+            if type(error) is errors.GcsError:
+                # Only the operator can resolve a wrong release, or a replica of another cluster.
                 node.loop.stop(f"the GCS does not take this node in: {error}")
 
         session.join(

@@ -654,6 +654,11 @@ def _voters(node: Node, process: Process, rpc: messages.Voters) -> None:
     _reply_with(node, process, voters.execute(rpc.op, rpc.node))
 
 
+@_handles(messages.ClusterVersion)
+def _cluster_version(node: Node, process: Process, rpc: messages.ClusterVersion) -> None:
+    _reply_with(node, process, node.version.execute(rpc.raise_to))
+
+
 @_handles(messages.Backup)
 def _backup(node: Node, process: Process, rpc: messages.Backup) -> None:
     voters = _cluster(node).gcs_service.voters

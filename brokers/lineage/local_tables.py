@@ -25,7 +25,9 @@ from zray.protocol.ids import object_id
 from zray.protocol.limits import EVENTS_BATCH_MAX, EVENTS_MAX, LINEAGE_BYTES_MAX
 from zray.protocol.rows import Batch, Report, TaskStats
 from zray.protocol.specs import ActorSpec
+from zray.protocol.version import own_release
 
+from ..gcs import cluster_version
 from ..gcs import commands as gcs_commands
 from ..gcs.apply import function_commands
 from ..gcs.commands import Command
@@ -99,6 +101,10 @@ class LocalTables:
         # These tables have no watchers, so a history would only waste memory.
         on_disk = open_with_recovery(Path(path), lambda: LmdbStore(path, history_len_max=0))
         self.store = WriteBehind(on_disk)
+        if not in_cluster and (writes := cluster_version.admit(self.store, own_release())):
+            write(self.store, writes)
+        self.cluster_version = 0 if in_cluster else cluster_version.stored(self.store)
+        """The version with which a standalone node starts. A cluster has its own in the GCS."""
         self.lineage = JobLogs(path + "/ledger", job_bytes_max=lineage_bytes_max)
         self.flushed_lineage: list[FlushedRange] = []
         """The range of each job's lineage that was on disk after the last flush."""

@@ -1,9 +1,9 @@
 """Rejected handshakes in both directions, and banned peers, with the reasons for operators.
 
-A peer that claims a role that its key does not allow, or that uses another protocol version, is
-told the reason. It would otherwise wait for a reply forever. A peer that
-sends an invalid or unauthorized message is disconnected and banned. This node never dials back a
-peer that has not presented a member's key.
+A peer that claims a role that its key does not allow, or whose release cannot use the cluster
+version, is told the reason. It would otherwise wait for a reply forever. A peer that sends an
+invalid or unauthorized message is disconnected and banned. This node never dials back a peer that
+has not presented a member's key.
 """
 
 from __future__ import annotations
@@ -12,17 +12,18 @@ import logging
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any
 
+from zray.errors import RemoteProtocolError, SecurityError
 from zray.net.peer_router import Sender
 from zray.protocol import knobs, messages, peer_messages
 from zray.protocol.codec import encode
 from zray.protocol.link_packets import (
     is_outbound_only,
     outbound_only_address,
-    parse_other_version,
+    parse_any_hello,
     version_rejection,
 )
 from zray.protocol.roles import Role, may_claim
-from zray.protocol.version import release_name
+from zray.protocol.version import Release, own_release
 
 from ..processes.outcomes import error_outcome
 from .authorization import refused_calls
@@ -75,6 +76,15 @@ class Rejections:
         where = link.decode() if link.startswith(b"tcp:") else link.hex()
         _log.warning(f"the link to {where} was refused: {reason}")
 
+    def describe(self) -> list[str]:
+        """Return a sentence for each address that this node still dials and that rejects it."""
+        dialled = self._members.joining.values()
+        return [
+            f"{address.removeprefix('tcp://')} refuses this node: {reason}"
+            for address, reason in self.by_address.items()
+            if address in dialled
+        ]
+
     def accepted_by_peer(self, link: bytes) -> None:
         """Record that a dialled peer has accepted this node's key."""
         address = self._members.joining[link]
@@ -86,10 +96,11 @@ class Rejections:
     def check_role(self, sender: Sender, details: peer_messages.NodeDetails) -> Role:
         """Return the role that a LINK_HELLO claims.
 
-        If the sender may not have that role, this notifies the sender and raises RoleError.
+        If the sender may not have that role, or its release does not fit, this notifies the sender
+        and raises RoleError.
         """
         claimed = details.role
-        why = self._banned.get((sender.peer, sender.key), "")
+        why = self._banned.get((sender.peer, sender.key), "") or self._mismatch(details.release)
         if not why and not may_claim(sender.role, claimed):
             why = f"its key is that of a {sender.role}, and it comes as a {claimed}"
         known = self._members.get(details.node)
@@ -105,27 +116,35 @@ class Rejections:
             raise RoleError(f"{sender.peer.hex()} is refused: {why}")
         return claimed
 
+    def _mismatch(self, theirs: Release) -> str:
+        """Return why a peer's release cannot work with this node, or ""."""
+        if not theirs.overlaps(own_release()):
+            return (
+                f"{theirs} cannot work with {own_release()}: install the same release on both, or"
+                " upgrade by one release at a time"
+            )
+        return theirs.refusal(self._cluster.node.version.current)
+
     def read_other_version(self, sender: Sender, header: bytes) -> bool:
-        """Handle a LINK_HELLO of another protocol version. Return False for any other message."""
-        parsed = parse_other_version(header)
-        if parsed is None:
+        """Handle the LINK_HELLO of a release without a common version. Return False for others."""
+        parsed, ours = parse_any_hello(header), own_release()
+        if parsed is None or parsed[0].overlaps(ours):
             return False
-        version, details = parsed
-        ours, theirs = release_name(), release_name(version)
-        if "refused" in details:
-            # The text of an older release does not name the releases.
-            reason = _MISMATCH.format(there=theirs, here=ours)
+        theirs, details = parsed
+        reason = _MISMATCH.format(there=theirs, here=ours)
+        if "refused" in details:  # The text of an older release does not name the releases.
             self.rejected_by_peer(str(details["answers"]).encode(), reason)
         else:
             self._send_rejection(sender, details, _MISMATCH.format(there=ours, here=theirs))
+            self._cluster.refuse(sender.peer, RemoteProtocolError(f"{sender.address}: {reason}"))
         return True
 
     def _send_rejection(self, sender: Sender, details: dict[str, Any], why: str) -> None:
         """Reject another release. Those before protocol 4 read only their own port."""
-        address = str(details["address"])
-        if "notice" in details:
+        if "notice" in details or "release" in details:
             self._inbox.reject(sender, why)
             return
+        address = str(details["address"])
         link = b"refusal of " + address.encode()
         if link in self._rejection_links or len(self._rejection_links) >= _REJECTION_LINKS_MAX:
             if link not in self._rejection_links:
@@ -174,8 +193,6 @@ class Rejections:
 
         Raises RoleError if the message is not a call.
         """
-        from zray.errors import SecurityError
-
         refused = refused_calls(payloads)
         if refused is None:
             return False

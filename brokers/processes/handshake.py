@@ -28,6 +28,7 @@ from zray.protocol.limits import (
     UNNAMED_CONNECTIONS_MAX,
 )
 from zray.protocol.runtime_env import ScriptModules
+from zray.protocol.version import Release, own_release
 
 from .loop import Loop
 from .registry import Processes
@@ -55,6 +56,7 @@ class _Details(Struct):
     path: list[str] = []
     script_modules: ScriptModules | None = None
     env_vars: dict[str, str] = {}
+    release: Release = own_release()
 
 
 class _DiedEarlyError(errors.RemoteProtocolError):

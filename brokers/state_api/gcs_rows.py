@@ -51,6 +51,7 @@ def _node(packed: bytes) -> dict[str, Any]:
         pid=record.pid,
         start_time_ms=int(record.started_at * 1000),
         role=record.role,
+        versions={"zray": record.release} if record.release else {},
     )
 
 

@@ -243,6 +243,8 @@ def _admission(cluster: Cluster) -> Iterator[str]:
         for address in cluster.members.joining.values():
             refusal = cluster.rejections.by_address.get(address, "no node answers there")
             yield f"it has not joined {address.removeprefix('tcp://')}: {refusal}"
+    else:
+        yield from cluster.rejections.describe()
     if cluster.key_list_sharing.error:
         yield f"no new peer is admitted: {cluster.key_list_sharing.error}"
     key_list = cluster.gcs_service.key_list

@@ -15,6 +15,7 @@ from zray.protocol import knobs
 from zray.protocol.ids import node_of
 from zray.protocol.roles import Role
 from zray.protocol.units import MEMORY, RESOURCE_UNITS
+from zray.protocol.version import own_release
 
 from ..gcs.records import ActorRecord
 from ..objects.reconstruction import count_not_repeatable
@@ -61,6 +62,9 @@ def _status(node: Node, _arguments: dict[str, Any]) -> Steps[dict[str, Any]]:
         "started_at": node.started_at,
         "uptime_s": time.time() - node.started_at,
         "embedded": node.embedded,
+        "release": own_release().name,
+        "protocol": own_release().newest,
+        "cluster_version": node.version.current,
         "load_average": list(os.getloadavg()),
         "resources": {
             "total": amounts(node.resources.total),
@@ -153,11 +157,6 @@ def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
     if cluster is None:
         return None
     gcs = cluster.gcs
-    awaited = ""
-    if not gcs.is_joined and cluster.gcs_proxy is not None:
-        awaited = gcs.leader_tracker.describe_missing_quorum(
-            {each.address for each in cluster.members.values()}
-        )
     return {
         "address": cluster.inbox.address,
         "bulk_address": cluster.remote_objects.bulk_port.address,
@@ -166,7 +165,7 @@ def _cluster(node: Node, _arguments: dict[str, Any]) -> dict[str, Any] | None:
         # A full node may wait for the GCS in the background, but a driver's own node may not.
         "has_joined": bool(cluster.members.nodes)
         and (node.role is Role.NODE or cluster.is_settled),
-        "waiting": awaited,
+        "waiting": "" if cluster.gcs_proxy is None else cluster.gcs_service.describe_wait(),
         "gcs": gcs.leader_tracker.leader.removeprefix("tcp://") if gcs.is_located else None,
         "voters": [each.removeprefix("tcp://") for each in gcs.leader_tracker.voters],
         "nodes": (node.role is Role.NODE) + len(_other_loads(node)),

@@ -370,6 +370,7 @@ def silent_node_row(node: Node, silent: NodeId, reason: str) -> dict[str, Any]:
         node_ip=host_of(address) if address else "",
         node_name="" if member is None else member.details.hostname,
         directory="" if member is None else member.details.directory,
+        versions={} if member is None else {"zray": member.details.release.name},
     )
 
 

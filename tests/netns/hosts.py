@@ -88,6 +88,11 @@ class Program:
         assert not (check and code), f"the program exited with {code}:\n{self.output}"
         return self.output
 
+    def terminate(self) -> None:
+        """Send SIGTERM to the command."""
+        for child in psutil.Process(self.process.pid).children():
+            child.terminate()
+
     def kill(self) -> None:
         """Kill the command, but not the processes that it has started."""
         while self.returncode is None:

@@ -564,6 +564,31 @@ def drain(
     )
 
 
+@app.command(
+    epilog="""Examples:
+
+    zray-node cluster-version
+    zray-node cluster-version --raise
+"""
+)
+def cluster_version(
+    directory: Dir = None,
+    should_raise: Annotated[
+        bool,
+        typer.Option("--raise", help="End an upgrade. No member can go back afterwards."),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Show the cluster version and each member's release, or raise it after an upgrade.
+
+    Until the version is raised, the new release sends and stores only what the previous one can
+    read. The raise is refused while a node, a gateway or a driver still runs the previous release.
+    """
+    from zray.cli.cluster_version import cluster_version
+
+    cluster_version(nodes.running_directory(directory), should_raise=should_raise, as_json=as_json)
+
+
 app.command(epilog=autoscale.EXAMPLES)(autoscale.autoscale)
 
 

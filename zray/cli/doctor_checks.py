@@ -282,7 +282,7 @@ class _VersionRule:
 
 
 _VERSION_RULES = {
-    "zray": _VersionRule(0, WARNING, "run the same release on all nodes"),
+    "zray": _VersionRule(0, WARNING, "finish the upgrade, or roll it back"),
     "python": _VersionRule(
         2, FAILURE, "functions and classes of one minor version do not load in another"
     ),

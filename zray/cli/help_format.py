@@ -9,7 +9,16 @@ from typer.core import TyperCommand, TyperGroup
 from zray import errors
 
 PANELS = {
-    "Nodes and clusters": ("start", "stop", "drain", "autoscale", "launch", "gcs", "delete-state"),
+    "Nodes and clusters": (
+        "start",
+        "stop",
+        "drain",
+        "autoscale",
+        "launch",
+        "gcs",
+        "cluster-version",
+        "delete-state",
+    ),
     "Programs": ("run", "wait", "cancel", "alias", "gateway", "kill"),
     "Monitoring": ("status", "list", "logs", "dashboard"),
     "Diagnostics": ("why", "lineage", "debug", "replay", "state", "doctor", "bench"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from zray.cli.journal_copies import under_replicated
@@ -174,6 +175,7 @@ def _show(report: dict[str, Any]) -> None:
     _show_problems(console, report["problems"])
     if report["cluster"] is not None:
         _show_nodes(console, report)
+    console.print(f"  release: {_release_text(report)}", markup=False)
     for row in report["autoscaler"]:  # The errors are among the problems.
         console.print(f"  autoscaler: {TypeStatus(**row)._replace(error='')}", markup=False)
     if not is_remote:
@@ -195,7 +197,9 @@ def _show_problems(console: Console, problems: list[str]) -> None:
 
 
 def _show_nodes(console: Console, report: dict[str, Any]) -> None:
-    columns = ("node", "state", "address", "machine", "CPUs free", "queue", "labels")
+    columns = ["node", "state", "address", "machine", "CPUs free", "queue", "labels"]
+    if is_mixed := len(_releases(report)) > 1:
+        columns.insert(2, "zray")
     table = _table("Nodes", *columns)
     table.padding = (0, 1, 0, 0)  # A row of an ordinary node fits into 80 columns.
     for column in table.columns[:-1]:
@@ -205,7 +209,10 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
         report["all_nodes"], key=lambda row: (row["state"] == "DEAD", -_dead_start_time(row))
     )
     for row in rows[:_ROWS_MAX]:
-        table.add_row(*_node_cells(row, report))
+        cells = list(_node_cells(row, report))
+        if is_mixed:
+            cells.insert(2, row["versions"].get("zray", ""))
+        table.add_row(*cells)
     _note_truncation(table, len(rows))
     console.print(table)
     voters = report["cluster"]["voters"]
@@ -223,6 +230,27 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
         )
     )
     console.print(f"             {_cluster_totals(list(report['status_of'].values()))}")
+
+
+def _releases(report: dict[str, Any]) -> Counter[str]:
+    """Count the living nodes of each release."""
+    living = (row for row in report["all_nodes"] if row["state"] != "DEAD")
+    return Counter(row["versions"].get("zray", "?") for row in living)
+
+
+def _release_text(report: dict[str, Any]) -> str:
+    counts, current = _releases(report), report["cluster_version"]
+    if len(counts) > 1:
+        text = ", ".join(f"zray {name} on {count}" for name, count in sorted(counts.items()))
+        text += " of the nodes"
+    else:
+        text = f"zray {next(iter(counts), report['release'])}"
+        text += " on all nodes" if report["cluster"] else ""
+    text += f"; cluster version {current or 'unknown'}"
+    protocols = [each["protocol"] for each in report["status_of"].values()]
+    if len(counts) == 1 and 0 < current < min(protocols, default=0):
+        text += ", which `zray-node cluster-version --raise` raises"
+    return text
 
 
 def _transfer_mode(rows: list[dict[str, Any]]) -> str:

@@ -28,7 +28,7 @@ from zray.net.endpoints import ipc_endpoint
 from zray.net.retry import retry_on_resource_error
 from zray.net.rpc_stream import RpcStream
 from zray.net.wakeup_fd import WakeupFd
-from zray.protocol import messages, outcome
+from zray.protocol import messages, outcome, version
 from zray.protocol.codec import Decoder, encode, kinds_of, name_of
 from zray.protocol.ids import JOB_VARIABLE
 from zray.protocol.limits import WORKER_START_TIMEOUT_S
@@ -63,7 +63,9 @@ class Connection:
         self.rpc_lock = OwnedRLock()
         """Held by a thread from its request until the reply."""
         self.followers = Followers()
-        self.control_handlers: dict[type[messages.Control], Callable[[Any], None]] = {}
+        self.control_handlers: dict[type[messages.Control], Callable[[Any], None]] = {
+            messages.VersionChanged: self._on_version_changed
+        }
         self.closed = False
         self.node_died: str | None = None
         """Why the node is unreachable, once it is."""
@@ -91,7 +93,9 @@ class Connection:
         connect = partial(unix_stream.connect, os.path.join(self.directory, "node.sock"))
         self.control = retry_on_resource_error(connect, self.retry_s)
         opened.callback(self.control.close)
-        self.welcome = self._handshake({"endpoint": endpoint, **details})
+        self.welcome = self._handshake(
+            {"endpoint": endpoint, "release": version.own_release(), **details}
+        )
         self.node: bytes = self.welcome["node"]
         self.transport.authorize(self.welcome["secret"], self.node)
         # A driver may run in another cgroup than its node.
@@ -115,7 +119,17 @@ class Connection:
         message = _CONTROL.decode(reply)
         if not isinstance(message, messages.Welcome):
             raise errors.RemoteProtocolError(f"the reply to HELLO was {name_of(type(message))}")
+        cluster_version = message.details["cluster_version"]
+        if reason := version.own_release().refusal(cluster_version):
+            raise errors.NodeStartError(f"this program can't use {self.directory}: {reason}")
+        version.use(cluster_version)
         return message.details
+
+    def _on_version_changed(self, message: messages.VersionChanged) -> None:
+        """Follow a raise. It may have overtaken the registration of an older driver."""
+        version.use(message.version)
+        if reason := version.own_release().refusal(message.version):
+            self.node_lost(reason)
 
     @property
     def job(self) -> bytes:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zray import errors
 from zray.protocol import knobs
 from zray.protocol.sizes import truncated
-from zray.protocol.version import VERSION
+from zray.protocol.version import VERSION, own_release
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -182,7 +182,8 @@ def connect(
     refuse_other_release(directory)
     process = new_process_id(directory)
     report = read_report(directory)
-    installation.use_snapshot(report.get("snapshot", ""))
+    is_same_release = report.get("release") == str(own_release())
+    installation.use_snapshot(report.get("snapshot", "") if is_same_release else "")
     if report.get("role") == "gateway":
         from zray.client.gateway import GatewayCoreWorker as Runtime_
     entrypoint = printable(_entrypoint())

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from zray import errors
-from zray.protocol.limits import PROTOCOL_VERSION
-from zray.protocol.version import release_name
+from zray.protocol.version import Release, own_release
 
 from .node_directory import read_report, running_pid
 
@@ -12,18 +11,20 @@ from .node_directory import read_report, running_pid
 def other_release(directory: str) -> str | None:
     """Return the release of the node in `directory`, if it runs and this release cannot use it."""
     try:
-        node_report = read_report(directory)
+        report = read_report(directory)
     except errors.NodeStartError:
         return None
-    if node_report.get("protocol") == PROTOCOL_VERSION or running_pid(directory) is None:
+    newest = report.get("protocol", 0)
+    theirs = Release("", report.get("oldest_protocol", newest), newest)
+    if theirs.overlaps(own_release()) or running_pid(directory) is None:
         return None
-    return str(node_report.get("release", "zray 0.1.0"))  # That release wrote neither field.
+    return str(report.get("release", "zray 0.1.0"))  # That release wrote none of these fields.
 
 
 def refuse_other_release(directory: str) -> None:
     """Raise NodeStartError if the node in `directory` runs an incompatible release."""
     if release := other_release(directory):
         raise errors.NodeStartError(
-            f"the node in {directory} runs {release}, and this is {release_name()}. Stop it with"
+            f"the node in {directory} runs {release}, and this is {own_release()}. Stop it with"
             f" `zray-node stop --dir {directory}` and start it again, or use its release here"
         )

@@ -15,9 +15,10 @@ from typing import Any, ClassVar, NamedTuple, cast
 from zray.protocol.ids import OBJECT_ID_BYTES, ActorId, ObjectId
 from zray.protocol.method_names import MethodField
 from zray.protocol.packing import unpackb
+from zray.protocol.version import own_release
 
 from .checkpoints import AttemptRecord, Checkpoint, Origin, unpack_checkpoint
-from .journal import Record
+from .journal import DamagedJournalError, Record
 
 CREATION = 1
 """[random seed, class id, arguments of __init__, RNG state, Origin]."""
@@ -169,8 +170,13 @@ class JournalContents:
             self.objects[bytes(data[:OBJECT_ID_BYTES])] = data[OBJECT_ID_BYTES:]
         elif kind in (DEDUP_UPDATE, DEDUP_SNAPSHOT):
             self.dedup_records.append((kind, unpackb(data, strict_map_key=False)))
-        elif kind not in (PINNED_OBJECTS, _RETIRED):
+        elif kind in self._READERS:
             self._READERS[kind](self, unpackb(data, strict_map_key=False))
+        elif kind not in (PINNED_OBJECTS, _RETIRED):
+            raise DamagedJournalError(
+                f"the journal has a record of kind {kind}, which {own_release()} does not know:"
+                " open it with the later release that wrote it"
+            )
 
     def _read_creation(self, fields: list[Any]) -> None:
         self.seed, self.class_id, self.arguments, *added = fields

@@ -15,13 +15,14 @@ from zray import errors
 from zray.host.node_directory import new_process_id, running_pid
 from zray.host.node_release import refuse_other_release
 from zray.net import unix_stream
-from zray.protocol import messages
+from zray.protocol import messages, version
 from zray.protocol.codec import Decoder, encode
 
 _TIMEOUT_S = 10.0
 _RESTART_WAIT_S = 5.0
 _POLL_S = 0.01
 _REPLIES = Decoder([messages.RpcReply])
+_WELCOME = Decoder([messages.Welcome])
 
 
 class AdminClient:
@@ -142,8 +143,11 @@ def _connect(directory: str, process_id: bytes) -> list[unix_stream.Channel]:
             streams.append(stream)
             stream.socket.settimeout(_TIMEOUT_S)
             stream.send(encode(messages.Hello(process_id, role, os.getpid(), {})))
-            if role == "observer" and stream.receive() is None:
-                raise ConnectionResetError("it closed the connection")
+            if role == "observer":
+                if (welcome := stream.receive()) is None:
+                    raise ConnectionResetError("it closed the connection")
+                # An observer only makes requests, so it also works after a raise beyond its range.
+                version.use(_WELCOME.decode(welcome).details["cluster_version"])
     except OSError as error:
         for stream in streams:
             stream.close()

@@ -5,7 +5,8 @@ field against its annotation and then runs ``__post_init__``, which has the rule
 handler can therefore rely on types and sizes. It must still check that the sender may use an id.
 
 A receiver ignores unknown trailing fields, and fills in the defaults of missing ones. A later
-release can therefore append a field that has a default. Only handshakes carry the protocol version.
+release can therefore append a field that has a default. A new message names its protocol version
+in ``since``, and is sent only once the cluster version has reached that.
 """
 
 import re
@@ -21,6 +22,7 @@ from . import knobs
 from .limits import CHANNEL_MESSAGE_BYTES_MAX
 from .packing import encoding_error
 from .sizes import check_size
+from .version import in_use
 
 
 class Row(Struct, array_like=True):
@@ -32,6 +34,8 @@ class Message(Struct, array_like=True, tag_field="_kind"):
 
     payload: ClassVar[str] = ""
     """A description of the frames after the header, which only the final receiver decodes."""
+    since: ClassVar[int] = 0
+    """The protocol version that has added the message, or 0 if all versions in use have it."""
 
 
 M_co = TypeVar("M_co", bound=Message, covariant=True)
@@ -57,6 +61,13 @@ def kinds_of(base: type[M_co]) -> list[type[M_co]]:
     return own + [kind for each in base.__subclasses__() for kind in kinds_of(each)]
 
 
+def too_new_text(message_type: type[Message], cluster_version: int) -> str:
+    return (
+        f"{name_of(message_type)} needs the cluster version {message_type.since}, and that is"
+        f" {cluster_version}: finish the upgrade with `zray-node cluster-version --raise`"
+    )
+
+
 def _as_builtin(value: object) -> object:
     """Convert an instance of a subclass, such as a numpy.str_ that a program uses as a name."""
     if isinstance(value, str):
@@ -76,9 +87,12 @@ def encode(message: Message) -> bytes:
     """Return the header of a message.
 
     Raises:
-        LocalProtocolError: the header is too large. The receiver would close the connection.
+        LocalProtocolError: the header is too large, or the message is newer than the cluster
+            version. The receiver would close the connection.
         OptionError: a string has surrogates.
     """
+    if message.since and message.since > in_use():
+        raise LocalProtocolError(too_new_text(type(message), in_use()))
     try:
         header = encode_unbounded(message)
     except UnicodeEncodeError as error:

@@ -7,7 +7,7 @@ Assertions at the end keep the values in proportion. Values that users set are o
 from zray.protocol import knobs
 
 PROTOCOL_VERSION = 5
-"""The first element of every header. A peer with another version is rejected at HELLO."""
+"""The newest protocol version of this release. version.py has the rules for older ones."""
 
 INLINE_BYTES_MAX = knobs.tunes(64 * 1024)
 """Values up to this size are sent inside messages. Larger ones go to shared memory."""

@@ -35,9 +35,10 @@ import enum
 import struct
 from typing import Any
 
+from .codec import convert
 from .ids import PROCESS_ID_BYTES, NodeId
-from .limits import PROTOCOL_VERSION
 from .packing import packb, unpackb
+from .version import HANDSHAKE_VERSION, Release, earlier_release
 
 _LINK_HELLO = 112
 MARKER = 0xC1
@@ -73,9 +74,9 @@ def is_packet(header: bytes) -> bool:
 
 
 def version_notice(own_address: str, dialled: str) -> bytes:
-    """Return a bare LINK_HELLO, from which a node of any other release learns the version."""
+    """Return a bare LINK_HELLO, from which a node before protocol 5 learns the version."""
     details = {"notice": True, "address": own_address, "to": dialled}
-    return packb((PROTOCOL_VERSION, _LINK_HELLO, 0, details))
+    return packb((HANDSHAKE_VERSION, _LINK_HELLO, 0, details))
 
 
 OWN_VERSION_NOTICE = b"".join(version_notice("", "").partition(b"notice")[:2])
@@ -84,19 +85,18 @@ OWN_VERSION_NOTICE = b"".join(version_notice("", "").partition(b"notice")[:2])
 
 def version_rejection(reason: str, dialled: str) -> bytes:
     """Return the LINK_HELLO that rejects a node of a release before protocol 4."""
-    return packb((PROTOCOL_VERSION, _LINK_HELLO, 0, {"refused": reason, "answers": dialled}))
+    return packb((HANDSHAKE_VERSION, _LINK_HELLO, 0, {"refused": reason, "answers": dialled}))
 
 
-def parse_other_version(header: bytes) -> tuple[int, dict[str, Any]] | None:
-    """Return the version and the details of a LINK_HELLO of another protocol version, or None."""
+def parse_any_hello(header: bytes) -> tuple[Release, dict[str, Any]] | None:
+    """Return the sender's release and the details of a LINK_HELLO of any protocol, or None."""
     try:
-        version, kind, reserved, details = unpackb(header, strict_map_key=False)
+        version, kind, reserved, details, *_later = unpackb(header, strict_map_key=False)
+        if type(version) is int and (kind, reserved) == (_LINK_HELLO, 0) and type(details) is dict:
+            return convert(details.get("release", earlier_release(version)), Release), details
     except Exception:  # msgpack raises a dozen types for malformed input.
         return None
-    is_hello = (
-        type(version) is int and (kind, reserved) == (_LINK_HELLO, 0) and type(details) is dict
-    )
-    return (version, details) if is_hello and version != PROTOCOL_VERSION else None
+    return None
 
 
 def outbound_only_address(node: NodeId) -> str:

@@ -959,6 +959,12 @@ class HandOver(Request, tag=230):
     batch: CallsToKeep
 
 
+class ClusterVersion(Request, tag=113):
+    """Requests the cluster version and each member's release. It first raises that, unless 0."""
+
+    raise_to: Count
+
+
 class Preload(Request, tag=107):
     """Starts the template for the job's workers, before any of them is needed."""
 
@@ -1115,12 +1121,18 @@ class RpcReply(OnRpcStream, tag=81):
 
 
 class Welcome(Control, tag=80):
-    """The node's id, endpoint and store capacity.
+    """The node's id, endpoint and store capacity, and the cluster version or 0.
 
     The message carries the segment's two descriptors.
     """
 
     details: dict[str, Any]
+
+
+class VersionChanged(Control, tag=114):
+    """The node has learned the cluster version, or the operator has raised it."""
+
+    version: Count
 
 
 class StealRequest(Control, tag=82):

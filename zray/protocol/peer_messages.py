@@ -33,12 +33,12 @@ from .fields import (
 )
 from .ids import JOB_VARIABLE, PROCESS_ID_BYTES, node_of
 from .journal_records import Holder
-from .limits import PROTOCOL_VERSION
 from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
 from .rows import ActorAge, ActorStatus, CallsToKeep, MethodCall
 from .specs import check_actor_spec
+from .version import HANDSHAKE_VERSION, Release, own_release
 
 OwnedNodes = Collection[NodeId]
 """A node and the dead nodes that it has taken over."""
@@ -168,6 +168,7 @@ class NodeDetails(Struct):
     hostname: str
     labels: dict[str, str]
     journals: Holder | None = None
+    release: Release = field(default_factory=own_release)
 
 
 class _JobDetails(Struct):
@@ -205,11 +206,11 @@ def _check_outcome(result: bytes | None) -> None:
 # -- the link --------------------------------------------------------------------------------------
 
 
-class LinkHello(PeerMessage, tag=PROTOCOL_VERSION, kw_only=True):
+class LinkHello(PeerMessage, tag=HANDSHAKE_VERSION, kw_only=True):
     """The handshake, the first message on a link: the sender's id, addresses and resources.
 
-    Its header is [protocol version, 112, 0, details] in every release, so that a node of another
-    release can report the mismatch.
+    Its header is [version, 112, 0, details] in every release, so that a node of another release can
+    report a mismatch. The version stays 5, and details has the sender's range of versions.
     """
 
     senders = _ALL

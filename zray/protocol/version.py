@@ -1,9 +1,13 @@
-"""The version of zray, and the names of releases for errors about a mismatch.
+"""The releases of zray, and the rules for the protocol version that they use together.
 
-PROTOCOL_VERSION in limits.py decides whether two releases can talk to each other.
+A release can use its own protocol, PROTOCOL_VERSION in limits.py, and the one before. The GCS
+stores the *cluster version*, as etcd does (brokers/gcs/cluster_version.py), and each node passes it
+on to its processes. Code that sends or stores something new first asks in_use(). Readers never ask,
+because another process may learn of a raise first.
 """
 
 import sys
+from typing import NamedTuple
 
 from . import limits
 
@@ -11,12 +15,64 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """Pickled code loads only in the same minor version of Python."""
 
 VERSION = "0.4.0"
-_EARLIER = {1: "zray 0.1.0", 2: "zray 0.1.0", 3: "zray 0.2.0", 4: "zray 0.3.0"}
-"""The names of earlier releases, by protocol version."""
+
+HANDSHAKE_VERSION = 5
+"""The first protocol whose handshake has a range of versions. Every later LINK_HELLO starts with
+this number too. The earlier protocols work only with themselves."""
+
+_EARLIER = {1: "0.1.0", 2: "0.1.0", 3: "0.2.0", 4: "0.3.0"}
+"""The names of those earlier releases, by protocol version."""
+
+_cluster_version = 0
 
 
-def release_name(protocol: int | None = None) -> str:
-    """Name the release that uses a protocol, by default this one: "zray 0.2.0 (protocol 3)"."""
-    if protocol is None:
-        return f"zray {VERSION} (protocol {limits.PROTOCOL_VERSION})"
-    return f"{_EARLIER.get(protocol, 'another release of zray')} (protocol {protocol})"
+class Release(NamedTuple):
+    """A release's name, and the range of the protocol versions that it can use."""
+
+    name: str
+    oldest: int
+    newest: int
+
+    def __str__(self) -> str:
+        name = f"zray {self.name}" if self.name else "another release of zray"
+        if self.oldest == self.newest:
+            return f"{name} (protocol {self.newest})"
+        return f"{name} (protocols {self.oldest} to {self.newest})"
+
+    def overlaps(self, other: "Release") -> bool:
+        return self.oldest <= other.newest and other.oldest <= self.newest
+
+    def refusal(self, cluster_version: int) -> str:
+        """Return why this release cannot use a cluster version, or "". 0 means an unknown one."""
+        if not cluster_version or self.oldest <= cluster_version <= self.newest:
+            return ""
+        if cluster_version > self.newest:
+            advice = "the version cannot be lowered, so upgrade zray"
+        else:
+            advice = "finish the previous upgrade with `zray-node cluster-version --raise`"
+        return f"{self} cannot use the cluster version {cluster_version}: {advice}"
+
+
+def own_release() -> Release:
+    newest = limits.PROTOCOL_VERSION
+    return Release(VERSION, newest - 1 if newest > HANDSHAKE_VERSION else newest, newest)
+
+
+def earlier_release(protocol: int) -> Release:
+    """Return the release of a peer that names a single protocol and no range."""
+    return Release(_EARLIER.get(protocol, ""), protocol, protocol)
+
+
+def in_use() -> int:
+    """Return the newest protocol version that this process may send or store.
+
+    It is the oldest of this release until the process has learned the cluster version.
+    """
+    own = own_release()
+    return max(own.oldest, min(_cluster_version, own.newest))
+
+
+def use(cluster_version: int) -> None:
+    """Record the cluster version that this process has learned."""
+    global _cluster_version
+    _cluster_version = cluster_version

@@ -50,6 +50,6 @@ def test_init_fails_with_a_different_protocol_version(place: Place, cluster: Clu
     _out, err = child.communicate(timeout=40)
     assert "NodeStartError" in err
     release = f"zray {zray.__version__}"
-    assert f"it runs {release} (protocol {PROTOCOL_VERSION})" in err
-    assert "this is another release of zray (protocol 99)" in err
+    assert f"{release} (protocols 98 to 99) cannot work with {release}" in err
+    assert f"{PROTOCOL_VERSION}): install" in err
     assert "same release" in err

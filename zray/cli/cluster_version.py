@@ -1,0 +1,33 @@
+"""`zray-node cluster-version`, which shows the members' releases and ends a rolling upgrade."""
+
+from __future__ import annotations
+
+import json
+
+from zray.launch.admin_client import AdminClient
+from zray.protocol import messages
+from zray.protocol.version import own_release
+
+
+def cluster_version(directory: str, *, should_raise: bool, as_json: bool) -> None:
+    """Optionally raise the version to the newest one of any member or of this command."""
+    with AdminClient(directory) as client:
+        report = client.request(messages.ClusterVersion(0))
+        before = report["cluster_version"]
+        if should_raise:
+            protocols = [each["protocol"] for each in report["members"]]
+            report = client.request(messages.ClusterVersion(max(own_release().newest, *protocols)))
+    if as_json:
+        print(json.dumps(report))
+        return
+    current, protocols = report["cluster_version"], [each["protocol"] for each in report["members"]]
+    for each in report["members"]:
+        print(f"zray {each['release'] or '?':8} protocol {each['protocol']:<3} {each['member']}")
+    if current > before:
+        print(f"the cluster version has risen from {before} to {current}")
+    elif all(each > current for each in protocols):
+        print(f"the cluster version is {current}, and --raise would end the upgrade")
+    elif any(each > current for each in protocols):
+        print(f"the cluster version is {current}, and the upgrade has not reached all members")
+    else:
+        print(f"the cluster version is {current}")
