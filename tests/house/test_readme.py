@@ -11,12 +11,14 @@ import doctest
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import pytest
+import zmq
 
 from tests.house.sources import ROOT, report, walk
 from tests.leaks import Snapshot
@@ -131,6 +133,32 @@ def test_every_readme_command_is_covered_here_or_by_another_test():
     run_here = [block for block in commands(README) if not set(block) & set(TESTED_SEPARATELY)]
     assert run_here == [each for each in commands(README) if set(each) - set(TESTED_SEPARATELY)]
     assert run_here, "the README shows no command to run"
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_the_durable_actor_and_the_service_of_the_readme_work(tmp_path: Path):
+    (tasks, _), (durable, _) = programs(README)
+    (service,) = (code for kind, code in BLOCK.findall(README.read_text()) if kind == "py")
+    env, endpoint = {**os.environ, "ZRAY_ADDRESS": "local"}, f"ipc://{tmp_path}/service"
+    for balance in "30", "60":
+        command = [sys.executable, "-c", tasks + durable]
+        output = subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
+        assert output.split()[-1] == balance
+    code = f"import zmq\n{tasks.partition('print(')[0]}{service}"
+    command = [sys.executable, "-c", code.replace("tcp://127.0.0.1:7071", endpoint)]
+    with (
+        subprocess.Popen(command, cwd=tmp_path, env=env, stderr=subprocess.DEVNULL) as server,
+        zmq.Context() as context,
+        context.socket(zmq.DEALER) as client,
+    ):
+        try:
+            client.linger, client.rcvtimeo = 0, 60_000
+            client.connect(endpoint)
+            client.send(b"12")
+            assert client.recv() == b"144"
+        finally:
+            server.send_signal(signal.SIGINT)
 
 
 @pytest.mark.quick
