@@ -30,14 +30,15 @@ Packages:
     transfer/          moves objects between nodes in chunks
 
 Files (P = pure state machine, S = does I/O):
-    node.py            S  assembles the node and runs its event loop
-    cluster.py         S  the node's links to other nodes, and its reaction when one is lost
-    memory_monitor.py  S  samples free memory and worker sizes for the OOM policy
-    draining.py        S  drains a node, so that it can leave without any loss
-    restart.py         S  restarts a node that was declared dead, under a new id
-    node_process.py    S  opens the node's sockets and files, reports readiness, cleans up
-    io_ports.py           the I/O resources that are injected into Node and Cluster
-    __main__.py        S  the entry point of the node process and the GCS process
+    node.py              S  assembles the node and runs its event loop
+    cluster.py           S  the node's links to other nodes, and its reaction when one is lost
+    memory_monitor.py    S  samples free memory and worker sizes for the OOM policy
+    draining.py          S  drains a node, so that it can leave without any loss
+    version_follower.py  S  follows the cluster version, and tells the node's processes
+    restart.py           S  restarts a node that was declared dead, under a new id
+    node_process.py      S  opens the node's sockets and files, reports readiness, cleans up
+    io_ports.py             the I/O resources that are injected into Node and Cluster
+    __main__.py          S  the entry point of the node process and the GCS process
 """
 
 # This package must not be confused with a user's own "brokers". Loading its files under two names

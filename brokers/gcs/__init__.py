@@ -11,6 +11,7 @@ Files (P = pure state machine, S = does I/O):
     apply.py             P  the command handlers: (state, fields, now) -> (result, writes)
     apply_deaths.py      P  the handlers that clean up after dead nodes, jobs and actors
     gc.py                P  selects the old rows of dead nodes, jobs and actors for pruning
+    cluster_version.py   P  the protocol version that all members use, and its raise
     code_index.py        P  the index of stored code, and the deletion of unused entries
     state_machine.py     P  client sessions, exactly-once execution and batching
     requests.py          P  the queue of requests, with backpressure for slow clients

@@ -31,7 +31,8 @@ _PROTOCOL = [f"protocol.{each.name}" for each in pkgutil.iter_modules(zray.proto
 WITH_RECORDS = (
     *_PROTOCOL,
     *("brokers.gcs.commands", "brokers.gcs.wire", "brokers.gcs.records"),
-    *("brokers.gcs.code_index", "brokers.gcs.cluster_version", "brokers.raft.messages"),
+    *("brokers.gcs.code_index", "brokers.gcs.cluster_version", "brokers.gcs.proxied_clients"),
+    "brokers.raft.messages",
     *("brokers.raft.log", "brokers.raft.configuration", "brokers.storage.wal_records"),
     *("brokers.placement_groups.table", "brokers.actor_manager.spec_replication"),
     *("journal.checkpoints", "journal.journal_reader", "journal.journal_files"),

@@ -46,5 +46,5 @@ No module of this package opens a socket, reads a clock or draws a random number
     state_schema.py       The tables and columns of the state API.
     transfer_messages.py  The messages of the chunked object transfer.
     units.py              Resource amounts as fixed-point integers.
-    version.py            The version of zray.
+    version.py            The releases of zray, and the protocol version in use.
 """

@@ -91,7 +91,7 @@ def encode(message: Message) -> bytes:
             version. The receiver would close the connection.
         OptionError: a string has surrogates.
     """
-    if message.since and message.since > in_use():
+    if (since := getattr(message, "since", 0)) and since > in_use():
         raise LocalProtocolError(too_new_text(type(message), in_use()))
     try:
         header = encode_unbounded(message)

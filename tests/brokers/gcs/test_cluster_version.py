@@ -66,6 +66,14 @@ def test_a_running_driver_of_the_old_release_prevents_the_raise(ask):
     assert ask(commands.RaiseVersion(6), by=SECOND)
 
 
+@pytest.mark.reaches("brokers.gcs.cluster_version._NAMED_MAX", 1)
+def test_a_refusal_counts_the_members_that_it_does_not_name(ask):
+    for node in A, B:
+        ask(join(node, FIRST), by=FIRST)
+    with pytest.raises(GcsError, match=r"on host-a runs zray 1.0 and 1 more"):
+        ask(commands.RaiseVersion(6), by=SECOND)
+
+
 def test_a_standalone_node_refuses_a_version_that_it_lacks(ask):
     with pytest.raises(GcsError, match="can use 6: the node runs"):
         ask(commands.RaiseVersion(6), by=FIRST)

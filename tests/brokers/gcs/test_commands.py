@@ -21,6 +21,7 @@ from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import encode, kinds_of, name_of
 from zray.protocol.journal_records import ENDED, RECORD_PREFIX
 from zray.protocol.packing import packb
+from zray.protocol.version import own_release
 
 NODE = b"node" + bytes(4)
 HEIR = b"heir" + bytes(4)
@@ -34,7 +35,18 @@ GOOD = {
     "NOOP": [],
     "REFUSED": ["it is not for a gateway"],
     "LEASE_SETTINGS": [{"lease_s": 5.0}, True],
-    "JOIN": [NODE, {"control": "tcp://a:1"}, {"CPU": 2.0}, {"zone": "a"}, "host", 7, "node"],
+    "JOIN": [
+        NODE,
+        {"control": "tcp://a:1"},
+        {"CPU": 2.0},
+        {"zone": "a"},
+        "host",
+        7,
+        "node",
+        own_release(),
+    ],
+    "RELEASES": [],
+    "RAISE_VERSION": [5],
     "LEAVE": [NODE, 1],
     "SUCCESSOR": [NODE, 1, HEIR],
     "NODE_DIED": [NODE, 1, "silence"],

@@ -14,7 +14,7 @@ def test_a_record_with_an_unknown_schema_is_rejected():
 
 def test_a_record_is_a_msgpack_array_with_its_schema_first():
     assert msgpack.unpackb(JobRecord(b"job", entrypoint="main.py").pack())[:5] == [
-        2,
+        3,
         b"job",
         b"",
         0,
