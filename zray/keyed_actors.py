@@ -19,6 +19,7 @@ from zray.options.table import ActorOptions
 from zray.protocol.ids import owner_of
 from zray.protocol.method_names import DELETE_KEY, SHARD_CODE, SHARD_SUFFIX
 from zray.protocol.specs import is_anonymous
+from zray.serialization.bindings import code_checksums
 from zray.serialization.module_sources import SCRIPT, source_of
 from zray.serialization.routing_keys import Key, hash_key, pack_key, unpack_key
 
@@ -111,8 +112,12 @@ class KeyedActors:
                 own = source_of(module) if is_relevant else None
                 if own is not None and own.fingerprint != fingerprint:
                     changes.add(f"another version of {own.path}")
-        if self._interleave is not None and (running := self._ask_interleave()) != self._interleave:
-            changes.add(f"set to interleave={running}")
+            if not changes and cls.__module__ == SCRIPT and source_of(SCRIPT) is None:
+                running = wait_for_shard(self._shards[0]._system_method("code_checksums").remote())
+                if not code_checksums(cls) <= running:
+                    changes.add(f"another version of {cls.__name__}")
+        if self._interleave is not None and (setting := self._ask_interleave()) != self._interleave:
+            changes.add(f"set to interleave={setting}")
         if changes:
             _log.warning(
                 "zray: the running KeyedActors %r keep their code, which is %s. To change it, call"

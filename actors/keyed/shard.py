@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from zray.protocol.method_names import SHARD_SUFFIX
+from zray.serialization import bindings
 from zray.serialization.module_sources import SCRIPT, imported
 
 from ..recovery.state_store import HasStore
@@ -53,6 +54,9 @@ class Shard(HasStore):
         version = self.store.executor.instance.version
         sources = {**imported.known, SCRIPT: version.script if version else None}
         return {name: each.fingerprint for name, each in sources.items() if each is not None}
+
+    def code_checksums(self) -> set[int]:
+        return bindings.code_checksums(self.instance_class)
 
     def __zray_subscribe__(self, name: str, namespace: str, fields: list[Any]) -> None:
         self.store.subscriptions.subscribe(name, namespace, fields)

@@ -78,6 +78,8 @@ def death_outcome(actor: ActorId, death: Death | None) -> bytes:
     advice = _RECREATE_ADVICE
     if death.is_served:
         advice = "zray.get_actor() finds it when a program serves it again"
+    elif death.reason == NODE_LOST and not death.class_name:  # Only its owner node knows its fate.
+        advice = f"{_RECREATE_ADVICE}. A detached one may come back, and get_actor() then finds it"
     elif (policy := death.exceeded_policy) is not None:
         limit = f"{policy.max_restarts} restarts in {policy.window_s:g} s"
         advice = f"{_RECREATE_ADVICE} (its restart_policy allows only {limit})"

@@ -370,5 +370,5 @@ class GcsTables:
 _OTHER_DRIVER_TEXT = (
     "actor {name!r} was made by another remote driver, and remote drivers do not reach"
     ' each other: make it with lifetime="detached", or from a task, so that it belongs to'
-    " a node of the cluster"
+    " a node of the cluster. If that driver has just died, try again once its lease has expired"
 )

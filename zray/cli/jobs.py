@@ -142,7 +142,8 @@ def _follow(
             if job is None or not may_retry:
                 raise
             if not has_warned:
-                print(f"zray-node: waiting for the cluster to return: {error}", file=sys.stderr)
+                cause = str(error).partition(";")[0]  # Its advice does not apply to this wait.
+                print(f"zray-node: waiting for the cluster to return: {cause}", file=sys.stderr)
             has_warned = True
             if time.monotonic() >= deadline:
                 return job

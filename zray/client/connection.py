@@ -32,6 +32,7 @@ from zray.protocol import messages, outcome, version
 from zray.protocol.codec import Decoder, encode, kinds_of, name_of
 from zray.protocol.ids import JOB_VARIABLE
 from zray.protocol.limits import WORKER_START_TIMEOUT_S
+from zray.protocol.roles import Role
 from zray.serialization.exceptions import encode_exception
 from zray.session.session import Session
 
@@ -212,7 +213,10 @@ class Connection:
             return errors.InternalError(
                 f"{self.node_died}: call zray.shutdown(), then zray.init() again"
             )
-        return errors.NodeDiedError(f"the node at {self.directory} is gone: {self.node_died}")
+        text = f"the node at {self.directory} is gone: {self.node_died}"
+        if self.welcome["role"] == Role.CLIENT:
+            text += ". It was this program's link to its cluster: call zray.init() again"
+        return errors.NodeDiedError(text)
 
     def io_thread_failed(self, error: BaseException) -> None:
         """End the session, and a worker's process: neither works without the I/O thread."""

@@ -22,6 +22,7 @@ import os
 import pickle
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Generator, Iterator
 from enum import Enum, EnumType
 from functools import cache
@@ -32,7 +33,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from zray.errors import SerializationError
 from zray.host.stdlib_patches import patch
 
-from . import sources
+from . import main_module, sources
 from .snapshots import is_by_reference
 
 _log = logging.getLogger("zray")
@@ -58,6 +59,16 @@ class Label(NamedTuple):
     qualname: str
     script: str
     run: bytes
+    """The process's random id, and from release 0.4 on a checksum of the class's layout."""
+
+    def is_rival_of(self, other: Label) -> bool:
+        """Return whether one program has two classes of this name, and they need to stay apart.
+
+        A notebook has another class each time that a cell runs. With the same layout that is one
+        class, because equal values would otherwise differ until a restore merges them.
+        """
+        layout = self.run[len(_RUN) :]
+        return other.run.startswith(self.run[: len(_RUN)]) and (not layout or other.run != self.run)
 
 
 class Catalog(NamedTuple):
@@ -275,6 +286,23 @@ def reachable_from(cls: type) -> Iterator[Any]:
             pending += filter(gc.is_tracked, gc.get_referents(value))
 
 
+def code_checksums(cls: type) -> set[int]:
+    """Return a checksum for each function of __main__ that a class refers to.
+
+    They detect an edit in a notebook, which has no file. Line numbers and cell names do not count.
+    """
+    functions = (each for each in reachable_from(cls) if type(each) is FunctionType)
+    own = (each.__code__ for each in functions if each.__module__ == "__main__")
+    return {zlib.crc32(ascii(_without_positions(code)).encode()) for code in own}
+
+
+def _without_positions(value: Any) -> Any:
+    if type(value) is CodeType:
+        constants = [*map(_without_positions, value.co_consts)]
+        return value.co_qualname, value.co_code, value.co_names, constants
+    return sorted(map(ascii, value)) if type(value) is frozenset else value
+
+
 # -- The pickles of classes ----------------------------------------------------------------------
 
 
@@ -283,7 +311,8 @@ def label_reduction(cls: type, make: Any, arguments: Any, *, is_local: bool) -> 
     label = labels.get(cls)
     module = sys.modules.get(cls.__module__)
     if label is None and is_local and resolve(module, cls.__qualname__) is cls:
-        label = labels[cls] = Label(cls.__module__, cls.__qualname__, script_name(), _RUN)
+        run = _RUN + _layout_of(cls)
+        label = labels[cls] = Label(cls.__module__, cls.__qualname__, script_name(), run)
     *_rest, class_id, _extra = arguments
     if label is None and class_id in unlabelled_names:
         label = labels[cls] = Label("__main__", unlabelled_names[class_id], "", b"")
@@ -293,6 +322,36 @@ def label_reduction(cls: type, make: Any, arguments: Any, *, is_local: bool) -> 
     if active is not None and active.known(name := active.name_of(label)) is cls:
         script = "" if name in active.pinned else label.script
     return make_class, (make, arguments, (*label,), script)
+
+
+def _layout_of(cls: type) -> bytes:
+    """Return a checksum of the bases, slots, fields and enum members of a class."""
+    parts = [[each.__qualname__ for each in cls.__mro__]]
+    for name in ("__slots__", "_fields", "__dataclass_fields__", "_member_map_"):
+        value = getattr(cls, name, ())
+        parts.append([*map(str, value)] if isinstance(value, tuple | list | dict) else [])
+    return zlib.crc32(ascii(parts).encode()).to_bytes(4, "big")
+
+
+def _is_superseded(loaded: type, own: Any, label: Label) -> bool:
+    """Return whether a program's present class of a name replaces the one of earlier replies."""
+    if not isinstance(own, type) or main_module.is_installed():
+        return False
+    if isinstance(loaded, EnumType) and isinstance(own, EnumType):
+        return loaded.__members__.keys() <= own.__members__.keys()
+    return not label.run.startswith(_RUN) or _layout_of(own) == _layout_of(loaded)
+
+
+def present_definitions(classes: list[type]) -> list[tuple[str, str, Any]]:
+    """Return (module, qualname, definition) for the names to which a program has bound a load."""
+    names = () if main_module.is_installed() else map(_full_name, classes)
+    return [(module, name, resolve(sys.modules.get(module), name)) for module, name, _ in names]
+
+
+def is_any_redefined(definitions: list[tuple[str, str, Any]]) -> bool:
+    return any(
+        resolve(sys.modules.get(module), name) is not was for module, name, was in definitions
+    )
 
 
 def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str | None) -> Any:
@@ -311,9 +370,10 @@ def make_class(make: Any, arguments: Any, fields: tuple[Any, ...], script: str |
         # A journaled actor may have written the value with older code than the catalog has.
         may_be_old = load.kind == STORED or (load.kind == LIVE and script is not None)
         own = _in_table(table, label, members, may_be_old=may_be_old)
-    elif same is None and script is not None:
+    elif script is not None:
         own = resolve(sys.modules.get(label.module), label.qualname)
         own = own if script in ("", script_name()) or _is_same_enum(own, members) else None
+        own = own if same is None or _is_superseded(same, own, label) else None
     if same is not None and own is same:
         return same
     if isinstance(own, type):
@@ -338,8 +398,7 @@ def _in_table(table: Bindings, label: Label, members: dict[str, Any], *, may_be_
         own = table.find(name._replace(script=""))
         own = own if _is_same_enum(own, members) else None
     other = labels.get(own) if isinstance(own, type) and name not in table.pinned else None
-    # One program may have two classes of one name, as a notebook does after a cell has run again.
-    return None if other is not None and other.run == label.run else own
+    return None if other is not None and label.is_rival_of(other) else own
 
 
 def _is_same_enum(own: Any, members: dict[str, Any]) -> bool:

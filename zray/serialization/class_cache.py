@@ -283,6 +283,7 @@ class _Loaded:
             self.is_reusable = False  # A name resolves differently here.
         self.definition = Definition(digest, data, snapshot, [state for _cls, state in self.pairs])
         self.is_local = class_state.is_local(snapshot.classes[0])
+        self.bound = bindings.present_definitions(snapshot.classes)
 
     def count_references(self) -> list[int]:
         """Return the reference counts of the mutable data, which rise if a task keeps some."""
@@ -337,7 +338,8 @@ def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
             return cls
         data = sent.data
     loaded = _loaded.get(key)
-    if loaded is None or not (loaded.is_local or loaded.reuse()):
+    is_stale = loaded is not None and loaded.bound and bindings.is_any_redefined(loaded.bound)
+    if loaded is None or is_stale or not (loaded.is_local or loaded.reuse()):
         loaded = _Loaded(
             digest, loaded.definition.data if loaded else data or stored_code.fetch(digest)
         )
