@@ -79,9 +79,7 @@ def main() -> int:
     try:
         lock = _lock_directory(arguments.dir, arguments.lock_fd)
         _remove_stale_files(arguments.dir)
-        if os.path.realpath(cluster.get("keys") or "/") != os.path.realpath(arguments.dir):
-            # The writers of a key directory need its exclusive lock.
-            node_directory.protect_from_tmpfiles(arguments.dir)
+        node_directory.protect_from_tmpfiles(arguments.dir)
         if (snapshot := installation.inherited_snapshot()) is None:
             snapshot = memory_file("zray-source")
         os.set_inheritable(snapshot, False)

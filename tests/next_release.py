@@ -61,7 +61,7 @@ _REPLACED = [
         "protocol/codec.py",
         "        header = encode_unbounded(message)\n",
         "        header = encode_unbounded(message)\n"
-        "        if header[0] < 0x9F:\n"
+        "        if header[0] < 0x9F and not message.__struct_config__.forbid_unknown_fields:\n"
         "            header = bytes([header[0] + 1]) + header[1:] + b'\\xa4next'\n",
     ),
     (

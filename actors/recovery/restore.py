@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from zray import errors
 from zray.client.actor_client import STREAMING
+from zray.journal.checkpoints import Origin
 from zray.journal.journal import LOST_STATE_ADVICE, DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
 from zray.protocol.ids import number_of, owner_of
@@ -118,6 +119,8 @@ class Restorer:
         self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
         is_resumed = origin is not None and origin.actor != instance.actor
         has_new_class = is_resumed and not instance.lifecycle.is_revived
+        if origin is not None and origin.identity != instance.actor and not instance.spec.durable:
+            self._redirect_own_handles(origin)
         if origin is None or (has_new_class and contents.checkpoint is None):
             self._create(construct)
         else:
@@ -130,6 +133,14 @@ class Restorer:
             raise errors.SerializationError(self._parts.checkpointer.failure)
         self._parts.determinants.load(record=log.is_replayed)
         self._commits.on_started()
+
+    def _redirect_own_handles(self, origin: Origin) -> None:
+        """Make the timers and the stored `current_actor` of earlier lives reach this one."""
+        actor, spec = self._instance.actor, self._instance.spec
+        revived = self._context.runtime.actors.revived
+        revived[origin.identity] = revived[origin.actor] = actor
+        if spec.name and spec.isolation == "process":  # No other actor's handle loads here.
+            revived[spec.namespace, spec.name] = actor
 
     # -- A new actor -----------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from zray.errors import RemoteProtocolError
 from zray.net.peer_router import Payload
 from zray.net.unix_stream import Channel
 from zray.protocol import knobs, messages, peer_messages
-from zray.protocol.codec import Decoder, Message, encode
+from zray.protocol.codec import Decoder, Message, kind_of
 from zray.protocol.ids import NodeId, node_of
 from zray.protocol.roles import Role
 from zray.store.started_calls import StartedCalls
@@ -63,7 +63,8 @@ tasks."""
 M = TypeVar("M", bound=Message)
 _FROM_WORKER = Decoder([*WORK_MESSAGES, *WORK_RPCS])
 _START_ACTOR = Decoder([messages.StartActor])
-_START_ACTOR_PREFIX = encode(messages.StartActor([]))[:2]
+_START_ACTOR_KIND = bytes([kind_of(messages.StartActor)])
+"""The second byte of its header. The first has the number of fields, which may grow."""
 _CONTROL_MESSAGES = Decoder(
     (
         *(messages.StealRequest, messages.Superseded),
@@ -391,7 +392,7 @@ class SpillbackHandlers:
     ) -> None:
         if self._scheduler.remote_grants.is_granted_to(peer, message.worker):
             header, *rest = map(bytes, payloads)
-            if header.startswith(_START_ACTOR_PREFIX):
+            if header[1:2] == _START_ACTOR_KIND:
                 for each in _decode_forwarded(_START_ACTOR, header).actors:
                     is_durable = each.spec.durable is not None
                     self._node.restart_pins.remote_actor_starts(each.actor, is_durable=is_durable)

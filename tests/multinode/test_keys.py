@@ -76,3 +76,10 @@ def test_revoking_a_key_disconnects_one_node_and_the_others_continue(cluster: Cl
         wait_until(
             lambda: sum(each["Alive"] for each in zray.nodes()) == 2, 30, what="two living nodes"
         )
+
+
+def test_keys_can_be_written_into_the_directory_of_a_running_node(place) -> None:
+    place.start("--head", "--keys", "keys")
+    issued = place.run("keys", "issue", "guest", "--dir", "keys", "--out", str(place.node))
+    assert issued.returncode == 0, issued.stderr
+    assert not [*place.folder.rglob("keys.json.lock")]

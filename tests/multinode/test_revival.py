@@ -130,6 +130,47 @@ def test_an_actor_comes_back_after_a_stop_and_after_a_kill(
     wait_until(lambda: len(journals(node)) == 1, what="the removal of the earlier names")
 
 
+def test_timers_and_stored_own_handles_work_after_revivals_without_durable(place: Place) -> None:
+    class Clock:
+        def __init__(self, _key: Any = None) -> None:
+            self.ticks = 0
+
+        def wind(self, period_s: float | None) -> None:
+            self.me = zray.get_runtime_context().current_actor
+            if period_s:
+                self.me.tick.options(every=period_s).remote()
+
+        def tick(self) -> None:
+            self.ticks += 1
+
+        def read(self) -> tuple[int, Any]:
+            return self.ticks, self.me
+
+    def ticks_of(clock: Any) -> int:
+        return int(zray.get(clock.read.remote(), timeout=30)[0])
+
+    options = {"lifetime": "detached", "num_cpus": 0}
+    node = start(place, "a")
+    for life in range(4):
+        with connected(node):
+            keys = zray.KeyedActors(Clock, name="clocks", shards=1, **options)
+            single = zray.remote(Clock).options(
+                name="clock", recovery="state", get_if_exists=True, **options
+            )
+            clocks = [single.remote(), keys["ticking"]]
+            if life == 0:
+                zray.get([each.wind.remote(0.05) for each in clocks])
+            if life == 1:  # No journal names this life's id when the key is loaded again.
+                zray.get(keys["idle"].wind.remote(None))
+            for clock in clocks:
+                before = ticks_of(clock)
+                wait_until(lambda c=clock, before=before: ticks_of(c) > before + 1, 20)
+            for clock in (*clocks, keys["idle"]) if life == 3 else ():
+                assert ticks_of(zray.get(clock.read.remote())[1]) >= 0
+        stop(place, node)
+        node = start(place, "a") if life < 3 else node
+
+
 @pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
 def test_an_ended_actor_keeps_its_state_until_that_is_deleted(
     place: Place, role: tuple[str, ...]

@@ -164,7 +164,8 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     refusal = a.run("zray-node", "cluster-version", "--raise", *DIR, check=False)
     assert f"on c runs zray {OLD}" in refusal
 
-    drivers = [installed.on(shop, each).python(EXCHANGE, "a", "c") for each in (OLD, NEW)]
+    # Each local driver has the other release than its node.
+    drivers = [installed.on(*pair).python(EXCHANGE, "a", "c") for pair in ((b, OLD), (c, NEW))]
     for driver in drivers:
         driver.expect("stored", 60)
     for driver, other in zip(drivers, (NEW, OLD), strict=True):
@@ -178,7 +179,7 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_a_raise(hosts: Hosts, tm
     replace(c, NEW)
     replace(a, NEW, by_signal=True)
     assert marks() == (False, False, False)
-    refusal = b.run("zray-node", "cluster-version", "--raise", *DIR, check=False)
+    refusal = installed.on(b, NEW).run("zray-node", "cluster-version", "--raise", *DIR, check=False)
     assert f"on shop) runs zray {OLD}" in refusal
 
     serve(NEW, "8000")

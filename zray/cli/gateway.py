@@ -73,6 +73,8 @@ def gateway(
                     bridges=bridges,
                 )
             except OSError as error:
+                if isinstance(error, errors.ClusterError):
+                    raise
                 raise errors.OptionError(f"--bind {bind}: {error}", option="bind") from None
             key = f" with the server key {process.server_key}" if process.server_key else ""
             lines.insert(0, f"clients connect to {process.address}{key}")

@@ -213,6 +213,8 @@ def _show_nodes(console: Console, report: dict[str, Any]) -> None:
         if is_mixed:
             cells.insert(2, row["versions"].get("zray", ""))
         table.add_row(*cells)
+    if is_mixed and not any(table.columns[-1].cells):
+        del table.columns[-1]  # It would not fit beside the releases.
     _note_truncation(table, len(rows))
     console.print(table)
     voters = report["cluster"]["voters"]

@@ -26,7 +26,7 @@ from zray.protocol.limits import EAGER_BYTES_MAX, INLINE_BYTES_MAX
 from zray.protocol.method_names import MethodField, is_pinned
 from zray.protocol.specs import ActorSpec, DurableSpec, HandleSpec, Lifecycle, encode_actor
 from zray.refs import ObjectRef, drop_returns
-from zray.serialization import blob, earlier_run
+from zray.serialization import bindings, blob, earlier_run
 from zray.serialization.exceptions import encode_exception
 from zray.session.dependency_resolver import RefArgs
 from zray.session.routes import ActorCall, ActorName, ActorRoute, HeldCall
@@ -75,6 +75,8 @@ class ActorClient:
         self.names = NameResolver(
             client, self.reply_holder, self.route_of, lambda route: self.durable.serve(route)
         )
+        self.revived: dict[bytes | tuple[str, ...], bytes] = {}
+        """The id of a revived actor that runs here, by its earlier ids and by its name."""
         client.connection.control_handlers[messages.IncarnationsEnded] = self._on_incarnations_ended
 
     @cached_property
@@ -228,6 +230,11 @@ class ActorClient:
             route = self.durable.route(DurableSpec(*durable), actor, is_current=is_current)
             route.max_pending_calls = max_pending_calls
             return route
+        if self.revived and not is_current:
+            # The row of a key may be from any earlier life, of which only the name is known.
+            stored_name = (*name,) if name and bindings.load.kind else ()
+            if current := self.revived.get(actor) or self.revived.get(stored_name):
+                actor, is_current = current, True
         with self._lock:  # The route has its name before the notice of a death arrives.
             route = self.watch(actor, max_pending_calls)
             if full_name := served_name or name:

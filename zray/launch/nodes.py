@@ -28,6 +28,7 @@ from zray.net.poller import is_readable
 from zray.protocol import knobs
 from zray.protocol.limits import NODE_JOIN_TIMEOUT_S, NODE_START_TIMEOUT_S
 from zray.protocol.sizes import truncated
+from zray.protocol.version import own_release
 
 _POLL_S = 0.01
 _PREFIX = "zray-"
@@ -251,10 +252,11 @@ def _wait_joined(directory: str, cluster: dict[str, Any]) -> None:
             for address, reason in status["refused"].items():
                 kind = "driver" if is_driver else "node"
                 keys = "keys=, ZRAY_KEYS" if is_driver else "--keys"
+                hint = f"Do both have keys of the same cluster ({keys})?"
                 raise errors.NodeStartError(
                     f"{address.removeprefix('tcp://')} does not let this {kind} join: {reason}."
-                    f" Do both have keys of the same cluster ({keys}), and run the same release of"
-                    " zray?"
+                    # An earlier release cannot name this one.
+                    f" {f'This is {own_release()}.' if '(protocol' in reason else hint}"
                 )
             if status["waiting"]:
                 return

@@ -48,13 +48,24 @@ def fingerprint(directory: str) -> Fingerprint:
 
 @contextlib.contextmanager
 def locked(directory: str) -> Generator[None]:
-    """Lock the directory against writers in other processes."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
+    """Lock the directory against writers in other processes.
+
+    The lock is a temporary file, because a node holds a flock on its own directory for life.
+    """
+    path = os.path.join(directory, f"{FILE}.lock")
+    while True:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            if os.fstat(descriptor).st_nlink:  # Otherwise the previous holder has removed it.
+                try:
+                    yield
+                finally:
+                    with contextlib.suppress(FileNotFoundError):  # The directory may be gone.
+                        os.unlink(path)
+                return
+        finally:
+            os.close(descriptor)
 
 
 def read(directory: str) -> tuple[Any, Fingerprint]:

@@ -402,8 +402,8 @@ class FlowControl(ToClient, tag=21):
     keeps_up: bool
 
 
-class Forwarded(OnTransport, tag=22):
-    """A message from a process on another node."""
+class Forwarded(OnTransport, tag=22, forbid_unknown_fields=True):
+    """A message from a process on another node. Like FORWARD, it cannot get a further field."""
 
     sender = "node"
     receiver = "client"
@@ -580,8 +580,11 @@ class RemoveRef(Rpc, tag=55):
     results: list[ObjectId]
 
 
-class Forward(Rpc, tag=64):
-    """A message for a process on another node (zray/protocol/relay.py)."""
+class Forward(Rpc, tag=64, forbid_unknown_fields=True):
+    """A message for a process on another node (zray/protocol/relay.py).
+
+    Its receiver compares bytes instead of decoding it, so it cannot get a further field.
+    """
 
     sender = "client"
     envelope: bytes
