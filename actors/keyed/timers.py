@@ -24,7 +24,7 @@ from zray.protocol.ids import number_of
 from zray.protocol.method_names import IF_EXISTS, key_of, with_options
 from zray.protocol.packing import packb, unpackb
 from zray.serialization.exceptions import encode_exception
-from zray.session.routes import DEAD, ActorRoute
+from zray.session.routes import ActorRoute
 from zray.supervision import watch_route
 
 from ..actor_call import ActorCall
@@ -166,7 +166,7 @@ class KeyTimers:
         if watched is not None and timer.trigger is None:
             self._watch(turn, timer, watched)
             return
-        if method._route.state == DEAD:
+        if method._route.is_gone:
             changes[timer] = method._route.cause
             return
         if row.period_s is not None:  # A fixed rate, without a burst for the missed ticks.

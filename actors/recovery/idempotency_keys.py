@@ -34,9 +34,15 @@ STREAM = b"\xc1"
 """Ends the name of a sequence of such calls (attempts.py)."""
 
 
-def lane_of(method: MethodField, is_stream: bool = False) -> int:
-    """Return the position below a parent's first call with this method field."""
+def lane_of(method: MethodField, is_stream: bool = False, alias: bytes = b"") -> int:
+    """Return the position below a parent's first call with this method field.
+
+    Args:
+        alias: the id in a handle that may follow a name. Another handle may reach the same actor
+            by its present id, and the actor would take equal positions for a repeat.
+    """
     key = key_of(method)
+    key = alias + (key or b"") if alias else key
     lane = 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
     return lane + _STREAM_LANES if is_stream else lane
 

@@ -26,6 +26,7 @@ from zray.protocol.method_names import (
     ParentId,
     as_awaited,
     idempotent_prefix,
+    key_of,
     with_idempotency_key,
 )
 from zray.session.routes import ActorRoute, persistent, sending_key
@@ -111,10 +112,11 @@ class IdempotentCalls:
             if sending_key.get():  # A key's hook or background task, whose calls are not held.
                 method = as_awaited(method)
             return call(route, method, returns, args, kwargs, retries, *rest)
-        journaled, lane = self._context.journaled, lane_of(method, returns == STREAMING)
+        alias = route.identity if route.is_served or route.is_stored else b""
+        journaled, lane = self._context.journaled, lane_of(method, returns == STREAMING, alias)
         if self.of_thread is not None and (other := self.of_thread()) is not None:
             return other.call(route, as_awaited(method), returns, args, kwargs, retries, *rest)
-        is_old = lane and returns != STREAMING
+        is_old = returns != STREAMING and key_of(method) is not None
         if is_old and journaled is not None and journaled.call_form is not None:
             method, leading = journaled.call_form(method)  # The shard may have run it in that form.
             args, lane = (*leading, *args), 0

@@ -27,6 +27,7 @@ from zray.journal.checkpoints import Origin
 from zray.journal.journal import LOST_STATE_ADVICE, DamagedJournalError
 from zray.journal.journal_reader import CREATION, JournalContents, JournaledCall
 from zray.protocol.ids import number_of, owner_of
+from zray.protocol.method_names import SHARD_CODE
 from zray.protocol.packing import packb
 from zray.protocol.rows import ActorStart
 from zray.protocol.specs import REPLAY
@@ -135,12 +136,20 @@ class Restorer:
         self._commits.on_started()
 
     def _redirect_own_handles(self, origin: Origin) -> None:
-        """Make the timers and the stored `current_actor` of earlier lives reach this one."""
+        """Make the timers, subscriptions and own handles of earlier lives reach this one."""
         actor, spec = self._instance.actor, self._instance.spec
         revived = self._context.runtime.actors.revived
         revived[origin.identity] = revived[origin.actor] = actor
         if spec.name and spec.isolation == "process":  # No other actor's handle loads here.
             revived[spec.namespace, spec.name] = actor
+        if origin.actor != actor and SHARD_CODE not in spec.methods:  # A shard has its own rows.
+            from zray.topics.subscriptions import move_rows
+
+            try:
+                move_rows(self._context.runtime, origin.actor, actor, spec.methods)
+            except errors.GcsError as error:  # That must not cost the actor its state.
+                text = f"{self._instance.description} may have lost its subscriptions: {error}"
+                print(f"{text}. Subscribe it again", file=sys.stderr)
 
     # -- A new actor -----------------------------------------------------------------------------
 

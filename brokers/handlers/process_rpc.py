@@ -538,6 +538,11 @@ def _has_durable_state(node: Node, process: Process, rpc: messages.HasDurableSta
     _reply_with(node, process, node.journaled_names.has_state(rpc.namespace, rpc.name))
 
 
+@_handles(messages.MayRevive)
+def _may_revive(node: Node, process: Process, rpc: messages.MayRevive) -> None:
+    _reply_with(node, process, node.journaled_names.may_revive(rpc.namespace, rpc.name, rpc.actor))
+
+
 @_handles(messages.RepairJournal)
 def _repair_journal(node: Node, process: Process, rpc: messages.RepairJournal) -> None:
     if node.cluster is None:

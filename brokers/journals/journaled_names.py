@@ -225,6 +225,14 @@ class JournaledNames:
             return any(copy.record.is_durable for copy in revival.foreign_copies(key))
         return seen.record.is_durable
 
+    async def may_revive(self, namespace: str, name: str, actor: ActorId) -> bool:
+        """Handle MAY_REVIVE."""
+        key = record_key(namespace, name)
+        record = (await self._revival.catalog.read(key)).record
+        if record is None or record.state == ENDED:
+            return self._is_undecided(key)
+        return actor in (b"", record.actor) or record.lifecycle.is_revived
+
     async def delete_state(self, namespace: str, name: str) -> None:
         """Handle DELETE_DURABLE_STATE. Other nodes delete their copies when they see the change."""
         revival, key = self._revival, record_key(namespace, name)

@@ -70,6 +70,29 @@ def test_a_killed_rank_is_named_and_the_group_can_be_recreated(ranks: list[Any])
     assert on_all(ranks, ones, 5) == [(3.0, 3.0)] * SIZE
 
 
+def test_a_replay_does_not_repeat_an_operation():
+    @zray.remote(num_cpus=0, recovery="replay")
+    class Adder:
+        total = 0.0
+
+        def join(self, rank):
+            col.init_collective_group(2, rank, group_name="replayed")
+
+        def step(self):
+            col.allreduce(part := np.ones(1), group_name="replayed")
+            self.total += part[0]
+
+        def read(self):
+            return self.total
+
+    adders = [Adder.remote() for _ in range(2)]
+    zray.get([each.join.remote(rank) for rank, each in enumerate(adders)])
+    for _ in range(3):
+        zray.get([each.step.remote() for each in adders])
+    zray.kill(adders[1], no_restart=False)
+    assert zray.get([each.read.remote() for each in adders]) == [6.0, 6.0]
+
+
 def shared_files(pid: int | str = "self") -> set[str]:
     """Return the inodes of the zray memfds that a process has mapped."""
     try:

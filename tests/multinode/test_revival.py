@@ -6,6 +6,7 @@ tests/sim/test_revival.py has more orders in which nodes leave and return.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -169,6 +170,63 @@ def test_timers_and_stored_own_handles_work_after_revivals_without_durable(place
                 assert ticks_of(zray.get(clock.read.remote())[1]) >= 0
         stop(place, node)
         node = start(place, "a") if life < 3 else node
+
+
+def test_stored_handles_timers_and_subscriptions_reach_a_revived_actor(place: Place) -> None:
+    class Sink:
+        def __init__(self, _key: Any = None) -> None:
+            self.counts: dict[str, int] = {}
+
+        def add(self, label: str, *_value: Any) -> None:
+            self.counts[label] = self.counts.get(label, 0) + 1
+
+        def count(self, label: str) -> int:
+            return self.counts.get(label, 0)
+
+    class Source:
+        def __init__(self, _key: Any = None) -> None:
+            self.sinks: list[Any] = []
+
+        def begin(self, sinks: list[Any], label: str) -> None:
+            self.sinks = sinks
+            self.timers = [each.add.options(every=0.2).remote(label) for each in sinks]
+
+        def call(self) -> None:
+            found = [zray.get_actor("sink"), zray.get_actor("sinks")[0]]  # They have the new ids.
+            zray.get([each.add.remote("call") for each in (*self.sinks, *found)])
+
+        def has_timers(self) -> bool:
+            return not all(each.done() for each in self.timers)
+
+    def count(sink: Any, label: str) -> int:
+        return int(zray.get(sink.count.remote(label), timeout=30))
+
+    options = {"lifetime": "detached", "num_cpus": 0}
+    single = {"recovery": "state", "get_if_exists": True, **options}
+    for life in range(3):
+        with connected(node := start(place, "a")):
+            sink_keys = zray.KeyedActors(Sink, name="sinks", shards=1, **options)
+            source_keys = zray.KeyedActors(Source, name="sources", shards=1, **options)
+            sinks = [zray.remote(Sink).options(name="sink", **single).remote(), sink_keys[0]]
+            sources = {"single": zray.remote(Source).options(name="source", **single).remote()}
+            sources["key"] = source_keys[0]
+            for sink in sinks if life == 0 else ():
+                zray.topic("news").subscribe(sink.add)
+            for label, source in sources.items():
+                zray.get(source.call.remote() if life else source.begin.remote(sinks, label))
+            assert [count(each, "call") for each in sinks] == [4 * life] * 2
+            zray.topic("news").publish("news", None)
+            assert [count(each, "news") for each in sinks] == [life + 1] * 2
+            for sink, label in itertools.product(sinks, sources):
+                before = count(sink, label)
+                wait_until(lambda s=sink, n=label, before=before: count(s, n) > before + 1, 20)
+            if life == 2:
+                zray.kill(sinks[0])
+                sink_keys.close()
+                for source in sources.values():
+                    wait_until(lambda s=source: not zray.get(s.has_timers.remote()), 20)
+                wait_until(lambda: zray.topic("news").subscriber_count() == 0, 20)
+        stop(place, node)
 
 
 @pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])

@@ -243,6 +243,7 @@ class ActorClient:
                 if is_earlier or route.name is None:
                     route.name = earlier_run.current_namespace(namespace), own_name
                 route.is_served = route.is_served or is_earlier or served_name is not None
+                route.is_stored |= is_earlier or (bool(bindings.load.kind) and not is_current)
         # An actor's handle to itself passes the defaults, which must not reset the flags.
         route.data_only = route.data_only or data_only
         route.is_journaled = route.is_journaled or is_journaled

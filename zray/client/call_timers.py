@@ -26,7 +26,7 @@ from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import TASK_NUMBER_MAX
 from zray.refs import ObjectRef
 from zray.serialization.exceptions import encode_exception
-from zray.session.routes import DEAD, ActorRoute, from_timer
+from zray.session.routes import ActorRoute, from_timer
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -114,7 +114,7 @@ class CallTimers:
             self._session.references.add(number)
             timer.ref = ObjectRef(client, number)
             self.timers[number] = timer
-            if timer.route.state == DEAD:
+            if timer.route.is_gone:
                 self._on_death()
             return ObjectRef(client, number)
 
@@ -213,7 +213,7 @@ class CallTimers:
     def _end_if_orphaned(self, timer: Timer) -> bool:
         if timer.owner is not None and timer.owner.has_ended:
             self.finish(timer, self.cancelled_outcome(timer))
-        elif timer.route.state == DEAD:
+        elif timer.route.is_gone:
             self._end(timer, timer.route.cause)
         else:
             return False

@@ -18,6 +18,7 @@ from zray import errors
 from zray.net.retry import start_thread
 from zray.protocol import knobs, messages, outcome
 from zray.protocol.codec import convert
+from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.replicas import replica_namespace
 from zray.protocol.specs import HandleSpec
 from zray.refs import ObjectRef
@@ -159,8 +160,14 @@ class NameResolver:
         successor = self._look_up(route)
         if successor is None:
             self._fail(route, numbers, route.cause)
+            assert route.name is not None
+            if route.is_stored and not self._client.rpc.request(messages.MayRevive(*route.name)):
+                with self._client.lock:
+                    route.end_reason = NODE_LOST
+                    self._submitter.on_death()  # This ends the timers that call the name.
             return
         with self._client.lock:
+            route.end_reason = None
             if successor.state != DEAD:
                 route.successor = successor
                 self._submitter.pass_on_outgoing(route)

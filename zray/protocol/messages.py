@@ -1070,6 +1070,17 @@ class HasDurableState(Request, tag=77):
     name: str
 
 
+class MayRevive(Request, tag=115):
+    """Asks whether the catalog has a journal of this name whose actor has not ended for good.
+
+    With `actor`, the journal must be that actor's, or that of a revived one.
+    """
+
+    namespace: str
+    name: str
+    actor: bytes = b""
+
+
 class RepairJournal(Request, tag=196):
     """Asks to replace the damaged journal of an actor that is starting with its other copy. The
     reply is the reason why that has failed, or empty.

@@ -34,7 +34,7 @@ from zray.protocol import knobs, messages, outcome
 from zray.protocol.arguments import stored_inputs
 from zray.protocol.codec import encode_unbounded
 from zray.protocol.deadlines import slack_of, without_inherited
-from zray.protocol.end_reasons import EndReason
+from zray.protocol.end_reasons import NODE_LOST, EndReason
 from zray.protocol.ids import (
     NODE_PREFIX_BYTES,
     TASK_NUMBER_MAX,
@@ -548,6 +548,8 @@ class ActorSubmitter:
         route = self.routes.get(actor)
         if route is not None and route.state != DEAD:
             route.cause, route.end_reason = cause, reason
+            if route.is_stored and reason == NODE_LOST and not route.was_alive:
+                route.is_served = True  # A key loads its handles long after a revival.
             self.state_changed(actor, DEAD, None, None, 1 << 30, cause)
 
     # -- Following a name ------------------------------------------------------------------------
@@ -570,6 +572,8 @@ class ActorSubmitter:
     def _follow_name(self, route: ActorRoute, name: ActorName, cause: bytes) -> None:
         """End the route of a served object, and pass on the calls that may be sent again."""
         route.successor = self.route_by_name(name, route.actor, cause)
+        if route.is_stored:
+            route.successor.is_stored, route.successor.end_reason = True, None
         route.cause, route.state = cause, DEAD
         self.references.actor_died(route.actor, cause, reported=bool(route.pending))
         self._on_restart(route, cause, self.last_accepted(cause))
@@ -578,7 +582,8 @@ class ActorSubmitter:
         self.pass_on_outgoing(route)
         self.dirty.pop(route.actor, None)
         self.on_death()
-        self.routes.pop(route.actor, None)
+        if not route.is_stored:  # The calls of a handle that is loaded later must not lag behind.
+            self.routes.pop(route.actor, None)
 
     def pass_on_outgoing(self, route: ActorRoute) -> None:
         """Move a route's unsent calls to its successor."""

@@ -128,6 +128,7 @@ class ActorRoute:
         "incarnation",
         "is_journaled",
         "is_served",
+        "is_stored",
         "keepalive",
         "key_calls",
         "last_dead_incarnation",
@@ -160,6 +161,8 @@ class ActorRoute:
         """The name under which a handle was created or looked up."""
         self.is_served = False
         """Calls follow the name after a death: the actor is served, or is of an earlier run."""
+        self.is_stored = False
+        """A stored value has a handle of this named actor, which may since have been revived."""
         self.successor: ActorRoute | None = None
         """The unbound route that takes a dead route's calls, or the route that takes those."""
         self.reconnected: tuple[object, ActorRoute] | None = None
@@ -228,6 +231,12 @@ class ActorRoute:
         if successor.state == UNBOUND and successor.durable is None and not successor.pending:
             successor.cause = self.cause  # Handles of several dead actors may share it.
         return successor.destination()
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the actor is dead, and no holder of its name is expected to take its calls."""
+        by_name = self.successor if self.is_stored else None
+        return self.state == DEAD and (by_name is None or by_name.end_reason is not None)
 
     @property
     def work_count(self) -> int:

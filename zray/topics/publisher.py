@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 TopicId = tuple[str, str]
 """The name and the namespace."""
 _log = logging.getLogger("zray")
+_AWAITS_REVIVAL = "was lost with its node, and has not been revived"
 _WARNING_INTERVAL_S = 10.0
 _IDLE_S = 60.0
 """A topic without messages leaves the cache after this time."""
@@ -257,7 +258,9 @@ class Publisher(Library):
                 self._settle(topic, each)
                 backlog = min(len(each.backlog), len(each.route.pending))
                 is_heavy = backlog and each.backlog_bytes + nbytes > TOPIC_BACKLOG_BYTES_MAX
-                if each.conflation is not None:
+                if each.may_revive:
+                    self._drop(topic, f"{each} {_AWAITS_REVIVAL}")
+                elif each.conflation is not None:
                     conflated.append(each)
                 elif (is_heavy or backlog >= each.row.backlog) and is_bounded:
                     if is_heavy:
@@ -316,7 +319,10 @@ class Publisher(Library):
         if isinstance(error, errors.TaskCancelledError) and subscription.conflation is not None:
             return  # Another publisher's value has superseded it.
         is_own = route.actor.startswith(self._runtime.connection.process)
-        if route.state == DEAD and not (route.was_alive or is_own):
+        if subscription.may_revive:
+            self._runtime.getter.mark_retrieved(number)
+            self._drop(topic, f"{subscription} {_AWAITS_REVIVAL}")
+        elif route.state == DEAD and not (route.was_alive or is_own):
             self._runtime.getter.mark_retrieved(number)  # The row had outlived its subscriber.
         elif route.end_reason == UNREFERENCED:  # The program has given up this subscriber.
             self._runtime.getter.mark_retrieved(number)

@@ -3,7 +3,8 @@
 A row's key consists of digests of the topic, the method, the prefix and the row's value. A cached
 row therefore never changes, and renewing a lease only lists the keys. The first process that sees
 that a subscriber has ended deletes its rows. The rows for the keys of KeyedActors are written by
-their shards (key_subscriptions.py).
+their shards (key_subscriptions.py). A revived actor without `durable=` has a new id, and moves its
+rows to that.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import hashlib
 import random
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray.actor.handle import ActorMethod, _restore_weak_method
@@ -96,6 +98,13 @@ class Subscription:
         return self.route.end_reason is not None and self.route.durable is None
 
     @property
+    def may_revive(self) -> bool:
+        """Whether the actor was lost with a node, and may come back with this subscription."""
+        route = self.route
+        is_lost = route.end_reason == NODE_LOST and route.durable is None
+        return is_lost and self.row.is_journaled and route.name is not None
+
+    @property
     def held_count(self) -> int:
         return 0 if self.conflation is None else len(self.conflation.held)
 
@@ -147,12 +156,13 @@ class Subscriptions:
     def matching(self, key: bytes) -> list[Subscription]:
         """Return the subscriptions for a message's key: one for each method, as in ZeroMQ.
 
-        A method's longest matching prefix wins, which the shard of a key relies on.
+        A method's longest matching prefix wins, which the shard of a key relies on. Those that
+        await a revival are included, so that their loss is counted.
         """
         matches: dict[bytes, Subscription] = {}
         for length, by_prefix in self._by_prefix.items():
             for each in by_prefix.get(key[:length], ()):
-                if not each.has_ended:
+                if not each.has_ended or each.may_revive:
                     matches[each.key[:METHOD_STEM_BYTES]] = each
         return [*matches.values()]
 
@@ -208,6 +218,19 @@ class Subscriptions:
         return stem_of(self._topic, method._route.identity, method._name, prefix)
 
 
+def move_rows(runtime: CoreWorker, old: bytes, new: bytes, methods: Iterable[str]) -> None:
+    """Give a revived actor the rows of its earlier id. A repeat after a crash does no harm."""
+    table, names = Table(runtime, _TABLE), {digest(old, each): each for each in methods}
+    for key in table.keys(b""):
+        method = names.get(key[_DIGEST_BYTES:METHOD_STEM_BYTES])
+        if method is not None and (value := table.get(key)) is not None:
+            row = Row(*unpackb(value))
+            (_actor, *route_fields), *rest = row.method
+            value = packb(row._replace(method=[[new, *route_fields], *rest]))
+            table.put(stem_of(key[:_DIGEST_BYTES], new, method, row.prefix) + digest(value), value)
+            table.delete(key)
+
+
 class Sweeper:
     """Deletes the rows of ended subscribers from topics that may have no publisher any more.
 
@@ -254,5 +277,11 @@ def _delete_if_ended(runtime: CoreWorker, subscription: Subscription) -> bool:
             return False
     elif route.end_reason is None or (route.end_reason == NODE_LOST and runtime.is_remote_driver):
         return False  # To a remote driver, the served objects of another one look lost too.
+    elif subscription.may_revive and route.name is not None:
+        if (now := time.monotonic()) - subscription.checked_at < _DURABLE_CHECK_S:
+            return False
+        subscription.checked_at = now
+        if runtime.rpc.request(messages.MayRevive(*route.name, route.actor)):
+            return False
     Table(runtime, _TABLE).delete(subscription.key)
     return True

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zray import api
+from zray.client import global_state
 from zray.context import get_runtime_context
 from zray.protocol import knobs
 from zray.util.collective.algorithms import MultiNode, SingleNode
@@ -141,6 +142,8 @@ def get_collective_group_size(group_name: str = "default") -> int:
 
 def get_group(group_name: str) -> JoinedGroup:
     """Return a group, first joining it if it was declared. Raise RuntimeError if there is none."""
+    if (runtime := global_state.runtime_if_ready()) is not None:
+        runtime.hooks.on_unreplayable()  # The other ranks would not repeat their parts.
     entry = _joined.get(group_name)
     if entry is not None:
         return entry
