@@ -276,3 +276,30 @@ def test_an_error_of_the_iterable_comes_after_the_results_before_it(pool, chunks
 def test_apply_accepts_kwds_like_multiprocessing(pool):
     assert pool.apply(int, ("11",), kwds={"base": 2}) == 3
     assert pool.apply_async(int, ("11",), kwds={"base": 2}).get(30) == 3
+
+
+WORKER_STATE = """
+import functools, multiprocessing, threading, zray.util.multiprocessing
+STATE, CALLS, FACTOR = {}, 0, 1
+
+class Settings:
+    scale = 1
+
+def initialize():
+    STATE.update(scale=5 * FACTOR, lock=threading.Lock())
+    Settings.scale = 7
+
+def work(offset, x):
+    global CALLS
+    CALLS += 1
+    return x * STATE.get("scale", 1) + offset, x * Settings.scale, CALLS
+
+for new_pool in multiprocessing.get_context("fork").Pool, zray.util.multiprocessing.Pool:
+    with new_pool(1, initialize) as pool:
+        print(pool.map(functools.partial(work, 100), [1, 2, 3], chunksize=1))
+"""
+
+
+def test_a_worker_keeps_its_globals_as_in_the_standard_library(place):
+    standard, ours = place.drive(WORKER_STATE, env={"ZRAY_ADDRESS": "local"}).splitlines()
+    assert ours == standard == "[(105, 7, 1), (110, 14, 2), (115, 21, 3)]"

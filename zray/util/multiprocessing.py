@@ -20,6 +20,7 @@ from zray.decorators import remote
 from zray.options.timeout import seconds
 from zray.serialization.exceptions import decode_exception, encode_exception
 from zray.state import cluster_resources
+from zray.util.worker_globals import WorkerGlobals
 
 Call = tuple[tuple[Any, ...], dict[str, Any]]
 TimeoutError = multiprocessing.TimeoutError
@@ -44,41 +45,22 @@ class _PoolWorker:
     """The actor that serves as one worker of the pool."""
 
     def __init__(self, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...]) -> None:
-        self._module = getattr(initializer, "__module__", None)
-        self._seen = _globals_of(initializer)
-        self._set: dict[str, Any] = {}
-        """The global variables that the initializer has set."""
+        self._globals = WorkerGlobals()
         if initializer is not None:
-            before = dict(self._seen)
-            initializer(*initargs)
-            self._set = {
-                name: value
-                for name, value in self._seen.items()
-                if before.get(name, self) is not value
-            }
+            with self._globals.initializing(initializer):
+                initializer(*initargs)
 
     def run(self, function: Callable[..., Any], calls: list[Call]) -> list[Any]:
         """Return each call's result or error. A failure does not affect the other calls."""
         results: list[Any] = []
-        if self._set and getattr(function, "__module__", None) == self._module:
-            function_globals = _globals_of(function)
-            # A function pickled by value has its own globals.
-            if function_globals is not self._seen:
-                function_globals.update(self._set)
-        for args, kwargs in calls:
-            try:
-                results.append(function(*args, **kwargs))
-            except Exception as error:
-                name = getattr(function, "__qualname__", repr(function))
-                results.append(_Failed(encode_exception(error, where=name, pid=os.getpid())))
+        with self._globals.running(function):
+            for args, kwargs in calls:
+                try:
+                    results.append(function(*args, **kwargs))
+                except Exception as error:
+                    name = getattr(function, "__qualname__", repr(function))
+                    results.append(_Failed(encode_exception(error, where=name, pid=os.getpid())))
         return results
-
-
-def _globals_of(function: Any) -> dict[str, Any]:
-    """Return the globals of a function or method, or {} for any other callable."""
-    function = getattr(function, "__func__", function)
-    variables: dict[str, Any] = getattr(function, "__globals__", {})
-    return variables
 
 
 class _Chunk:
