@@ -36,6 +36,7 @@ TINY = ("behaviour", "differential", "property", "whitebox/cluster/test_durable_
 """These tests run a second time in the slow suite, with a seeded choice of tiny limits. The
 simulation makes such a choice for each of its own seeds."""
 _TINY_SEEDS, _TINY_SEEDS_OF_LONG = ("1",), ("2", "3", "4", "all")
+_LONG_OPTIONS = ("--long", "-m", "long or sweep", "--timeout=900")
 _FILES, _FILES_OF_LONG = 40, 6
 """The most files in a part. Each part costs a second to start."""
 _LIMIT_S = 600
@@ -56,12 +57,14 @@ class Part:
         computes: whether the tests are CPU-bound, and therefore run at a low priority.
         slow: selects the slow or the fast tests of these files; None selects all.
         limits: the seed of the tiny limits, or None for the real ones.
+        is_long: selects the long tests and the whole sweeps instead.
     """
 
     files: tuple[str, ...]
     computes: bool
     slow: bool | None
     limits: str | None = None
+    is_long: bool = False
 
     def __str__(self) -> str:
         more = f" … {Path(self.files[-1]).name}" if len(self.files) > 1 else ""
@@ -73,6 +76,15 @@ def tiny_parts(computing: Collection[str], seeds: Iterable[str]) -> list[Part]:
     return [
         Part((f"tests/{name}",), name in computing, None, seed) for seed in seeds for name in TINY
     ]
+
+
+def long_parts(root: Path) -> list[Part]:
+    """Return a part for each file that has long tests or sweeps, and those with tiny limits."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *_LONG_OPTIONS]
+    lines = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout
+    files = dict.fromkeys(line.partition("::")[0] for line in lines.splitlines() if "::" in line)
+    parts = [Part((file,), file.split("/")[1] in COMPUTING, None, is_long=True) for file in files]
+    return parts + tiny_parts(COMPUTING, _TINY_SEEDS_OF_LONG)
 
 
 def parts_of(root: Path, computing: Collection[str], *, slow: bool | None) -> list[Part]:
@@ -118,7 +130,7 @@ class Run:
             command += ["--limits", part.limits]
         if part.computes:
             command.append(f"--timeout={_LIMIT_S}")
-        command += part.files
+        command += (*_LONG_OPTIONS, *part.files) if part.is_long else part.files
         with open(kept / "log", "wb") as log:
             # A separate process group receives Ctrl-C only once, from Runs.stop().
             self.process = subprocess.Popen(
@@ -304,7 +316,7 @@ def run_all(root: Path, parts: Iterable[Part]) -> int:
 
 if __name__ == "__main__":
     suite = "".join(sys.argv[1:])
-    if suite == "--tiny":
-        sys.exit(run_all(ROOT, tiny_parts(COMPUTING, _TINY_SEEDS_OF_LONG)))
+    if suite == "--long":
+        sys.exit(run_all(ROOT, long_parts(ROOT)))
     is_slow = {"": False, "--slow": True, "--all": None}[suite]
     sys.exit(run_all(ROOT, parts_of(ROOT, COMPUTING, slow=is_slow)))

@@ -212,7 +212,10 @@ def check(site, case):
         site.signal(pid, "STOP")
     arguments = (case.name, case.kind, path, count, size, case.exit, case.by_topic)
     output = site.run_sender(case.sender, json.dumps(arguments))
-    assert "zray:" not in output, f"{case}: {output}"
+    # On a busy machine, a long handover reports its progress.
+    assert "zray:" not in output.replace("zray: the exit waits to hand over", ""), (
+        f"{case}: {output}"
+    )
     assert "Traceback" not in output or case.exit == "exception", f"{case}: {output}"
 
     if case.fate == "stopped":

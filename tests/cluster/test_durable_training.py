@@ -19,8 +19,9 @@ def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
     page = (ROOT / "docs" / "how-to" / "durable.md").read_text()
     program = page.partition("```python\n")[2].partition("```")[0]
     rng, answered, startup_s = random.Random(), 0, 0.0
+    endless = program.replace("while step < 4000:", "while True:")  # No kill comes too late.
     for kill in range(KILLS):
-        started_at, child = time.monotonic(), place.launch(program, embedded=True)
+        started_at, child = time.monotonic(), place.launch(endless, embedded=True)
         if kill % 3 == 2:  # This one dies while it resumes, or in its first call.
             time.sleep(rng.uniform(0.5, 1) * startup_s)
         else:
@@ -30,7 +31,8 @@ def test_ten_kills_of_all_processes_change_no_bit_of_the_weights(place):
             time.sleep(rng.uniform(0, 0.25))
         assert child.poll() is None
         kill_all(place, child)
-    child = place.launch(program, embedded=True)
+    last = program.replace("while step < 4000:", "for _ in range(5):")
+    child = place.launch(last, embedded=True)
     out, err = child.communicate(timeout=150)
     assert (child.returncode, err) == (0, "")
     assert int(out.split()[0]) > answered

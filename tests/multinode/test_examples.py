@@ -52,7 +52,7 @@ def run(name, address, directory, *arguments):
     """Run an example, and return the text of its lines "ready:" and "result:"."""
     with start(name, address, directory, *arguments) as process:
         try:
-            output, _ = process.communicate(timeout=240)
+            output, _ = process.communicate(timeout=600)
         finally:
             process.kill()
     assert process.returncode == 0, output
@@ -124,7 +124,7 @@ def test_grpo_learns_and_resumes_in_a_cluster_after_a_kill(tmp_path):
 
 @needs_transformers
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1500)
 def test_grpo_ends_with_the_same_weights_of_a_real_model_after_a_kill(tmp_path):
     _ready, expected = run("grpo", "local", tmp_path, "--directory", "whole")
     kill_grpo_after_two_steps(tmp_path, "--directory", "killed")

@@ -1,5 +1,7 @@
 """Checks each entry of the manual's table of which options survive which failure."""
 
+import shutil
+
 import pytest
 
 import zray
@@ -46,6 +48,7 @@ def by_name():
 @scenario
 def test_an_actor_survives_what_the_manual_says(cluster, entry, recovery, tmp_path):
     text, failure, expected = entry
+    shutil.rmtree(tmp_path / "durable", ignore_errors=True)  # --long runs several seeds.
     text = text.replace("DIR", str(tmp_path / "durable")).replace('"state"', repr(recovery))
     options = {"name": "log", **ON_SLOT, **eval(f"dict({text})")}
     head = cluster.start()
