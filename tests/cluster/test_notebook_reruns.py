@@ -53,9 +53,11 @@ logging.getLogger("zray").addFilter(lambda record: warnings.append(record.getMes
 """
 VERSION = """
 def helper(): return {} in {{"a", "b", "c"}}
+SIZE = 1
 class Probe:
+    limit = 1
     def __init__(self, key): pass
-    def ask(self): return helper()
+    def ask(self, step=1): return helper(), SIZE
 warnings.clear()
 probes = zray.KeyedActors(Probe, name="probes", shards=1, num_cpus=0)
 warnings
@@ -90,4 +92,6 @@ def test_keys_warn_of_an_edited_cell_but_not_of_a_repeated_one(cell):
         assert cell(moved + VERSION.format("'a'")) == "[]"
     assert "another version of Probe" in cell(VERSION.format("'z'"))
     cell("zray.upgrade(probes, Probe)")
+    for edit in ("SIZE = 1", "SIZE = 2"), ("limit = 1", "limit = 2"), ("step=1", "step=2"):
+        assert "another version of Probe" in cell(VERSION.format("'z'").replace(*edit))
     assert cell(VERSION.format("'z'")) == "[]"

@@ -287,13 +287,27 @@ def reachable_from(cls: type) -> Iterator[Any]:
 
 
 def code_checksums(cls: type) -> set[int]:
-    """Return a checksum for each function of __main__ that a class refers to.
+    """Return a checksum for each function and constant of __main__ that a class refers to.
 
     They detect an edit in a notebook, which has no file. Line numbers and cell names do not count.
     """
-    functions = (each for each in reachable_from(cls) if type(each) is FunctionType)
-    own = (each.__code__ for each in functions if each.__module__ == "__main__")
-    return {zlib.crc32(ascii(_without_positions(code)).encode()) for code in own}
+    parts: list[Any] = []
+    for each in (each for each in reachable_from(cls) if each.__module__ == "__main__"):
+        if type(each) is FunctionType:
+            parts.append(_without_positions(each.__code__))
+            names = _cloudpickle()._extract_code_globals(each.__code__)
+            values = {name: each.__globals__.get(name) for name in names}
+            values |= dict(enumerate(each.__defaults__ or ())) | (each.__kwdefaults__ or {})
+        else:
+            values = {name: value for name, value in vars(each).items() if name[:2] != "__"}
+        parts += [(each.__qualname__, *pair) for pair in values.items() if _is_constant(pair[1])]
+    return {zlib.crc32(ascii(part).encode()) for part in parts}
+
+
+def _is_constant(value: Any) -> bool:
+    if type(value) is tuple:
+        return all(map(_is_constant, value))
+    return type(value) in (bool, int, float, str, bytes)
 
 
 def _without_positions(value: Any) -> Any:
