@@ -117,6 +117,7 @@ class Restorer:
         contents, instance, log = self._contents, self._instance, self._log
         origin = contents.origin
         stored_code.provide(contents.code)
+        self._context.runtime.session.actors.has_journaled_actor = True
         self._parts.deduplicator.identity = instance.actor if origin is None else origin.identity
         is_resumed = origin is not None and origin.actor != instance.actor
         has_new_class = is_resumed and not instance.lifecycle.is_revived

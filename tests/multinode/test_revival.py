@@ -369,6 +369,28 @@ def test_the_replica_revives_an_actor_whose_node_stays_away(place: Place) -> Non
     assert add(two) == 5
 
 
+def test_the_handle_in_a_running_key_reaches_an_actor_after_its_node_has_restarted(
+    place: Place,
+) -> None:
+    class Holder:
+        def __init__(self, _key: Any) -> None:
+            self.counter = zray.get_actor("visits")
+
+        def add(self) -> int:
+            return int(zray.get(self.counter.add.remote()))
+
+    head = start(place, "a", "--head")
+    other = start(place, "b", "--join", head["address"], *SLOT)
+    assert create(head, **ON_SLOT) == 3
+    with connected(head):
+        holder = zray.KeyedActors(Holder, name="holders", shards=1, num_cpus=0)[0]
+        assert zray.get(holder.add.remote()) == 4
+        stop(place, other)
+        start(place, "b", "--join", head["address"], *SLOT)
+        assert zray.get(zray.get_actor("visits").add.remote(), timeout=30) == 5
+        assert zray.get(holder.add.remote(), timeout=30) == 6
+
+
 def test_a_remote_driver_creates_finds_and_deletes_a_durable_actor(place: Place) -> None:
     head = start(place, "head", "--head", "--keys", "none")
     for _ in range(2):

@@ -1070,7 +1070,7 @@ class HasDurableState(Request, tag=77):
     name: str
 
 
-class MayRevive(Request, tag=115):
+class MayRevive(Request, tag=255):
     """Asks whether the catalog has a journal of this name whose actor has not ended for good.
 
     With `actor`, the journal must be that actor's, or that of a revived one.
@@ -1143,7 +1143,7 @@ class Welcome(Control, tag=80):
     details: dict[str, Any]
 
 
-class VersionChanged(Control, tag=114):
+class VersionChanged(Control, tag=254):
     """The node has learned the cluster version, or the operator has raised it."""
 
     version: Count

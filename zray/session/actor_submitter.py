@@ -97,6 +97,8 @@ class ActorSubmitter:
         """Remote processes that apply backpressure. Calls to them wait here."""
         self.unlocated: dict[ActorId, ActorRoute] = {}
         """Routes whose calls wait for an ACTOR_STATE, so some thread must read the transport."""
+        self.has_journaled_actor = False
+        """Whether such an actor runs here, whose handles may be a part of its state."""
         self.durable: WeakValueDictionary[bytes, ActorRoute] = WeakValueDictionary()
         """The routes of durable actors by identity. Only the bound ones are in `routes`, so an
         unbound one goes with its last handle and call."""
@@ -548,9 +550,17 @@ class ActorSubmitter:
         route = self.routes.get(actor)
         if route is not None and route.state != DEAD:
             route.cause, route.end_reason = cause, reason
-            if route.is_stored and reason == NODE_LOST and not route.was_alive:
-                route.is_served = True  # A key loads its handles long after a revival.
+            is_held = route.is_stored or (self.has_journaled_actor and route.is_journaled)
+            if reason == NODE_LOST and is_held and route.name and not route.is_served:
+                # The actor may be revived under a new id. Calls that it may have run must fail.
+                route.is_stored = route.is_served = route.durable is None
+                if route.is_served and route.was_alive:
+                    self._fail_sent(route, cause)
             self.state_changed(actor, DEAD, None, None, 1 << 30, cause)
+
+    def _fail_sent(self, route: ActorRoute, cause: bytes) -> None:
+        for call in self._in_flight(route):
+            self.fail(route, call.number, cause)
 
     # -- Following a name ------------------------------------------------------------------------
 
