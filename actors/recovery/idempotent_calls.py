@@ -145,12 +145,18 @@ class IdempotentCalls:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
+        self._on_sent(route, method, parent, lane, number)
+        return number
+
+    def _on_sent(
+        self, route: ActorRoute, method: MethodField, parent: ParentId, lane: int, number: int
+    ) -> None:
+        journaled = self._context.journaled
         self.idempotency_keys.record_number(route.identity, number, lane)
         if journaled is not None:  # Only the calls of one lane are answered in order.
             journaled.on_sent(route.identity + lane.to_bytes(POSITION_BYTES, "big"), number)
         elif not lane:
             self._cache_prefix(route, method, parent)
-        return number
 
     def _next_idempotency_key(self, parent: ParentId, actor: bytes, lane: int) -> IdempotencyKey:
         self.has_unreported = True

@@ -24,8 +24,8 @@ VALUES = (
     Fault(
         "values: a class that changes back keeps its later state",
         "zray/serialization/class_cache.py",
-        "if loaded is None or not (loaded.is_local or loaded.reuse()):",
-        "if loaded is None:",
+        "if loaded is None or is_stale or not (loaded.is_local or loaded.reuse()):",
+        "if loaded is None or is_stale:",
         _TEST + "changing_classes",
     ),
     Fault(
