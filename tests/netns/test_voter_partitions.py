@@ -71,6 +71,8 @@ def _cut_briefly(fleet: Fleet, writer: Writer, whose: str, direction: str) -> No
     _await_writes(writer, written, f"{whose}, {direction}")
     assert others <= {one.node_id for one in fleet.nodes}, "the election has outlasted a lease"
     mend(fleet, host, direction)
+    # On a busy machine the lease may expire after all, and the node then joins with a new id.
+    wait_until(lambda: is_whole(fleet), 40, what="who was cut off to follow")
 
 
 def _cut_with_an_actor(fleet: Fleet, writer: Writer, folder: Path) -> None:

@@ -33,6 +33,7 @@ from zray.protocol.at_most_once import AtMostOnceRecord
 from zray.protocol.ids import node_id, node_of, process_id
 from zray.protocol.rows import Batch
 from zray.protocol.specs import ActorSpec
+from zray.protocol.version import own_release
 from zray.store.started_calls import StartedCalls
 
 if TYPE_CHECKING:
@@ -303,6 +304,7 @@ class SimLocalTables:
     """A stub of the local tables that keeps only actor names, code and lineage."""
 
     lineage_bytes_max = 1 << 30
+    cluster_version = own_release().newest
 
     def __init__(self) -> None:
         self.names: dict[tuple[str, str], bytes] = {}
