@@ -23,8 +23,9 @@ from zlib import crc32
 from msgspec import Struct
 
 from zray.protocol.ids import OBJECT_ID_BYTES, object_id
-from zray.protocol.method_names import IdempotencyKey, MethodField, ParentId, key_of
+from zray.protocol.method_names import POSITION_BYTES, IdempotencyKey, MethodField, ParentId, key_of
 from zray.protocol.packing import packb
+from zray.session.routes import ActorName
 
 _FEW = 8
 LANE_LEN = 1 << 32
@@ -34,17 +35,15 @@ STREAM = b"\xc1"
 """Ends the name of a sequence of such calls (attempts.py)."""
 
 
-def lane_of(method: MethodField, is_stream: bool = False, alias: bytes = b"") -> int:
-    """Return the position below a parent's first call with this method field.
-
-    Args:
-        alias: the id in a handle that may follow a name. Another handle may reach the same actor
-            by its present id, and the actor would take equal positions for a repeat.
-    """
+def lane_of(method: MethodField, is_stream: bool = False) -> int:
+    """Return the position below a parent's first call with this method field."""
     key = key_of(method)
-    key = alias + (key or b"") if alias else key
     lane = 0 if key is None else (crc32(key) % _LANES + 1) * LANE_LEN
     return lane + _STREAM_LANES if is_stream else lane
+
+
+def lane_at(position: int) -> int:
+    return position - position % LANE_LEN
 
 
 def is_of_stream(position: int) -> bool:
@@ -79,6 +78,8 @@ class _ParentCalls(Struct):
     """The last position for each actor and lane."""
     numbers: dict[tuple[bytes, int], int]
     """The task number of the call with that position."""
+    first_ids: dict[ActorName, bytes]
+    """The id by which the parent has first called each named actor."""
 
 
 class IdempotencyKeys:
@@ -87,7 +88,7 @@ class IdempotencyKeys:
     def __init__(self) -> None:
         self._parent: ParentId = b""
         self._run: object = None
-        self._calls = _ParentCalls({}, {})
+        self._calls = _ParentCalls({}, {}, {})
         self._returned: dict[ParentId, _ParentCalls] = {}
         """Parents that have returned but may still be retried, because their results are unsent."""
         self._settle_above = 0
@@ -115,20 +116,32 @@ class IdempotencyKeys:
             parents.pop(parent, None)
         return len(self._returned) > self._settle_above
 
-    def next(self, actor: bytes, lane: int = 0) -> IdempotencyKey:
+    def next(self, actor: bytes, lane: int = 0, name: ActorName | None = None) -> IdempotencyKey:
         """Return the idempotency key of the current parent's next call to an actor."""
-        position = self.next_position(actor, lane)
+        position = self.next_position(actor, lane, name)
         return IdempotencyKey(self._parent, position, list(self._unreported.pop(actor, ())))
 
-    def next_position(self, actor: bytes, lane: int = 0) -> int:
-        """Count a call, and return only its position."""
+    def next_position(self, actor: bytes, lane: int = 0, name: ActorName | None = None) -> int:
+        """Count a call, and return only its position.
+
+        Two ids of one name may reach the same revived actor, which would take equal positions for
+        a repeat. The later id therefore has its own lanes. The lane must depend on the parent's
+        calls alone, because the state of a route differs between attempts.
+        """
+        if name is not None and self._calls.first_ids.setdefault(name, actor) != actor:
+            own = (crc32(actor + lane.to_bytes(POSITION_BYTES, "big")) % _LANES + 1) * LANE_LEN
+            lane = own + _STREAM_LANES if is_of_stream(lane) else own
         counts, target = self._calls.counts, (actor, lane)
         counts[target] = position = counts.get(target, lane) + 1
         return position
 
     def suspend(self) -> tuple[ParentId, _ParentCalls]:
         """Set the current parent aside for resume(), because it waits while others run."""
-        state, self._parent, self._calls = (self._parent, self._calls), b"", _ParentCalls({}, {})
+        state, self._parent, self._calls = (
+            (self._parent, self._calls),
+            b"",
+            _ParentCalls({}, {}, {}),
+        )
         return state
 
     def resume(self, state: tuple[ParentId, _ParentCalls] | None) -> None:
@@ -145,7 +158,7 @@ class IdempotencyKeys:
 
     def roll_back(self, actor: bytes, idempotency_key: IdempotencyKey) -> None:
         """Take back the idempotency key of a call whose submission has failed."""
-        target = actor, idempotency_key.position - idempotency_key.position % LANE_LEN
+        target = actor, lane_at(idempotency_key.position)
         if (
             self._parent == idempotency_key.parent
             and self._calls.counts.get(target) == idempotency_key.position
@@ -159,7 +172,7 @@ class IdempotencyKeys:
         """Record that the current parent has returned."""
         if self._calls.counts:
             self._returned[self._parent] = self._calls
-        self._parent, self._run, self._calls = b"", None, _ParentCalls({}, {})
+        self._parent, self._run, self._calls = b"", None, _ParentCalls({}, {}, {})
 
     def settle(self, is_awaited: Callable[[int], bool]) -> None:
         """Mark the returned parents as finished, except those with an unanswered call.

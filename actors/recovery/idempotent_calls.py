@@ -26,14 +26,13 @@ from zray.protocol.method_names import (
     ParentId,
     as_awaited,
     idempotent_prefix,
-    key_of,
     with_idempotency_key,
 )
 from zray.session.routes import ActorRoute, persistent, sending_key
 
 from .. import current_task
 from ..execution_context import ExecutionContext
-from .idempotency_keys import IdempotencyKeys, lane_of
+from .idempotency_keys import IdempotencyKeys, lane_at, lane_of
 
 _READY = "__ray_ready__"
 
@@ -112,20 +111,19 @@ class IdempotentCalls:
             if sending_key.get():  # A key's hook or background task, whose calls are not held.
                 method = as_awaited(method)
             return call(route, method, returns, args, kwargs, retries, *rest)
-        alias = route.identity if route.is_served or route.is_stored else b""
-        journaled, lane = self._context.journaled, lane_of(method, returns == STREAMING, alias)
+        journaled, lane = self._context.journaled, lane_of(method, returns == STREAMING)
         if self.of_thread is not None and (other := self.of_thread()) is not None:
             return other.call(route, as_awaited(method), returns, args, kwargs, retries, *rest)
-        is_old = returns != STREAMING and key_of(method) is not None
+        is_old = lane and returns != STREAMING
         if is_old and journaled is not None and journaled.call_form is not None:
             method, leading = journaled.call_form(method)  # The shard may have run it in that form.
             args, lane = (*leading, *args), 0
         if journaled is not None and journaled.is_skipping:
             self.idempotency_keys.begin(parent)
-            self.idempotency_keys.next_position(route.identity, lane)
+            self.idempotency_keys.next_position(route.identity, lane, route.name)
             self.has_unreported = True
             return 0
-        placed = idempotency_key = self._next_idempotency_key(parent, route.identity, lane)
+        placed = idempotency_key = self._next_idempotency_key(parent, route, lane)
         try:
             if journaled is not None:
                 values = _values_of(args, kwargs)
@@ -145,7 +143,7 @@ class IdempotentCalls:
             with self._lock:
                 self.idempotency_keys.roll_back(route.identity, idempotency_key)
             raise
-        self._on_sent(route, method, parent, lane, number)
+        self._on_sent(route, method, parent, lane_at(idempotency_key.position), number)
         return number
 
     def _on_sent(
@@ -158,16 +156,18 @@ class IdempotentCalls:
         elif not lane:
             self._cache_prefix(route, method, parent)
 
-    def _next_idempotency_key(self, parent: ParentId, actor: bytes, lane: int) -> IdempotencyKey:
+    def _next_idempotency_key(
+        self, parent: ParentId, route: ActorRoute, lane: int
+    ) -> IdempotencyKey:
         self.has_unreported = True
         with self._lock:
             if not self.idempotency_keys.begin(parent, self._context.queue.running):
-                return self.idempotency_keys.next(actor, lane)
+                return self.idempotency_keys.next(route.identity, lane, route.name)
         # Report the returned parents now, because the actor keeps their outcomes until then.
         self._flush_results()
         self._settle()
         with self._lock:
-            return self.idempotency_keys.next(actor, lane)
+            return self.idempotency_keys.next(route.identity, lane, route.name)
 
     def _cache_prefix(self, route: ActorRoute, method: MethodField, parent: ParentId) -> None:
         """Cache the prefix for the running task's next calls to this method."""

@@ -77,3 +77,13 @@ def test_a_task_retried_in_the_same_worker_produces_the_same_keys() -> None:
     marks.settle(nobody_waits)
     marks.begin(TASK, first)
     assert marks.next(LOG) == IdempotencyKey(TASK, 1, [])
+
+
+def test_two_ids_of_one_name_share_no_position_in_any_attempt():
+    keys, name, attempts = IdempotencyKeys(), ("", "sink"), []
+    for attempt in "first", "second":
+        keys.begin(b"parent", attempt)
+        attempts.append([keys.next_position(actor, 0, name) for actor in (b"old", b"new") * 2])
+    assert attempts[0] == attempts[1]
+    assert len(set(attempts[0])) == 4
+    assert attempts[0][::2] == [1, 2]  # Stored journals have these positions.
