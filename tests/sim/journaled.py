@@ -175,7 +175,7 @@ class _Runtime(AllParts):
         self.objects = SimpleNamespace(before_result=None)
         self.call_timers = SimpleNamespace(timers={})
         self.functions = SimpleNamespace(put=lambda _digest, _code: None)  # See load_code().
-        self.actors, self.job = SimpleNamespace(call=self._call_actor), JobState()
+        self.actors, self.job = SimpleNamespace(call=self._call_actor, revived={}), JobState()
         self.control_handlers: dict[int, Any] = {}
         self.hooks = Hooks(before_wait=worker.send_step)
         self.alarms: dict[Any, float] = {}
@@ -262,7 +262,10 @@ class SimExecutionContext(ExecutionContext):
         SimJournal.worker = worker
         worker.reaches("start: before")
         worker.raise_if_killed()
-        with patch.object(global_state, "_runtime", self.runtime):
+        with (
+            patch.object(global_state, "_runtime", self.runtime),
+            patch("zray.topics.subscriptions.move_rows"),  # This simulation has no topics.
+        ):
             self.actors.start(start)
         worker.raise_if_killed()
         instance = self.actors.instances.get(start.actor)
