@@ -9,13 +9,13 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from zray import errors
 from zray.host.node_directory import new_process_id, running_pid
 from zray.host.node_release import refuse_other_release
 from zray.net import unix_stream
-from zray.protocol import messages, version
+from zray.protocol import messages
 from zray.protocol.codec import Decoder, encode
 
 _TIMEOUT_S = 10.0
@@ -40,7 +40,9 @@ class AdminClient:
         while True:
             try:
                 self.process_id = new_process_id(directory)
-                self._control, self._rpc = _connect(directory, self.process_id)
+                self._control, self._rpc, self.cluster_version = _connect(
+                    directory, self.process_id
+                )
             except errors.NodeStartError:
                 # A restarting node still holds its directory's lock, and will answer shortly.
                 if running_pid(directory) is None or time.monotonic() > deadline:
@@ -87,7 +89,7 @@ class AdminClient:
     def request(self, rpc: messages.Request) -> Any:
         """Send an RPC, and return its reply or raise its error."""
         try:
-            self._rpc.send(encode(rpc))
+            self._rpc.send(encode(rpc, self.cluster_version))
             reply = self._rpc.receive()
         except OSError as error:
             reply, reason = None, str(error)
@@ -133,10 +135,17 @@ class AdminClient:
         self.close()
 
 
-def _connect(directory: str, process_id: bytes) -> list[unix_stream.Channel]:
+class _Streams(NamedTuple):
+    control: unix_stream.Channel
+    rpc: unix_stream.Channel
+    cluster_version: int
+
+
+def _connect(directory: str, process_id: bytes) -> _Streams:
     """Open the control channel and the RPC stream. Raise NodeStartError if no node answers."""
     path = os.path.join(directory, "node.sock")
     streams: list[unix_stream.Channel] = []
+    cluster_version = 0
     try:
         for role in ("observer", "calls"):
             stream = unix_stream.connect(path)
@@ -147,7 +156,7 @@ def _connect(directory: str, process_id: bytes) -> list[unix_stream.Channel]:
                 if (welcome := stream.receive()) is None:
                     raise ConnectionResetError("it closed the connection")
                 # An observer only makes requests, so it also works after a raise beyond its range.
-                version.use(_WELCOME.decode(welcome).details["cluster_version"])
+                cluster_version = _WELCOME.decode(welcome).details["cluster_version"]
     except OSError as error:
         for stream in streams:
             stream.close()
@@ -155,4 +164,4 @@ def _connect(directory: str, process_id: bytes) -> list[unix_stream.Channel]:
             f"no node answers at {directory} ({error.strerror or error}): start one with"
             f" `zray-node start --dir {directory}`"
         ) from None
-    return streams
+    return _Streams(streams[0], streams[1], cluster_version)

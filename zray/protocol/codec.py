@@ -83,16 +83,16 @@ encode_unbounded: Callable[[object], bytes] = msgspec.msgpack.Encoder(enc_hook=_
 """Does as encode() does, for a sender that limits the size itself. It is safe in any thread."""
 
 
-def encode(message: Message) -> bytes:
-    """Return the header of a message.
+def encode(message: Message, cluster_version: int = 0) -> bytes:
+    """Return the header of a message, by default for the cluster of this process.
 
     Raises:
         LocalProtocolError: the header is too large, or the message is newer than the cluster
             version. The receiver would close the connection.
         OptionError: a string has surrogates.
     """
-    if (since := getattr(message, "since", 0)) and since > in_use():
-        raise LocalProtocolError(too_new_text(type(message), in_use()))
+    if (since := getattr(message, "since", 0)) and since > in_use(cluster_version):
+        raise LocalProtocolError(too_new_text(type(message), in_use(cluster_version)))
     try:
         header = encode_unbounded(message)
     except UnicodeEncodeError as error:

@@ -63,16 +63,17 @@ def earlier_release(protocol: int) -> Release:
     return Release(_EARLIER.get(protocol, ""), protocol, protocol)
 
 
-def in_use() -> int:
+def in_use(cluster_version: int = 0) -> int:
     """Return the newest protocol version that this process may send or store.
 
-    It is the oldest of this release until the process has learned the cluster version.
+    It is the oldest of this release until the process has learned the cluster version. An observer
+    passes the version of the cluster that it asks, which need not be that of its process.
     """
     own = own_release()
-    return max(own.oldest, min(_cluster_version, own.newest))
+    return max(own.oldest, min(cluster_version or _cluster_version, own.newest))
 
 
 def use(cluster_version: int) -> None:
-    """Record the cluster version that this process has learned."""
+    """Record the version of the cluster that this process belongs to."""
     global _cluster_version
     _cluster_version = cluster_version

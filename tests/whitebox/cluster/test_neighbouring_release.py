@@ -22,6 +22,11 @@ for _ in range(int(sys.argv[2])):
     print(*zray.get(counter.add.remote()), flush=True)
     sys.stdin.readline()
 """
+OBSERVE = """
+import sys, zray.state
+from zray.protocol.version import in_use
+print(len(zray.state.ask("nodes", address=sys.argv[1])), in_use())
+"""
 
 
 def test_a_standalone_node_can_go_back_until_its_version_is_raised(place):
@@ -58,6 +63,8 @@ def test_a_standalone_node_can_go_back_until_its_version_is_raised(place):
     report = json.loads(place.run("cluster-version", "--raise", "--json", *node).stdout)
     assert report["cluster_version"] == CURRENT + 1
     assert count(new) == f"5 {CURRENT + 1}"  # The running worker has learned of the raise.
+    observer = place.launch(OBSERVE, str(place.node), env=new)
+    assert observer.communicate(timeout=60)[0] == f"1 {CURRENT}\n"  # It may belong to another.
 
     too_old = f"(protocol {CURRENT}) cannot use the cluster version {CURRENT + 1}"
     assert too_old in count(old)
