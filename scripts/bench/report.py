@@ -70,9 +70,9 @@ ratios much less.
 scripts/bench/run --readme --plots docs/explanation/plots --report docs/explanation/benchmarks.md
 ```
 
-That command took {seconds:.0f} s on {machine}, at commit {commit}.
-`scripts/bench/run calls` runs one benchmark, and `--quick` only checks that all of them work.
-`--update` rewrites the sections of some benchmarks, which then name their own commit.
+The benchmarks took {seconds:.0f} s in all, and each section names its machine and its commit.
+`scripts/bench/run calls` runs one benchmark, and `--update` writes its figures into these pages.
+`--quick` only checks that the benchmarks work.
 [{data}]({data}) has every row, and [Performance](performance.md) explains the costs.
 
 ## Results by subject
@@ -140,41 +140,41 @@ def show(result: Result) -> None:
 
 
 def pages(
-    results: list[Result], *, root: Path, plots: dict[str, Path], index: Path, quick: bool
+    results: list[Result], *, source: str, plots: dict[str, Path], index: Path, quick: bool
 ) -> dict[Path, str]:
     """Return the report's Markdown pages by path.
 
     Args:
         results: those of all benchmarks that ran.
-        root: the project's directory, whose commit is named.
+        source: the sentence that names the machine and the commit.
         plots: the picture of each benchmark that has one.
         index: the overview page. The other pages go into a directory of the same name.
         quick: whether this was a quick run.
     """
     directory = index.with_suffix("")
-    texts: dict[Path, str] = {}
-    links = []
+    texts = {index: overview(results, index, quick=quick)}
+    method = f"[Benchmarks](../{index.name}) describes the method.\n"
     for subject in SUBJECTS:
-        members = [result for result in results if result.name in subject.benchmarks]
-        if not members:
-            continue
-        method = f"[Benchmarks](../{index.name}) describes the method and the machine.\n"
-        sections = [_section(result, plots.get(result.name), directory) for result in members]
-        texts[directory / f"{subject.page}.md"] = "\n".join(
-            [f"# Benchmarks: {subject.title}\n", f"{GENERATED}\n", method, *sections]
-        )
-        names = ", ".join(f"`{result.name}`" for result in members)
-        links.append(f"- [{subject.title}]({directory.name}/{subject.page}.md): {names}")
+        page = f"# Benchmarks: {subject.title}\n\n{GENERATED}\n\n{method}"
+        for result in (each for each in results if each.name in subject.benchmarks):
+            page = with_section(page, result, source, plots.get(result.name), directory)
+            texts[directory / f"{subject.page}.md"] = page
+    return texts
+
+
+def overview(results: list[Result], index: Path, *, quick: bool) -> str:
+    """Return the page that describes the method, links the subjects and lists the steep curves."""
+    ran, links = {result.name for result in results}, []
+    for subject in SUBJECTS:
+        if names := ", ".join(f"`{name}`" for name in subject.benchmarks if name in ran):
+            links.append(f"- [{subject.title}]({index.stem}/{subject.page}.md): {names}")
     introduction = INTRODUCTION.format(
         generated=GENERATED,
-        machine=machine(),
-        commit=commit(root),
         seconds=sum(result.seconds for result in results),
         data=index.with_suffix(".json").name,
     )
     parts = [introduction, "\n".join(links) + "\n", *([QUICK] if quick else [])]
-    texts[index] = "\n".join([*parts, _growth(results)])
-    return texts
+    return "\n".join([*parts, _growth(results)])
 
 
 def _section(result: Result, plot: Path | None, directory: Path) -> str:

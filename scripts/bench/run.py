@@ -26,6 +26,7 @@ from scripts.bench.report import (
     SUBJECTS,
     commit,
     machine,
+    overview,
     pages,
     show,
     tables,
@@ -107,14 +108,14 @@ def main(arguments: list[str]) -> int:
 
         drawn = {each.name: draw(each.name, each.curves, options.plots) for each in results}
         plots = {name: path for name, path in drawn.items() if path is not None}
+    source = QUICK * options.quick + f"Measured on {machine()}, at commit {commit(ROOT)}."
     if options.report is not None:
         data = options.report.with_suffix(".json")
         data.write_text(json.dumps(plain(results), indent=1) + "\n", encoding="utf-8")
-        texts = pages(results, root=ROOT, plots=plots, index=options.report, quick=options.quick)
+        texts = pages(results, source=source, plots=plots, index=options.report, quick=options.quick)
         for path, text in texts.items():
             path.parent.mkdir(exist_ok=True)
             path.write_text(text, encoding="utf-8")
-    source = QUICK * options.quick + f"Measured on {machine()}, at commit {commit(ROOT)}."
     for result in (each for each in results if not each.failure):
         if options.update:
             update_report(REPORT, result, source)
@@ -132,7 +133,7 @@ def main(arguments: list[str]) -> int:
 
 
 def update_report(index: Path, result: Result, source: str) -> None:
-    """Replace one benchmark's section and data in an existing report."""
+    """Replace one benchmark's section and data in an existing report, and its overview."""
     (subject,) = (each for each in SUBJECTS if result.name in each.benchmarks)
     page, data = index.with_suffix("") / f"{subject.page}.md", index.with_suffix(".json")
     plot = None
@@ -145,6 +146,17 @@ def update_report(index: Path, result: Result, source: str) -> None:
     stored, new = json.loads(data.read_text("utf-8")), plain([result])
     stored["questions"][result.name] = new.pop("questions")[result.name] | new
     data.write_text(json.dumps(stored, indent=1) + "\n", encoding="utf-8")
+    index.write_text(overview(stored_results(stored), index, quick=False), encoding="utf-8")
+
+
+def stored_results(stored: dict[str, Any]) -> list[Result]:
+    """Return the results that plain() has written."""
+    results = []
+    for name, run in stored["questions"].items():
+        module = importlib.import_module(f"scripts.bench.{name}")
+        curves = [Curve.from_json(each) for each in run["curves"]]
+        results.append(Result(name, module.TITLE, module.ABOUT, curves, run["seconds"]))
+    return results
 
 
 def write_readme(path: Path, results: list[Result]) -> None:
