@@ -6,6 +6,9 @@
 
 A fast test that starts a node fails. The marker `quick` allows that, and keeps the test in the fast
 suite: it is for one short test of each feature that no shared node can show.
+
+CI has a time limit. A test with real nodes that takes over ten seconds is therefore long, unless it
+is the main check of a guarantee, a limit or a stored format. sweep() keeps its first cases in CI.
 """
 
 from collections.abc import Iterable
@@ -26,9 +29,12 @@ def is_slow(item: pytest.Item) -> bool:
     return is_marked or "own_nodes" in item.fixturenames or is_state_machine(item)
 
 
-def sweep(values: Iterable[object], *, in_ci: int) -> list[object]:
-    """Return the values of a parameter, of which only the first few run without --long."""
+def sweep(values: Iterable[object], *, in_ci: int, rows: bool = False) -> list[object]:
+    """Return the values of a parameter, of which only the first few run without --long.
+
+    With `rows`, each value is a tuple for several parameters.
+    """
     return [
-        each if at < in_ci else pytest.param(each, marks=pytest.mark.long)
+        each if at < in_ci else pytest.param(*(each if rows else [each]), marks=pytest.mark.long)
         for at, each in enumerate(values)
     ]

@@ -7,6 +7,7 @@ import pytest
 
 import zray
 from tests.chaos.callers import Round
+from tests.tiers import sweep
 
 pytestmark = pytest.mark.slow
 
@@ -16,8 +17,8 @@ SECONDS = 4.0
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("recovery", ["replay", "state"])
-@pytest.mark.parametrize("isolation", ["process", "shared"])
+@pytest.mark.parametrize("recovery", sweep(["replay", "state"], in_ci=1))
+@pytest.mark.parametrize("isolation", sweep(["process", "shared"], in_ci=1))
 def test_each_reply_matches_the_position_of_its_row(no_leaks, seed, recovery, isolation):
     with zray.init(num_cpus=3 if isolation == "process" else 1):  # One worker for both actors.
         seed = seed if seed is not None else 1

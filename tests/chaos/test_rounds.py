@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 ROUNDS = 8
 
 
+@pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.timeout(150)

@@ -32,6 +32,7 @@ if sys.argv[1] == "resume":
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_durable_groups_resume_after_a_restart_of_their_node(place: Place) -> None:
     place.start()

@@ -386,6 +386,7 @@ def test_doctor_passes_on_this_machine(place: Place) -> None:
     assert "what to do" in place.run("doctor").stdout
 
 
+@pytest.mark.long
 def test_doctor_warns_if_bytecode_cannot_be_cached(place: Place) -> None:
     def bytecode(**env: str) -> dict[str, str]:
         found = json.loads(place.run("doctor", "--json", env=env).stdout)["findings"]
@@ -411,6 +412,7 @@ def test_doctor_fails_if_socket_paths_are_too_long(place: Place) -> None:
     assert "ZRAY_TMPDIR" in row["advice"]
 
 
+@pytest.mark.long
 def test_doctor_clean_removes_what_dead_nodes_left_and_nothing_else(place: Place) -> None:
     living = place.start()
     dead = place.launch(

@@ -12,6 +12,7 @@ import pytest
 
 import zray
 from tests.cluster import durable_writer
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, DurabilityError, OptionError
 
@@ -51,7 +52,7 @@ def journal_in(directory):
 
 @pytest.mark.slow
 @MODES
-@pytest.mark.parametrize("isolation", ["process", "shared"])
+@pytest.mark.parametrize("isolation", sweep(["process", "shared"], in_ci=1))
 def test_creating_a_killed_actor_again_resumes_it(node, tmp_path, recovery, isolation):
     for expected in (3, 6, 9):
         actor = counter(tmp_path / "state", recovery=recovery, isolation=isolation)

@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.cluster.nodes import line_of
+from tests.tiers import sweep
 
 MODES = pytest.mark.parametrize("recovery", ["replay", "state"])
 PRELUDE = """
@@ -117,10 +118,13 @@ WAIT = "while not os.path.exists('blocked'): time.sleep(0.01)"
 @MODES
 @pytest.mark.parametrize(
     "first_run",
-    [
-        f"payee.block_once.remote()\n    {WAIT}\n    zray.get(payer.pay.remote())",
-        f"payer.pay_and_block.remote()\n    {WAIT}",
-    ],
+    sweep(
+        [
+            f"payee.block_once.remote()\n    {WAIT}\n    zray.get(payer.pay.remote())",
+            f"payer.pay_and_block.remote()\n    {WAIT}",
+        ],
+        in_ci=1,
+    ),
     ids=["the payee had not started", "the payer had not finished"],
 )
 def test_a_payment_happens_once_across_programs(place, recovery, first_run):
@@ -155,7 +159,9 @@ def main():
 """
 
 
-@pytest.mark.parametrize("keep", ["", "kept = "], ids=["handle dropped", "handle kept"])
+@pytest.mark.parametrize(
+    "keep", sweep(["", "kept = "], in_ci=1), ids=["handle dropped", "handle kept"]
+)
 def test_new_code_resumes_after_an_orderly_exit_and_after_a_kill(place, keep):
     old, new = TILL.format(price=1, tax=0, keep=keep), TILL.format(price=20, tax=300, keep=keep)
     assert run(place, old, "replay") == "1"
@@ -244,12 +250,14 @@ show(set(zray.get([carts[key].add.remote(Item(3)) for key in range({keys})])), l
 """
 
 
+@pytest.mark.long
 def test_keyed_instances_survive_killed_programs_and_take_new_code(place):
     assert run(place, CARTS.format(keys=8000, more=""), "") == "{1} 8000"
     assert run(place, CARTS.format(keys=0, more=""), "") == "set() 8000"
     assert run(place, CARTS.format(keys=8000, more="* 100"), "") == "{200} 8000"
 
 
+@pytest.mark.long
 def test_the_replay_command_reads_a_durable_journal_whose_class_is_in_a_module(place):
     module = "class Sum:\n    n = 0\n    def add(self, n):\n        self.n += n\n"
     (place.folder / "sums.py").write_text(module)
@@ -261,6 +269,7 @@ def test_the_replay_command_reads_a_durable_journal_whose_class_is_in_a_module(p
         assert place.run("replay", path).stdout.endswith("-> None\nthe state after that: n=7\n")
 
 
+@pytest.mark.long
 def test_a_failed_last_checkpoint_does_not_block_the_resume(place):
     text = """
 import threading

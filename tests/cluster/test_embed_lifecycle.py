@@ -176,6 +176,7 @@ def test_a_name_has_either_one_holder_or_replicas(no_leaks: Snapshot):
         assert isinstance(outcome_of(embedded, first.quote.remote("tea")), errors.ActorDiedError)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_what_a_reconnecting_session_keeps(place: Place):
     place.start()

@@ -16,6 +16,7 @@ import zmq
 
 from tests.cluster.nodes import COMMAND, Place, line_of
 from tests.multinode.commands import printed
+from tests.tiers import sweep
 from tests.waiting import wait_until
 
 SHOP = """
@@ -188,6 +189,7 @@ def test_clients_can_use_every_documented_feature(
     assert "'cellar.quote': it is not exported" in err
 
 
+@pytest.mark.long
 def test_the_gateway_binds_to_an_ipc_path(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
@@ -266,6 +268,7 @@ def test_a_client_that_does_not_read_uses_bounded_memory_and_loses_nothing(
     assert {silent.receive()[1] for _ in range(200)} == {"ok"}
 
 
+@pytest.mark.long
 def test_a_generator_waits_for_its_reader(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
@@ -283,6 +286,7 @@ def test_a_generator_waits_for_its_reader(
     assert numbers == list(range(300))
 
 
+@pytest.mark.long
 def test_the_gateway_finds_a_new_actor_with_the_same_name(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
@@ -317,6 +321,7 @@ def test_the_gateway_finds_a_new_actor_with_the_same_name(
     assert client.receive()[:3] == (early, "ok", 3.5)
 
 
+@pytest.mark.long
 def test_a_gateway_answers_every_call_when_its_node_dies_and_reconnects(
     place: Place, shop: subprocess.Popen[str], connect: Connect
 ):
@@ -346,13 +351,21 @@ def test_a_gateway_answers_every_call_when_its_node_dies_and_reconnects(
 
 @pytest.mark.parametrize(
     ("arguments", "says", "code"),
-    [
-        (["--bind", "tcp://0.0.0.0:0", "--export", "a", "--keys", "none"], "no cluster keys", 1),
-        (["--bind", "localhost:7070", "--export", "a"], "is not a valid address to bind", 2),
-        (["--bind", "tcp://127.0.0.1:0", "--export", "a._b"], "can't be exported", 2),
-        (["--bind", "tcp://127.0.0.1:0", "--export", "a", "--allow", "b"], "MEMBER=ACTOR", 2),
-        (["--bind", "tcp://127.0.0.1:0"], "export", 2),
-    ],
+    sweep(
+        [
+            (
+                ["--bind", "tcp://0.0.0.0:0", "--export", "a", "--keys", "none"],
+                "no cluster keys",
+                1,
+            ),
+            (["--bind", "localhost:7070", "--export", "a"], "is not a valid address to bind", 2),
+            (["--bind", "tcp://127.0.0.1:0", "--export", "a._b"], "can't be exported", 2),
+            (["--bind", "tcp://127.0.0.1:0", "--export", "a", "--allow", "b"], "MEMBER=ACTOR", 2),
+            (["--bind", "tcp://127.0.0.1:0"], "export", 2),
+        ],
+        in_ci=1,
+        rows=True,
+    ),
 )
 def test_a_wrong_option_is_refused(place: Place, arguments: list[str], says: str, code: int):
     place.start()
@@ -380,6 +393,7 @@ zray.KeyedActors(Cart, name="carts", shards=2, lifetime="detached")
 """
 
 
+@pytest.mark.long
 def test_a_client_calls_one_key_of_shards_that_keep_their_code(place: Place, connect: Connect):
     place.start()
     for version, is_changed in (("1", False), ("1  # A comment.", False), ("2", True)):

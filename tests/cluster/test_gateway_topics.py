@@ -72,6 +72,7 @@ def await_message(socket: zmq.Socket[bytes], send: Callable[[], object]) -> None
     wait_until(lambda: (send(), socket.poll(20))[1], 30)
 
 
+@pytest.mark.long
 def test_bridges_and_an_exported_group_survive_a_restart_of_the_node(
     place: Place, open_socket: Open
 ) -> None:
@@ -220,6 +221,7 @@ def fill(socket: zmq.Socket[bytes]) -> int:
     raise AssertionError("the socket has no backpressure")
 
 
+@pytest.mark.long
 def test_raw_messages_of_any_length_pass_from_a_push_to_a_pull_socket_with_backpressure(
     place: Place, open_socket: Open
 ) -> None:

@@ -47,6 +47,7 @@ BROKEN_START = """
 """
 
 
+@pytest.mark.long
 def test_a_node_and_its_driver_go_on_after_their_files_are_replaced(place: Place) -> None:
     site = place.folder / "site"
     shutil.copytree(Path(zray.__file__).parent, site / "zray")
@@ -60,6 +61,7 @@ def test_a_node_and_its_driver_go_on_after_their_files_are_replaced(place: Place
     assert "no longer those that the node" in place.run("doctor").stdout
 
 
+@pytest.mark.long
 def test_workers_that_die_in_a_new_interpreter_fail_only_their_task(place: Place) -> None:
     place.start()
     assert place.drive(BROKEN_START, folder="program").endswith("done\n")

@@ -10,6 +10,7 @@ import pytest
 
 from tests.cluster.nodes import Place, line_of
 from tests.kernel import EXPOSES_EXIT_STATUS
+from tests.tiers import sweep
 from tests.waiting import wait_until
 
 
@@ -78,6 +79,7 @@ SPAWNS = """
 """
 
 
+@pytest.mark.long
 def test_tasks_submitted_after_the_death_of_their_driver_leave_no_lineage_log(
     place: Place,
 ) -> None:
@@ -219,12 +221,16 @@ KV = """
 
 @pytest.mark.parametrize(
     ("last", "state"),
-    [
-        ("raise ValueError(7)", "failed"),
-        ("with zray.init('auto', ignore_reinit_error=True): sys.exit(7)", "failed"),
-        ("with zray.init('auto', ignore_reinit_error=True): sys.exit()", "succeeded"),
-        ("zray.shutdown()", "succeeded"),
-    ],
+    sweep(
+        [
+            ("raise ValueError(7)", "failed"),
+            ("with zray.init('auto', ignore_reinit_error=True): sys.exit(7)", "failed"),
+            ("with zray.init('auto', ignore_reinit_error=True): sys.exit()", "succeeded"),
+            ("zray.shutdown()", "succeeded"),
+        ],
+        in_ci=1,
+        rows=True,
+    ),
 )
 def test_the_job_state_reflects_how_the_program_exited(place: Place, last: str, state: str) -> None:
     place.start()

@@ -18,6 +18,7 @@ from tests.multinode.groups import (
     nodes_of,
     placed,
 )
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import (
     ActorPlacementGroupRemovedError,
@@ -47,7 +48,7 @@ def here() -> str:
     return str(zray.get_runtime_context().get_node_id())
 
 
-@pytest.mark.parametrize("strategy", ["PACK", "SPREAD", "STRICT_PACK"])
+@pytest.mark.parametrize("strategy", sweep(["PACK", "SPREAD", "STRICT_PACK"], in_ci=1))
 def test_a_group_is_created_used_and_removed(strategy: str) -> None:
     group = placement_group([{"CPU": 1}, {"CPU": 1, "disk": 1}], strategy=strategy)
     assert group.wait(WAIT_S)

@@ -10,6 +10,7 @@ import pytest
 import zray
 import zray.testing
 from tests.cluster.nodes import Place
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -79,15 +80,19 @@ def test_workers_share_one_import_but_no_random_numbers(place: Place) -> None:
 
 @pytest.mark.parametrize(
     ("code", "hazard"),
-    [
-        ("import threading; threading.Timer(600, int).start()", "starts threads"),
-        ("DATA = open(__file__)", "my_sim.py open"),
-        ("import socket; LINK = socket.socketpair()", "opens a socket"),
-        (
-            "import sys, unittest.mock as mock; sys.modules['torch'] = mock.Mock()",
-            "initialises CUDA",
-        ),
-    ],
+    sweep(
+        [
+            ("import threading; threading.Timer(600, int).start()", "starts threads"),
+            ("DATA = open(__file__)", "my_sim.py open"),
+            ("import socket; LINK = socket.socketpair()", "opens a socket"),
+            (
+                "import sys, unittest.mock as mock; sys.modules['torch'] = mock.Mock()",
+                "initialises CUDA",
+            ),
+        ],
+        in_ci=1,
+        rows=True,
+    ),
 )
 def test_a_module_that_cannot_be_forked_is_imported_by_each_worker(place, code, hazard) -> None:
     program = """
@@ -99,7 +104,9 @@ def test_a_module_that_cannot_be_forked_is_imported_by_each_worker(place, code, 
     assert hazard in err
 
 
-@pytest.mark.parametrize("code", ["1 / 0", "import no_such_thing", "raise SystemExit(3)"])
+@pytest.mark.parametrize(
+    "code", sweep(["1 / 0", "import no_such_thing", "raise SystemExit(3)"], in_ci=1)
+)
 def test_a_failed_import_is_an_error_that_names_the_module(place: Place, code: str) -> None:
     program = """
         zray.init(num_cpus=1, preload=["json", "my_sim"])
@@ -130,6 +137,7 @@ def test_a_killed_template_or_worker_is_replaced(place: Place) -> None:
     place.await_no_process()
 
 
+@pytest.mark.long
 def test_the_import_sees_the_runtime_env(place: Place) -> None:
     place.program(SIM.replace("1, os.environ", "2, os.environ"), "my_sim.py", "shipped")
     drive(
@@ -150,10 +158,13 @@ def test_the_import_sees_the_runtime_env(place: Place) -> None:
 
 @pytest.mark.parametrize(
     "read",
-    [
-        "os.environ[NAME]",
-        "c.CFUNCTYPE(c.c_char_p)(('getenv', c.CDLL(None)))(NAME.encode()).decode()",
-    ],
+    sweep(
+        [
+            "os.environ[NAME]",
+            "c.CFUNCTYPE(c.c_char_p)(('getenv', c.CDLL(None)))(NAME.encode()).decode()",
+        ],
+        in_ci=1,
+    ),
 )
 def test_an_import_never_sees_the_devices_or_the_rank_of_another_worker(place, read) -> None:
     program = """
@@ -173,6 +184,7 @@ def test_an_import_never_sees_the_devices_or_the_rank_of_another_worker(place, r
     assert err.count("the import of my_sim reads CUDA_VISIBLE_DEVICES") == 1
 
 
+@pytest.mark.long
 def test_a_template_ends_with_its_job(place: Place) -> None:
     place.start()
     (place.folder / "zray.toml").write_text('preload = ["my_sim"]')
@@ -182,6 +194,7 @@ def test_a_template_ends_with_its_job(place: Place) -> None:
     wait_until(lambda: template not in [each.pid for each in place.processes()])
 
 
+@pytest.mark.long
 def test_a_node_preloads_for_all_jobs_but_never_serves_stale_code(place: Place) -> None:
     place.program(SIM, "my_sim.py")
     assert "no module nothing" in place.run("start", "--preload", "json,nothing").stderr
@@ -198,6 +211,7 @@ def test_a_node_preloads_for_all_jobs_but_never_serves_stale_code(place: Place) 
     assert place.drive(versions) == "{333}\n"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_work_waits_on_its_preferred_node_for_the_import(tmp_path, monkeypatch) -> None:
     (tmp_path / "slow_sim.py").write_text("import time; time.sleep(1.5)")
@@ -221,6 +235,7 @@ def test_work_waits_on_its_preferred_node_for_the_import(tmp_path, monkeypatch) 
             assert places == [(each, True) for each in nodes]
 
 
+@pytest.mark.long
 def test_the_driver_suggests_preload_once(place: Place) -> None:
     program = """
         zray.init(num_cpus=1)
@@ -240,6 +255,7 @@ def test_preload_must_name_modules(value) -> None:
         zray.init(address="local", preload=value)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
 def test_torch_has_its_own_weights_and_follows_num_cpus(place: Place) -> None:
     program = """
@@ -256,6 +272,7 @@ def test_torch_has_its_own_weights_and_follows_num_cpus(place: Place) -> None:
     assert imports(place) == 1
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
 def test_torch_follows_num_cpus_without_preload(place: Place) -> None:
     program = """

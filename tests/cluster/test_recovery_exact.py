@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ReplayError
 
@@ -81,11 +82,14 @@ class Learner:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [
-        {"recovery": "replay", "checkpoint_every": 3},
-        {"recovery": "state"},
-        {"recovery": "state", "isolation": "shared"},
-    ],
+    sweep(
+        [
+            {"recovery": "replay", "checkpoint_every": 3},
+            {"recovery": "state"},
+            {"recovery": "state", "isolation": "shared"},
+        ],
+        in_ci=1,
+    ),
     ids=str,
 )
 def test_a_torch_learner_keeps_its_generator_gradients_and_views(node, options):

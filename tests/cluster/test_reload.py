@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from tests.cluster.kernels import kernel
+from tests.tiers import sweep
 from zray.testing import Cluster
 
 MODULE = """
@@ -51,9 +52,7 @@ def run(folder, address, program):
     return done.stderr
 
 
-@pytest.mark.parametrize(
-    "runtime_env", [{}, pytest.param({"working_dir": "."}, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("runtime_env", sweep([{}, {"working_dir": "."}], in_ci=1))
 def test_new_work_follows_a_reload_and_a_running_actor_does_not(tmp_path, address, runtime_env):
     program = f"""
         import pricing

@@ -12,6 +12,7 @@ import pytest
 
 import zray
 from tests.cluster import timers_writer
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.exceptions import (
     ActorDiedError,
@@ -275,7 +276,7 @@ def test_a_notification_is_one_call_and_survives_recovery(options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("recovery", ["replay", "state"])
+@pytest.mark.parametrize("recovery", sweep(["replay", "state"], in_ci=1))
 def test_a_durable_actor_fires_its_timers_late_rather_than_never(recovery, tmp_path):
     create = Clock.options(name=f"clock-{recovery}", recovery=recovery, durable=tmp_path).remote
     clock = create()

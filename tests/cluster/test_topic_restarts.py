@@ -10,6 +10,7 @@ import pytest
 import zray
 from tests.cluster.nodes import Place, line_of
 from tests.cluster.test_topic_conflation import new_display
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.util import kv
 
@@ -79,6 +80,7 @@ def restart_node(place: Place) -> None:
     place.start()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_served_object_gets_each_message_once_after_its_restart_and_the_nodes(place: Place):
     place.start()
@@ -143,7 +145,7 @@ def test_a_message_that_crashes_its_subscriber_is_counted_without_a_further_call
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("recovery", ["state", "replay"])
+@pytest.mark.parametrize("recovery", sweep(["state", "replay"], in_ci=1))
 def test_a_durable_actor_that_subscribes_at_each_start_gets_each_message_once(place, recovery):
     options = {"name": "orders", "lifetime": "detached", "get_if_exists": True}
     durable = Subscriber.options(recovery=recovery, durable=place.folder / "state", **options)
@@ -187,6 +189,7 @@ def test_a_publisher_that_exits_sends_the_values_that_it_holds(place: Place):
         assert len(get(display.read.remote())) <= 8
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_publisher_that_exits_at_once_reports_no_loss_for_a_stale_subscription(place: Place):
     place.start()

@@ -15,6 +15,7 @@ import pytest
 
 import zray as ray
 from tests.compat.conftest import connected
+from tests.tiers import sweep
 
 pytestmark = pytest.mark.slow
 
@@ -233,7 +234,7 @@ def test_a_failing_setup_hook_fails_every_task_that_needs_it():
             ray.get(look.options(runtime_env=env).remote(), timeout=30)
 
 
-@pytest.mark.parametrize("installer", ["pip", "uv"])
+@pytest.mark.parametrize("installer", sweep(["pip", "uv"], in_ci=1))
 def test_packages_of_a_task_take_precedence_over_those_of_the_node(tmp_path, cache, installer):
     """Every worker has already imported psutil when its task starts."""
     wheels = [make_wheel(tmp_path, name) for name in ("tiny_package_of_test", "psutil")]
@@ -266,6 +267,7 @@ def build_editable(wheel_directory, *_others):
 """
 
 
+@pytest.mark.long
 def test_requirements_bring_their_files_to_a_node_that_lacks_them(tmp_path, cache, monkeypatch):
     project = tmp_path / "my project"
     (project / "reqs").mkdir(parents=True)
@@ -296,6 +298,7 @@ def test_requirements_bring_their_files_to_a_node_that_lacks_them(tmp_path, cach
     assert ray.get(call.remote(sent), timeout=55) == [1.0, 1, 3]
 
 
+@pytest.mark.long
 def test_a_detached_actor_gets_a_wheel_that_its_node_lacks(tmp_path, cache):
     wheel = make_wheel(tmp_path, "detached_of_test")
 
@@ -311,6 +314,7 @@ def test_a_detached_actor_gets_a_wheel_that_its_node_lacks(tmp_path, cache):
     ray.kill(actor)
 
 
+@pytest.mark.long
 def test_packages_are_installed_once_for_many(tmp_path, cache):
     wheel = make_wheel(tmp_path, "another_package_of_test")
 
@@ -339,6 +343,7 @@ def test_an_installation_error_includes_the_output_of_the_installer(cache):
         assert "no-such-package-of-test" in str(caught.value)
 
 
+@pytest.mark.long
 def test_packages_that_break_worker_startup_raise_a_setup_error(tmp_path, cache):
     wheel = make_wheel(tmp_path, "msgpack", text="raise RuntimeError('not for workers')")
     ref = look.options(runtime_env={"pip": [wheel], "env_vars": cache}).remote()

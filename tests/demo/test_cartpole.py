@@ -162,6 +162,7 @@ def test_program_gives_the_same_curve_with_one_worker_and_with_two(tmp_path: Pat
     assert len(curves[0].splitlines()) == 4
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.cluster
 def test_program_gives_the_same_curve_on_one_node_and_on_three(tmp_path: Path) -> None:

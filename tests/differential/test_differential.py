@@ -15,7 +15,7 @@ CASES = [Case(seed=1, nodes=3), Case(seed=1, nodes=1), Case(seed=0, nodes=1), Ca
 # The program's own time limit must come first, because its report names the step.
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize(
-    "case", sweep(CASES, in_ci=2), ids=lambda case: f"seed{case.seed}-nodes{case.nodes}"
+    "case", sweep(CASES, in_ci=1), ids=lambda case: f"seed{case.seed}-nodes{case.nodes}"
 )
 def test_a_random_program_matches_the_reference(case):
     if report := run(case):

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.nodes import Place
+from tests.tiers import sweep
 
 PUT = """
 import zray
@@ -24,7 +25,9 @@ print([number for number in range(50) if kv.get(f"key-{number}") != b"value %d "
 
 
 @pytest.mark.parametrize(
-    ("tables", "options"), [("gcs", ()), ("cluster-gcs", ("--head",))], ids=["alone", "head"]
+    ("tables", "options"),
+    sweep([("gcs", ()), ("cluster-gcs", ("--head",))], in_ci=1, rows=True),
+    ids=["alone", "head"],
 )
 def test_a_corrupt_value_is_rejected_and_the_next_start_salvages_all_others(
     place: Place, tables: str, options: tuple[str, ...]

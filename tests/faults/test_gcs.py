@@ -18,6 +18,7 @@ import zray
 from tests.faults.injection import Faults
 from tests.leaks import Snapshot, command_of
 from tests.probes import gcs_pid
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
 from zray.util import kv
@@ -72,7 +73,9 @@ def put_and_get() -> None:
 
 @pytest.mark.parametrize(
     ("call", "error"),
-    [("write", errno.ENOSPC), ("sync", errno.EIO), ("write", errno.EINTR)],
+    sweep(
+        [("write", errno.ENOSPC), ("sync", errno.EIO), ("write", errno.EINTR)], in_ci=1, rows=True
+    ),
     ids=lambda each: str(each),
 )
 def test_a_write_that_fails_once_is_applied_exactly_once(

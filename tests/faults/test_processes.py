@@ -15,6 +15,7 @@ import pytest
 
 from tests.cluster.nodes import Place, line_of
 from tests.faults.injection import Faults
+from tests.tiers import sweep
 from tests.waiting import wait_until
 
 ANSWER_S = 20
@@ -159,7 +160,7 @@ def driver(faults: Faults, place: Place) -> Iterator[Driver]:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("process", ["worker", "driver"])
+@pytest.mark.parametrize("process", sweep(["worker", "driver"], in_ci=1))
 @pytest.mark.parametrize(("call", "error"), FAULTS, ids=lambda each: str(each))
 def test_workers_and_drivers_survive_the_failure_of_any_system_call(
     driver: Driver, faults: Faults, process: str, call: str, error: int

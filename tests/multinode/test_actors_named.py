@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import zray
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError
 from zray.testing import Cluster
@@ -80,8 +81,10 @@ HERE: dict[str, Any] = {"resources": {"here": 0.1}}
 THERE: dict[str, Any] = {"resources": {"there": 0.1}}
 
 
-@pytest.mark.parametrize("asker", [HERE, THERE], ids=["local caller", "remote caller"])
-@pytest.mark.parametrize("host", [HERE, THERE], ids=["local actor", "remote actor"])
+@pytest.mark.parametrize(
+    "asker", sweep([HERE, THERE], in_ci=1), ids=["local caller", "remote caller"]
+)
+@pytest.mark.parametrize("host", sweep([HERE, THERE], in_ci=1), ids=["local actor", "remote actor"])
 def test_get_if_exists_works_while_the_last_handle_is_being_dropped(
     two: Cluster, host: dict[str, Any], asker: dict[str, Any]
 ) -> None:
@@ -125,7 +128,7 @@ def test_a_kill_from_another_node_ends_the_actor_and_frees_its_name(two: Cluster
         zray.kill(again)
 
 
-@pytest.mark.parametrize("host", [HERE, THERE], ids=["local actor", "remote actor"])
+@pytest.mark.parametrize("host", sweep([HERE, THERE], in_ci=1), ids=["local actor", "remote actor"])
 def test_the_name_of_an_actor_whose_init_fails_is_free(two: Cluster, host: dict[str, Any]) -> None:
     for _ in range(ROUNDS):
         actor = Named.options(name="fails", **host).remote("failure")

@@ -11,6 +11,7 @@ import pytest
 
 import zray
 from tests.multinode.test_crashes import Resident, begun, here, marks_and_waits
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import (
     ActorDiedError,
@@ -36,7 +37,7 @@ def at(task: Any, node: TestNode, *, soft: bool = False, **options: Any) -> Any:
     return task.options(scheduling_strategy=strategy, **options)
 
 
-@pytest.mark.parametrize("way", ["killed", "stopped in order"])
+@pytest.mark.parametrize("way", sweep(["killed", "stopped in order"], in_ci=1))
 def test_tasks_with_hard_affinity_fail_with_an_error_that_names_the_dead_node(
     cluster: Cluster, victim: TestNode, tmp_path: Path, way: str
 ) -> None:

@@ -138,6 +138,7 @@ def steady_values():
     return [*makers, model] if importlib.util.find_spec("torch") else makers
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_deterministic_results_are_reconstructed_without_an_alarm(cluster):
     cluster.add_node()

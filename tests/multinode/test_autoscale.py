@@ -96,6 +96,7 @@ def test_a_burst_grows_the_cluster_which_shrinks_with_nothing_lost(scaled, tmp_p
     assert "can't begin" not in capfd.readouterr().err
 
 
+@pytest.mark.long
 def test_the_autoscaler_and_its_nodes_may_be_killed_at_any_stage(scaled, tmp_path):
     options = (*LOCAL, "--max", "3")
     refs = [gated.remote(tmp_path / "gate", n) for n in range(12)]
@@ -128,6 +129,7 @@ class Where:
         return zray.get_runtime_context().get_node_labels()["zray.io/node-type"]
 
 
+@pytest.mark.long
 def test_actors_groups_and_the_floor_start_their_types_and_keep_their_nodes(scaled):
     text = """
     provider = "local"
@@ -174,6 +176,7 @@ print("the machine is booting")
 """
 
 
+@pytest.mark.long
 def test_the_errors_of_a_command_show_in_status_and_why_until_it_works(scaled):
     place, label = scaled.place, {"note": "a b; $(false) 'c'"}
     place.program(_SCRIPT, "vm").chmod(0o700)
@@ -216,6 +219,7 @@ def test_the_wanted_number_of_nodes_is_a_metric(scaled):
             request_resources(**bad)
 
 
+@pytest.mark.long
 def test_the_autoscaler_rides_out_a_restart_of_the_head(scaled):
     scaled.autoscale(*LOCAL, "--min", "1", "--max", "1")
     scaled.await_nodes(1)
@@ -226,6 +230,7 @@ def test_the_autoscaler_rides_out_a_restart_of_the_head(scaled):
     scaled.await_nodes(1)
 
 
+@pytest.mark.long
 def test_a_lost_result_is_demand_for_a_new_node(scaled):
     scaled.autoscale("--provider", "local", "--object-store-memory", "64MiB", "--max", "1")
     ref = zray.remote(lambda: np.ones(500_000)).remote()

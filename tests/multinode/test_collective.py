@@ -13,6 +13,7 @@ import pytest
 import zray
 import zray.util.collective as col
 from tests.cluster.ranks import Rank, check_operations, each_operation, on_all, ones
+from tests.tiers import sweep
 from zray.errors import CollectiveError
 from zray.testing import Cluster
 
@@ -47,7 +48,7 @@ def ranks(three_nodes: Cluster) -> Iterator[list[Any]]:
         zray.kill(actor)
 
 
-@pytest.mark.parametrize("count", [1, 20_000])
+@pytest.mark.parametrize("count", sweep([1, 20_000], in_ci=1))
 def test_every_operation_matches_numpy_on_each_rank(ranks: list[Any], count: int) -> None:
     check_operations(on_all(ranks, each_operation, count), count)
 

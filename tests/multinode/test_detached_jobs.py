@@ -14,6 +14,7 @@ import pytest
 import zray
 from tests.cluster.nodes import COMMAND
 from tests.compat.test_runtime_env import make_wheel
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.util import state
 
@@ -87,6 +88,7 @@ def test_a_job_runs_from_its_uploaded_files_and_reports_to_a_client(cluster, pla
         assert counts == [[["FAILED"], 1], [["RUNNING"], 1]]
 
 
+@pytest.mark.long
 def test_cancel_ends_the_driver_and_its_children_on_a_standalone_node(place):
     place.start()
     job = detach(place, FOREVER, "--retries", "3")
@@ -103,6 +105,7 @@ def test_cancel_ends_the_driver_and_its_children_on_a_standalone_node(place):
     assert "child" in place.run("logs", "--job", job).stdout
 
 
+@pytest.mark.long
 def test_the_driver_and_its_tasks_get_the_runtime_env_attached_and_detached(place):
     place.env["XDG_CACHE_HOME"] = str(place.folder / "cache")
     place.start()
@@ -147,7 +150,9 @@ if step == 5:
 """
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda each: each.name)
+@pytest.mark.parametrize(
+    "number", sweep([signal.SIGKILL, signal.SIGTERM], in_ci=1), ids=lambda each: each.name
+)
 def test_a_job_is_retried_after_the_loss_of_its_node_and_resumes(cluster, place, number):
     head, victim = ("--dir", cluster.add_node().directory), cluster.add_node()
     there, journal = ("--dir", victim.directory), str(place.folder / "journal")
@@ -196,6 +201,7 @@ def test_bad_requests_say_what_to_change(place):
         assert (done.returncode, message in done.stderr) == (2, True), done.stderr
 
 
+@pytest.mark.long
 def test_each_restart_of_a_standalone_node_uses_one_retry(place):
     place.start()
     job = detach(place, FOREVER, "--retries", "1")

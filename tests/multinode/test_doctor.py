@@ -49,6 +49,7 @@ def test_doctor_reports_a_healthy_cluster_and_leaves_no_trace_in_it(place: Place
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.long
 def test_doctor_checks_ports_keys_and_joining_before_a_node_starts(place: Place) -> None:
     ports = [free_port(), free_port()]
     given = ("--port", str(ports[0]), "--bulk-port", str(ports[1]))
@@ -103,6 +104,7 @@ def test_doctor_accepts_an_advertised_address_that_forwards_to_its_port(place: P
         forwarder.close()
 
 
+@pytest.mark.long
 def test_doctor_reports_a_node_whose_bulk_port_is_unreachable(place: Place) -> None:
     """Simulates a firewall that opens only one of the two ports."""
     head = start(place, "a", "--head")
@@ -115,6 +117,7 @@ def test_doctor_reports_a_node_whose_bulk_port_is_unreachable(place: Place) -> N
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.long
 def test_doctor_reports_readable_keys_and_unfinished_rotations(place: Place) -> None:
     folder = place.folder / ".zray" / "cluster"
     assert place.run("keygen").returncode == 0

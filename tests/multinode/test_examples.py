@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.tiers import sweep
 from zray.testing import Cluster
 
 pytestmark = [
@@ -18,8 +19,8 @@ pytestmark = [
 needs_transformers = pytest.mark.skipif(find_spec("transformers") is None, reason="GRPO needs it")
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 SHORT_RUNS = {
-    "evolution_strategies": "--generations 2 --pairs 20 --target 0",
     "ppo": "--iterations 3 --workers 3 --target 0",
+    "evolution_strategies": "--generations 2 --pairs 20 --target 0",
     "apex": "--updates 100 --explorers 3 --target 0",
     "data_parallel_sgd": "--steps 20 --workers 3 --target 0.2",
     "policy_server": "--envs 8 --steps 50 --deadline 20",
@@ -71,13 +72,14 @@ def results():
     return {}
 
 
-@pytest.mark.parametrize("name", SHORT_RUNS)
+@pytest.mark.parametrize("name", sweep(SHORT_RUNS, in_ci=1))
 def test_an_example_passes_its_own_check(name, address, results, tmp_path):
     _ready, result = run(name, address, tmp_path)
     if name in ("evolution_strategies", "ppo"):  # Their results do not depend on the cluster.
         assert results.setdefault(name, result) == result
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_ppo_resumes_after_a_kill_and_ends_with_the_same_weights(results, tmp_path_factory):
     expected = results.get("ppo") or run("ppo", "local", tmp_path_factory.mktemp("whole"))[1]

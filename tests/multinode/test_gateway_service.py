@@ -26,6 +26,7 @@ from tests.cluster.nodes import COMMAND
 from tests.cluster.test_gateway import Client, Connect, connect
 from tests.house.sources import ROOT
 from tests.multinode.commands import printed
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.testing import Cluster
 
@@ -162,7 +163,11 @@ class Camera:
 
 @pytest.mark.parametrize(
     ("kind", "transport", "count", "megabytes"),
-    [("actor", "ipc", 60, 6), ("actor", "curve", 3, 40), ("far", "tcp", 250, 1)],
+    sweep(
+        [("actor", "ipc", 60, 6), ("actor", "curve", 3, 40), ("far", "tcp", 250, 1)],
+        in_ci=1,
+        rows=True,
+    ),
 )
 def test_a_client_that_reads_late_gets_more_than_the_object_store_holds(
     nodes: Cluster,
@@ -272,7 +277,7 @@ def events_of(actor: Any) -> list[Any]:
     return list(zray.get(handle.read.remote(), timeout=60))
 
 
-@pytest.mark.parametrize("last", ["call", "reader"])
+@pytest.mark.parametrize("last", sweep(["call", "reader"], in_ci=1))
 def test_the_drain_answers_calls_ends_streams_and_refuses_new_calls(
     start: Start, connect: Connect, tmp_path: Path, last: str
 ):
@@ -324,7 +329,7 @@ def test_the_drain_ends_at_its_limit_or_at_a_second_signal(
     wait_until(lambda: events_of(till)[-1] == f"left {connection}")
 
 
-@pytest.mark.parametrize("way", ["cancel", "close", "deadline"])
+@pytest.mark.parametrize("way", sweep(["cancel", "close", "deadline"], in_ci=1))
 def test_a_stream_stops_when_its_client_has_lost_interest(start: Start, connect: Connect, way: str):
     till, name, _target = create(Till, "far" if way == "close" else "actor")
     client = connect(start(name, "--timeout=600")[1], RCVHWM=1)
@@ -473,8 +478,8 @@ class New:
         return 2
 
 
-@pytest.mark.parametrize("kind", ["actor", "far", "keyed", "group"])
-@pytest.mark.parametrize("first", ["added", "quote"])
+@pytest.mark.parametrize("kind", sweep(["actor", "far", "keyed", "group"], in_ci=1))
+@pytest.mark.parametrize("first", sweep(["added", "quote"], in_ci=1))
 def test_the_gateway_follows_an_upgrade(start: Start, connect: Connect, kind: str, first: str):
     actor, name, target = create(Old, kind)
     client = connect(start(name)[1])
@@ -494,7 +499,7 @@ def test_the_gateway_follows_an_upgrade(start: Start, connect: Connect, kind: st
         client.call(f"{target}.gone")
 
 
-@pytest.mark.parametrize("kind", ["actor", "far", "keyed", "group"])
+@pytest.mark.parametrize("kind", sweep(["actor", "far", "keyed", "group"], in_ci=1))
 def test_the_gateway_needs_no_module_of_the_application(start: Start, connect: Connect, kind: str):
     _actor, name, target = create(importlib.import_module("market").Market, kind)
     client = connect(start(name)[1])

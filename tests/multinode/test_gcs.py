@@ -213,6 +213,7 @@ def test_the_gcs_process_exits_when_the_head_is_stopped_or_killed(cluster: Clust
 # ------------------------------------------------------------------------------------ nodes die
 
 
+@pytest.mark.long
 def test_a_killed_node_is_declared_dead_immediately(pair: Cluster) -> None:
     third = pair.add_node(num_cpus=1)
     made = "Counter.options(name='far', lifetime='detached').remote()"

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from typing import Any
 
+import pytest
+
 import zray
 from tests.multinode.commands import printed
 from tests.multinode.test_actor_failover import successor_of
@@ -61,6 +63,7 @@ def on(node: TestNode) -> dict[str, Any]:
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node.node_id, soft=True)}
 
 
+@pytest.mark.long
 def test_groups_and_topics_work_across_jobs_and_survive_a_node(
     cluster: Cluster, tmp_path: Any
 ) -> None:

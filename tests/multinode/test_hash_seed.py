@@ -61,6 +61,7 @@ def test_set_order_is_the_same_on_nodes_without_keys(no_leaks: object) -> None:
     assert first == second
 
 
+@pytest.mark.long
 def test_another_cluster_has_a_different_set_order(cluster: Cluster) -> None:
     with Cluster() as other:
         assert orders(cluster)[0] != orders(other)[0]

@@ -72,6 +72,7 @@ def test_a_drain_waits_until_an_idle_actor_has_two_copies_elsewhere(cluster: Clu
     assert call(head) == 4
 
 
+@pytest.mark.long
 def test_drain_status_and_stop_report_a_single_copy(cluster: Cluster) -> None:
     head, other = cluster.add_node(resources=SLOT), cluster.add_node()
     create(head, head)
@@ -86,6 +87,7 @@ def test_drain_status_and_stop_report_a_single_copy(cluster: Cluster) -> None:
     assert row["actor_id"] in done.stderr
 
 
+@pytest.mark.long
 def test_stop_waits_until_the_replica_is_written(cluster: Cluster) -> None:
     head = cluster.add_node()
     with zray.init(head.directory, namespace="copies"):

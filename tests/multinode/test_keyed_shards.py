@@ -46,6 +46,7 @@ def command(place, node, *words):
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_shards_survive_a_lost_disk_a_full_stop_and_a_restore(place):
     head = start(place, "head", "--head")
     one, two = join(place, "one", head), join(place, "two", head)
@@ -122,6 +123,7 @@ def open_listeners():
     return zray.KeyedActors(Listener, name="listeners", shards=2, **REPLICATED)
 
 
+@pytest.mark.long
 def test_subscriptions_survive_a_full_stop_and_a_restore(place):
     def publish(value):
         listeners, news = open_listeners(), zray.topic("news")

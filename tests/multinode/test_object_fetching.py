@@ -39,6 +39,7 @@ def pulls(node: TestNode, purpose: str) -> int:
     return int(asked(node, "status")["cluster"]["transfers"][f"pulls_{purpose}"])
 
 
+@pytest.mark.long
 def test_wait_without_fetch_local_transfers_nothing(three_nodes: Cluster) -> None:
     maker = at(Maker, "second").remote()
     (ref,) = zray.get(maker.make.remote(4 * MB), timeout=30)

@@ -104,6 +104,7 @@ def test_objects_that_an_actor_has_put_outlive_its_node(hosts: Cluster) -> None:
         assert zray.get(store.all.remote(), timeout=30) == (0, [3, 4])
 
 
+@pytest.mark.long
 def test_objects_that_an_actor_passes_to_another_outlive_its_node(hosts: Cluster) -> None:
     """The call is still running when the node dies, so no reply triggers the replication."""
     with zray.init(hosts.address):
@@ -146,6 +147,7 @@ def test_an_actors_arguments_are_available_after_its_restart(hosts: Cluster) -> 
         assert zray.get(store.all.remote(), timeout=30) == (16, [7, 8])
 
 
+@pytest.mark.long
 def test_objects_that_an_actor_references_outlive_its_owner_node(hosts: Cluster) -> None:
     """The actor runs on its owner node, which also stores the objects."""
     home = hosts.nodes[1]

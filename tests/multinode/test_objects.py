@@ -45,6 +45,7 @@ def nothing_left(request: pytest.FixtureRequest) -> Iterator[None]:
         await_nothing_left(request.getfixturevalue("three_nodes"))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_large_arrays_are_transferred_in_both_directions(three_nodes: Cluster) -> None:
     array = np.ones(LARGE, dtype=np.uint8)

@@ -69,6 +69,7 @@ def test_copies_are_evicted_and_an_object_larger_than_the_store_goes_to_disk(
         assert zray.get(task, timeout=20) == 40 * MB, "the object is larger than that store"
 
 
+@pytest.mark.long
 def test_spilled_results_are_restored_for_a_remote_reader(cluster: Cluster) -> None:
     """The results stay on the node that created them, and exceed its store."""
     cluster.add_node(num_cpus=1)

@@ -14,6 +14,7 @@ import zray
 from tests.multinode.test_actor_failover import successor_of
 from tests.multinode.test_lineage import is_copied
 from tests.multinode.test_reconstruction import added, filled, on
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
 
@@ -40,7 +41,7 @@ def await_copy(node: TestNode, *others: TestNode) -> None:
     )
 
 
-@pytest.mark.parametrize("more", [0, 2])
+@pytest.mark.parametrize("more", sweep([0, 2], in_ci=1))
 def test_results_of_tasks_submitted_on_a_dead_node_are_reconstructed(
     cluster: Cluster, more: int
 ) -> None:

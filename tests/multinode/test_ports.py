@@ -18,6 +18,7 @@ from tests.cluster.nodes import Place
 from tests.multinode.forwarder import Forwarder, free_port
 from tests.multinode.objects import MB, at, ones, total
 from tests.probes import gcs_pid
+from tests.tiers import sweep
 from zray.state import ask
 from zray.util import kv
 
@@ -77,6 +78,7 @@ def test_a_node_listens_on_two_ports_and_the_gcs_on_none(place: Place) -> None:
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.long
 def test_nodes_behind_nat_are_reached_at_their_advertised_addresses(place: Place) -> None:
     """Both external ports differ from the bound ones."""
     ports = [free_port() for _ in range(4)]
@@ -106,7 +108,7 @@ def test_nodes_behind_nat_are_reached_at_their_advertised_addresses(place: Place
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no ::1")
-@pytest.mark.parametrize("keys", [(), ("--keys", "none")])
+@pytest.mark.parametrize("keys", sweep([(), ("--keys", "none")], in_ci=1))
 def test_a_cluster_works_over_ipv6(place: Place, keys: tuple[str, ...]) -> None:
     head = start(place, "a", "--head", "--host", "::1", *keys)
     assert head["address"].startswith("[::1]:")

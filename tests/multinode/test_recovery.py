@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 import zray
 from tests import probes
@@ -64,6 +65,7 @@ def test_an_actor_survives_its_executing_node(cluster: Cluster) -> None:
     assert not [text for text in logs if "damaged journal" in text]
 
 
+@pytest.mark.long
 def test_a_checkpoint_does_not_mix_up_the_arguments_of_queued_calls(cluster: Cluster) -> None:
     """Regression: a checkpoint released the arguments that the journal had prefetched."""
 

@@ -5,6 +5,7 @@ import time
 import pytest
 
 import zray
+from tests.tiers import sweep
 from tests.waiting import wait_until
 
 LARGE = 1 << 20
@@ -34,7 +35,7 @@ class Log:
         return self.sizes
 
 
-@pytest.mark.parametrize("recovery", ["replay", "state"])
+@pytest.mark.parametrize("recovery", sweep(["replay", "state"], in_ci=1))
 def test_a_call_whose_argument_has_died_with_its_sender_runs_at_the_retry(
     cluster, recovery, tmp_path
 ):

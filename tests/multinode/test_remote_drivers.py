@@ -23,6 +23,7 @@ from tests.cluster.nodes import Place, line_of
 from tests.leaks import Snapshot, command_of
 from tests.multinode.commands import printed
 from tests.multinode.test_start_join import start
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray import errors
 from zray.state import ask
@@ -165,6 +166,7 @@ def test_a_remote_drivers_actor_restarts_while_other_nodes_call_it(
     assert "shut out" not in Path(nodes.nodes[0].directory, "node.log").read_text()
 
 
+@pytest.mark.long
 def test_a_node_that_rejoins_with_a_new_id_serves_a_remote_driver(
     connect: Callable[..., Any], nodes: Cluster
 ) -> None:
@@ -244,6 +246,7 @@ def test_a_detached_actor_outlives_the_remote_driver_that_created_it(
     zray.kill(kept)
 
 
+@pytest.mark.long
 def test_files_of_a_runtime_env_reach_every_node_and_stay_with_detached_actors(
     nodes: Cluster, connect: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -284,7 +287,7 @@ sys.stdin.readline()
 """
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
+@pytest.mark.parametrize("how", sweep([signal.SIGKILL, signal.SIGINT], in_ci=1))
 def test_the_resources_of_a_killed_driver_are_released(
     place: Place, nodes: Cluster, how: int
 ) -> None:
@@ -340,6 +343,7 @@ def test_init_fails_if_nothing_listens_on_the_port(no_leaks: Snapshot) -> None:
     assert "zray-node status" in said
 
 
+@pytest.mark.long
 def test_init_fails_if_another_program_listens_on_the_port(standing: Cluster) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
@@ -366,6 +370,7 @@ def test_init_fails_without_keys_if_the_cluster_requires_them(standing: Cluster)
     assert "does not let this driver join" in refused(address_of(standing), keys="none")
 
 
+@pytest.mark.long
 def test_init_fails_if_the_cluster_cannot_reach_the_driver(standing: Cluster) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # Bound but not listening, so connections are refused.
@@ -391,6 +396,7 @@ print(context.address, context.node_id, len(zray.nodes()))
 """
 
 
+@pytest.mark.long
 def test_a_node_of_the_cluster_on_this_machine_is_used(place: Place) -> None:
     head = start(
         place, "--head", "--grace-s", "120", "--num-cpus", "1", "--dir", str(place.folder / "a")
@@ -418,6 +424,7 @@ def test_a_node_of_the_cluster_on_this_machine_is_used(place: Place) -> None:
     assert "no node answers at" in gone.stderr
 
 
+@pytest.mark.long
 def test_without_an_address_init_uses_the_last_running_node_or_starts_its_own(
     place: Place,
 ) -> None:
@@ -438,6 +445,7 @@ def test_without_an_address_init_uses_the_last_running_node_or_starts_its_own(
     assert not out.startswith(str(place.node))
 
 
+@pytest.mark.long
 def test_run_takes_an_address_and_keys(place: Place, nodes: Cluster) -> None:
     assert nodes.keys is not None
     program = place.program(SHOWS, "shows.py")

@@ -23,6 +23,7 @@ import pytest
 import zray
 from tests.cluster.nodes import Place
 from tests.multinode.test_voters import SMALL, start
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray import errors
 
@@ -113,7 +114,7 @@ def delete_state(place: Place, node: Node) -> int:
 
 @pytest.mark.parametrize(
     ("role", "options"),
-    [((), {}), ((), DURABLE), (("--head",), DURABLE)],
+    sweep([((), {}), ((), DURABLE), (("--head",), DURABLE)], in_ci=1, rows=True),
     ids=["standalone", "standalone-durable", "head-durable"],
 )
 def test_an_actor_comes_back_after_a_stop_and_after_a_kill(
@@ -131,6 +132,7 @@ def test_an_actor_comes_back_after_a_stop_and_after_a_kill(
     wait_until(lambda: len(journals(node)) == 1, what="the removal of the earlier names")
 
 
+@pytest.mark.long
 def test_timers_and_stored_own_handles_work_after_revivals_without_durable(place: Place) -> None:
     class Clock:
         def __init__(self, _key: Any = None) -> None:
@@ -229,7 +231,7 @@ def test_stored_handles_timers_and_subscriptions_reach_a_revived_actor(place: Pl
         stop(place, node)
 
 
-@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+@pytest.mark.parametrize("role", sweep([(), ("--head",)], in_ci=1), ids=["standalone", "head"])
 def test_an_ended_actor_keeps_its_state_until_that_is_deleted(
     place: Place, role: tuple[str, ...]
 ) -> None:
@@ -266,7 +268,7 @@ def test_a_damaged_journal_is_reported_and_kept(place: Place) -> None:
     assert journal.read_bytes() == damaged
 
 
-@pytest.mark.parametrize("role", [(), ("--head",)], ids=["standalone", "head"])
+@pytest.mark.parametrize("role", sweep([(), ("--head",)], in_ci=1), ids=["standalone", "head"])
 def test_a_revived_actor_has_its_upgraded_class_and_its_import_path(
     place: Place, role: tuple[str, ...]
 ) -> None:
@@ -298,6 +300,7 @@ def test_a_revived_actor_has_its_upgraded_class_and_its_import_path(
         assert zray.get(team.all.seven.remote(), timeout=30) == [7, 7]
 
 
+@pytest.mark.long
 def test_an_actor_follows_its_node_into_a_cluster_and_out_of_it(place: Place) -> None:
     node = start(place, "a")
     create(node, durable=True)
@@ -314,6 +317,7 @@ def test_a_private_node_refuses_durable_true() -> None:
 
 
 # No other test uses this address, so none takes the head's port while it is down.
+@pytest.mark.long
 @pytest.mark.parametrize(
     "role", [(), ("--head", "--host", "127.0.63.1")], ids=["standalone", "head"]
 )
@@ -339,6 +343,7 @@ def test_the_default_directory_may_be_deleted_by_a_reboot(
         assert zray.get(zray.get_actor("visits").read.remote("note")) == "from the working_dir"
 
 
+@pytest.mark.long
 def test_a_node_warns_if_its_former_port_is_in_use(place: Place) -> None:
     first = start(place, "a", "--head", "--host", "127.0.63.2")
     stop(place, first)
@@ -356,6 +361,7 @@ def join(place: Place, name: str, head: Node, *options: str) -> Node:
     return start(place, name, "--join", head["address"], *options)
 
 
+@pytest.mark.long
 def test_the_replica_revives_an_actor_whose_node_stays_away(place: Place) -> None:
     head = start(place, "head", "--head")
     one = join(place, "one", head, *SLOT)
@@ -391,6 +397,7 @@ def test_the_handle_in_a_running_key_reaches_an_actor_after_its_node_has_restart
         assert zray.get(holder.add.remote(), timeout=30) == 6
 
 
+@pytest.mark.long
 def test_a_remote_driver_creates_finds_and_deletes_a_durable_actor(place: Place) -> None:
     head = start(place, "head", "--head", "--keys", "none")
     for _ in range(2):
@@ -406,7 +413,7 @@ def test_a_remote_driver_creates_finds_and_deletes_a_durable_actor(place: Place)
         wait_until(partial(lambda node: not journals(node), head))
 
 
-@pytest.mark.parametrize("options", [{"durable": True}, REPLICATED], ids=str)
+@pytest.mark.parametrize("options", sweep([{"durable": True}, REPLICATED], in_ci=1), ids=str)
 def test_a_restored_cluster_has_the_actors_of_the_backup(
     place: Place, options: dict[str, Any]
 ) -> None:

@@ -15,6 +15,7 @@ import pytest
 import zray
 from tests.cluster.serving import NAMESPACE, Program
 from tests.multinode.test_drain import drain
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray import errors
 from zray.testing import Cluster
@@ -72,7 +73,7 @@ def test_other_nodes_can_call_a_served_object(program: Program) -> None:
 
 
 @places
-@pytest.mark.parametrize("end", ["embedded.close()", "kill"])
+@pytest.mark.parametrize("end", sweep(["embedded.close()", "kill"], in_ci=1))
 def test_remote_callers_get_an_error_when_the_serving_program_ends(
     program: Program, end: str
 ) -> None:

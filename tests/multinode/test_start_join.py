@@ -50,6 +50,7 @@ def test_a_head_creates_private_keys_and_prints_the_join_command(place: Place) -
     place.await_no_process()
 
 
+@pytest.mark.long
 def test_status_at_each_node_shows_both_with_resources_and_labels(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     other = start(
@@ -78,6 +79,7 @@ def test_status_at_each_node_shows_both_with_resources_and_labels(place: Place) 
     place.await_no_process()
 
 
+@pytest.mark.long
 def test_stop_ends_one_node_and_the_others_continue(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     start(place, "--join", head["address"], "--num-cpus", "1", "--dir", str(place.folder / "b"))
@@ -90,6 +92,7 @@ def test_stop_ends_one_node_and_the_others_continue(place: Place) -> None:
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.long
 def test_nodes_on_one_machine_restart_in_any_order_with_their_original_commands(
     place: Place,
 ) -> None:
@@ -108,6 +111,7 @@ def test_nodes_on_one_machine_restart_in_any_order_with_their_original_commands(
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.long
 def test_a_killed_node_disappears_from_the_status_of_the_others(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     other = start(
@@ -118,6 +122,7 @@ def test_a_killed_node_disappears_from_the_status_of_the_others(place: Place) ->
     assert place.run("stop", "--dir", head["directory"]).returncode == 0
 
 
+@pytest.mark.long
 def test_a_node_with_foreign_keys_is_rejected_with_the_reason(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     foreign = str(place.folder / "foreign")
@@ -160,6 +165,7 @@ def test_invalid_options_are_rejected_with_the_reason_before_a_node_starts(
     assert not (place.folder / ".zray" / "cluster" / "keys.json").exists()
 
 
+@pytest.mark.long
 def test_a_port_in_use_is_reported_without_a_traceback(place: Place) -> None:
     head = start(place, "--head", "--num-cpus", "1", "--dir", str(place.folder / "a"))
     port = head["address"].rpartition(":")[2]
@@ -171,6 +177,7 @@ def test_a_port_in_use_is_reported_without_a_traceback(place: Place) -> None:
     assert place.run("stop").returncode == 0
 
 
+@pytest.mark.long
 def test_cluster_settings_come_from_environment_variables_and_files(place: Place) -> None:
     (place.folder / "zray.toml").write_text('head = true\n[labels]\nzone = "file"\n')
     head = start(place, "--num-cpus", "1", "--dir", str(place.folder / "a"))

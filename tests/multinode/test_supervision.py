@@ -43,6 +43,7 @@ def on(resource: str, **options: Any) -> Any:
     return Ledger.options(resources={resource: 0.01}, **options)
 
 
+@pytest.mark.long
 def test_watches_and_policies_work_across_nodes_and_their_loss(cluster: Cluster) -> None:
     head = cluster.add_node(resources={"a": 1})
     second = cluster.add_node(resources={"b": 1})

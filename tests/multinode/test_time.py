@@ -47,6 +47,7 @@ def large():
     return np.ones(1 << 18)
 
 
+@pytest.mark.long
 def test_deadlines_and_timers_work_between_nodes_and_survive_the_loss_of_one(cluster, tmp_path):
     head, doomed = cluster.add_node(), cluster.add_node(resources={"doomed": 1})
     cluster.add_node(resources={"far": 1})

@@ -121,6 +121,7 @@ def test_a_program_survives_the_heads_death_and_the_head_rejoins(place: Place) -
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.long
 @pytest.mark.timeout(150)
 def test_after_a_power_loss_a_voter_stays_up_and_names_the_voters_that_it_waits_for(
     place: Place,

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from tests.tiers import sweep
+
 pytestmark = pytest.mark.timeout(180)
 
 
@@ -14,7 +16,7 @@ def add_default_route_elsewhere(host, address):
     )
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "::", "head"])
+@pytest.mark.parametrize("host", sweep(["0.0.0.0", "::", "head"], in_ci=1))
 def test_a_head_without_a_default_route_prints_an_address_that_others_can_use(hosts, host):
     head, other = hosts.add("head"), hosts.add("other")
     head.run("ip route flush exact 0.0.0.0/0")

@@ -16,6 +16,7 @@ signal.pause()
 """
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_failovers_and_reboots_of_the_cluster_draw_on_the_same_retries(hosts):
     head, worker = hosts.add("head"), hosts.add("worker")

@@ -95,6 +95,7 @@ def test_objects_are_in_the_clear_only_while_both_nodes_choose_and_reach_the_pla
     finish(mover)
 
 
+@pytest.mark.long
 def test_lanes_need_no_further_port_and_survive_resets_also_from_behind_nat(hosts):
     head, worker = hosts.add("head"), hosts.add("worker")
     laptop = hosts.add("laptop", behind_nat=True)

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.netns.hosts import BULK_PORT, PORT
+from tests.tiers import sweep
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(180)
@@ -110,6 +111,7 @@ def test_resets_and_a_closed_transfer_port_only_delay_calls_and_objects(hosts):
     wait_until(lambda: "nothing is wrong" in status(), 30)
 
 
+@pytest.mark.long
 def test_a_firewall_that_resets_every_packet_is_not_taken_for_an_exit(hosts):
     head, worker = hosts.add("head"), hosts.add("worker")
     head.start_head("--lease-s", "30")
@@ -123,6 +125,7 @@ def test_a_firewall_that_resets_every_packet_is_not_taken_for_an_exit(hosts):
     finish(caller)
 
 
+@pytest.mark.long
 def test_a_link_that_is_full_for_longer_than_a_lease_ends_nothing(hosts):
     head, worker = hosts.add("head"), hosts.add("worker", mbit=20)
     head.start_head("--lease-s", "3")
@@ -161,6 +164,7 @@ def test_a_laptop_behind_nat_needs_one_port_of_one_node(hosts):
     assert "trained" in laptop.run(script + "; zray-node status --address $ZRAY_ADDRESS")
 
 
+@pytest.mark.long
 def test_a_silent_name_server_stops_no_link(hosts):
     head, worker, late = (hosts.add(name) for name in ("head", "worker", "late"))
     hosts.publish_names()
@@ -178,7 +182,9 @@ def test_a_silent_name_server_stops_no_link(hosts):
     assert worker.python(COUNT).wait() == "2"
 
 
-@pytest.mark.parametrize("advertise", [(), ("--advertise", "head")], ids=["address", "name"])
+@pytest.mark.parametrize(
+    "advertise", sweep([(), ("--advertise", "head")], in_ci=1), ids=["address", "name"]
+)
 def test_actors_outlive_reboots_of_the_head_with_the_same_and_with_new_addresses(hosts, advertise):
     head, worker = hosts.add("head"), hosts.add("worker", rtt_ms=20)
     hosts.publish_names()
@@ -192,6 +198,7 @@ def test_actors_outlive_reboots_of_the_head_with_the_same_and_with_new_addresses
         assert worker.python(COUNT).wait() == str(count)
 
 
+@pytest.mark.long
 def test_a_node_at_its_hard_file_limit_refuses_a_peer_and_keeps_running(hosts):
     head = hosts.add("head")
     head.run(

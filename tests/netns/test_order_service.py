@@ -73,6 +73,7 @@ def audit(host, count, *, is_settled=False):
     return seen[0]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_money_and_stock_add_up_after_a_lost_disk_an_upgrade_and_a_full_stop(hosts: Hosts):
     head, second, lost = map(hosts.add, ("head", "second", "lost"))

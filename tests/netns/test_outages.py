@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from tests.netns.hosts import Hosts
 from tests.waiting import wait_until
 
@@ -59,6 +61,7 @@ def test_a_node_that_restarts_during_a_partition_waits_for_the_clusters_tables(h
     assert {key: each.wait().splitlines()[-1] for key, each in programs.items()} == REQUESTS
 
 
+@pytest.mark.long
 def test_an_outage_of_five_seconds_ends_no_actor_with_the_default_lease(hosts: Hosts):
     head, worker = hosts.add("head"), hosts.add("worker", rtt_ms=20)
     head.start_head()

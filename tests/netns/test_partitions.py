@@ -17,6 +17,7 @@ import pytest
 
 import zray
 from tests.netns.conftest import Fleet, Node
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, NodeDiedError, WorkerCrashedError
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -116,7 +117,7 @@ def test_a_partition_of_one_second_only_delays_work(fleet: Fleet, tmp_path: Path
     assert all("is gone" not in node.log() for node in fleet.nodes)
 
 
-@pytest.mark.parametrize("direction", ["both", "from the host", "to the host"])
+@pytest.mark.parametrize("direction", sweep(["both", "from the host", "to the host"], in_ci=1))
 def test_a_partitioned_node_is_declared_dead_and_rejoins_with_a_new_id(
     fleet: Fleet, tmp_path: Path, direction: str
 ) -> None:
@@ -180,6 +181,7 @@ def mend(fleet: Fleet, host: Node, direction: str) -> None:
             other.restore_towards(host.machine)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_node_partitioned_for_half_a_minute_restarts_and_rejoins_later(

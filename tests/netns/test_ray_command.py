@@ -52,6 +52,7 @@ assert (info.status, info.metadata, zray.get(kept)) == (JobStatus.STOPPED, {"tea
 """
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_a_launch_script_starts_a_cluster_runs_jobs_and_stops_it(hosts):
     head, worker, laptop = map(hosts.add, ("head", "worker", "laptop"))

@@ -108,6 +108,7 @@ def test_other_machines_import_the_current_modules_of_a_script(machines):
         ]
 
 
+@pytest.mark.long
 def test_modules_work_beside_preload_and_a_working_dir_and_can_be_switched_off(machines):
     head, worker, _laptop = machines
     head.write("model.py", "import os\nPID = os.getpid()")
@@ -157,6 +158,7 @@ def test_a_detached_actor_keeps_its_modules_and_an_upgrade_replaces_them(machine
     assert laptop.python(script(start, upgrade)).wait().split() == ["old", "newer", "newer"]
 
 
+@pytest.mark.long
 def test_a_detached_job_in_a_subfolder_has_its_modules_everywhere(machines):
     head, _worker, _laptop = machines
     head.write("scripts/model.py", LIBRARY)
@@ -209,6 +211,7 @@ def test_all_machines_run_the_drivers_version_of_a_package_elsewhere(machines):
         worker.path(f"{HOME}/site-packages/shop").unlink()
 
 
+@pytest.mark.long
 def test_a_module_or_a_data_file_that_a_machine_does_not_get_is_named(machines):
     head, worker, _laptop = machines
     head.write("private.py", "VALUE = 1")
@@ -291,6 +294,7 @@ def test_work_that_one_node_cannot_load_runs_on_another(machines):
     laptop.python(script(program)).wait()
 
 
+@pytest.mark.long
 def test_leased_tasks_leave_a_node_that_cannot_load_them(machines):
     head, _worker, _laptop = machines
     program = """
@@ -308,6 +312,7 @@ def test_leased_tasks_leave_a_node_that_cannot_load_them(machines):
     head.python(script(program)).wait()
 
 
+@pytest.mark.long
 def test_a_late_node_gets_the_modules_and_with_another_python_only_its_own_work(network, machines):
     head, late = machines[0], network.add("late")
     late.env["PYTHONPATH"] = f"{HOME}/site-packages"
@@ -363,6 +368,7 @@ def test_a_remote_driver_resumes_and_deletes_its_durable_state(machines):
     assert not [*worker.path(f"{HOME}/runs/7").glob("*.journal")]
 
 
+@pytest.mark.long
 def test_a_task_resumes_the_state_that_a_task_on_another_machine_has_created(machines):
     head, worker, _laptop = machines
     program = """

@@ -7,7 +7,7 @@ from tests.tiers import sweep
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("load", sweep(LOADS, in_ci=2))
+@pytest.mark.parametrize("load", sweep(LOADS, in_ci=1))
 def test_the_policy_stays_close_to_an_oracle_and_does_not_flap(load):
     tasks = arrivals(load, 1)
     ours, best = Simulation(tasks, 1).run(), oracle(tasks)

@@ -11,6 +11,7 @@ from statistics import median
 import pytest
 
 from tests.sim.cluster import BOTTOM_UP, CENTRAL, RANDOM, Cluster, Costs, Load, RunStats
+from tests.tiers import sweep
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -66,7 +67,7 @@ def test_a_burst_at_one_node_spreads_to_all_nodes(seed: int):
     assert max(node.done for node in cluster.nodes) < 1.6 * outcome.done / 30
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sweep(range(4), in_ci=1))
 def test_the_only_idle_node_is_not_overloaded(seed: int):
     """29 nodes have 400 ms of work each. The idle node must get only its fair share."""
     cluster = Cluster(30, BOTTOM_UP, IDLE, seed=seed)
@@ -118,6 +119,7 @@ def test_cpus_are_rarely_idle_while_tasks_are_queued_elsewhere():
     assert wasted < 0.05 * samples, "CPUs were idle while tasks waited elsewhere"
 
 
+@pytest.mark.long
 def test_bottom_up_scheduling_scales_better_than_random_and_central_scheduling():
     """Bottom-up delay is independent of the cluster size. Random and central placement queue up.
 

@@ -10,6 +10,7 @@ import zray
 from tests.sim.programs import ON_SLOT, SLOT, getpid, near
 from tests.sim.real_process import RealWorker
 from tests.sim.scenario import scenario
+from tests.tiers import sweep
 from zray.errors import ReplayError
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -167,7 +168,7 @@ def test_a_creation_resumes_the_intact_copy(cluster, damaged):
         assert zray.get(tally.add.remote()) == 3
 
 
-@pytest.mark.parametrize("damage", ["empty", "missing", "garbage"])
+@pytest.mark.parametrize("damage", sweep(["empty", "missing", "garbage"], in_ci=1))
 @scenario
 def test_a_shard_with_a_damaged_database_restarts_from_its_replica(cluster, damage):
     class Key(Tally):

@@ -311,6 +311,7 @@ def test_dead_callers_leave_room_in_the_record_of_started_calls(cluster, monkeyp
         assert zray.get(queued) == 1
 
 
+@pytest.mark.long
 @scenario
 def test_an_actor_that_has_forgotten_all_callers_keeps_its_objects_through_a_crash(cluster):
     def visit(counter):

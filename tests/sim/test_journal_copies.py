@@ -7,6 +7,7 @@ import pytest
 import zray
 from tests.sim.programs import ON_SLOT, SLOT, Log, near
 from tests.sim.scenario import scenario
+from tests.tiers import sweep
 from zray.cli.journal_copies import under_replicated
 from zray.errors import ReplayError
 
@@ -39,8 +40,8 @@ def wait_for_two_copies(cluster):
     assert len(holders(cluster)) >= 2
 
 
-@pytest.mark.parametrize("removal", ["drain", "kill"])
-@pytest.mark.parametrize("placement", ["owner node", "other node", "pending"])
+@pytest.mark.parametrize("removal", sweep(["drain", "kill"], in_ci=1))
+@pytest.mark.parametrize("placement", sweep(["owner node", "other node", "pending"], in_ci=1))
 @scenario
 def test_an_idle_actor_survives_the_removal_of_all_its_nodes_in_turn(cluster, removal, placement):
     """A pending actor waits for a resource that only its first node had."""

@@ -5,6 +5,7 @@ import pytest
 import zray
 from tests.sim import programs
 from tests.sim.scenario import scenario
+from tests.tiers import sweep
 from zray.util import (
     get_placement_group,
     placement_group,
@@ -49,7 +50,7 @@ def test_a_group_ends_with_its_driver_and_a_detached_one_does_not(cluster):
         cluster.run_until(are_all_free)
 
 
-@pytest.mark.parametrize("victim", [1, 2, 3])
+@pytest.mark.parametrize("victim", sweep([1, 2, 3], in_ci=1))
 @scenario
 def test_killing_a_node_during_group_creation_leaks_nothing(cluster, victim):
     """Any node but the head may be the coordinator, a participant, or both."""

@@ -87,6 +87,7 @@ def functions_of_shards():
     }
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_sweep_enters_most_functions_of_shards():
     functions, entered = functions_of_shards(), set()

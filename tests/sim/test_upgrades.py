@@ -56,6 +56,7 @@ def assert_upgraded_and_unpinned(cluster, node):
         zray.kill(actor)
 
 
+@pytest.mark.long
 @scenario
 def test_the_state_waits_for_a_slow_owner_node(cluster):
     head = cluster.start(lease_s=100)

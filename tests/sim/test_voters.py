@@ -27,7 +27,7 @@ def one_collection() -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=3))
+@pytest.mark.parametrize("group", sweep(range(GROUPS), in_ci=1))
 def test_voters_lose_no_acknowledged_write(group: int, seed: int | None) -> None:
     seeds = range(group, SEEDS, GROUPS) if seed is None else [seed] * (group == 0)
     for number in seeds:

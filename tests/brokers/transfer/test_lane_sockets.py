@@ -12,6 +12,7 @@ import pytest
 import zmq
 
 from tests.brokers.transfer.test_io_thread import MIB, End, settle
+from tests.tiers import sweep
 from zray.brokers.transfer import lanes
 from zray.brokers.transfer.commands import Arrived
 from zray.net import fds, transfer_ports, transfer_sockets
@@ -106,7 +107,7 @@ def thread_times():
     return {each.id: each.user_time + each.system_time for each in psutil.Process().threads()}
 
 
-@pytest.mark.parametrize("options", [{}, PLAIN], ids=["encrypted", "plain"])
+@pytest.mark.parametrize("options", sweep([{}, PLAIN], in_ci=1), ids=["encrypted", "plain"])
 def test_lanes_have_threads_and_descriptors_only_while_objects_move(nodes, impatient, options):
     source, puller = nodes.add(**options), nodes.add(**options)
     nodes.finish(source, puller, nodes.start(source, puller, 1))  # This starts pyzmq's thread.
@@ -187,7 +188,7 @@ def test_a_node_that_joins_at_the_wide_port_keeps_its_connection(nodes, impatien
     assert puller.bulk.has_connection_from(source.name)
 
 
-@pytest.mark.parametrize("options", [{}, PLAIN], ids=["encrypted", "plain"])
+@pytest.mark.parametrize("options", sweep([{}, PLAIN], in_ci=1), ids=["encrypted", "plain"])
 def test_resets_of_all_lanes_lose_no_byte(nodes, options):
     source, puller = nodes.add(**options), nodes.add(**options)
     nodes.widen(source, puller)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cluster.nodes import Place
 from tests.waiting import wait_until
 from zray.jobs.table import JobTable
 from zray.launch.admin_client import AdminClient
 
 
+@pytest.mark.long
 def test_the_files_of_a_job_go_with_its_record(place: Place) -> None:
     place.start()
     (place.node / "jobs/mine").mkdir(parents=True)

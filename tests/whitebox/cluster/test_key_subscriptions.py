@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 import zray
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray import errors
 from zray.client import global_state
@@ -334,8 +335,8 @@ assert [row.backlog for row in rows if row.conflates] == [1]
 """
 
 
-@pytest.mark.parametrize("namespace", ["", "named"])
-@pytest.mark.parametrize("address", ["local", "persistent"])
+@pytest.mark.parametrize("namespace", sweep(["", "named"], in_ci=1))
+@pytest.mark.parametrize("address", sweep(["local", "persistent"], in_ci=1))
 def test_idle_keys_get_the_first_message_of_a_later_run(place, address, namespace):
     if address == "persistent":
         place.start()

@@ -6,6 +6,7 @@ import pytest
 
 import zray
 from tests.cluster.test_platforms import run
+from tests.tiers import sweep
 
 BREAK_WORKERS = """
 import sys
@@ -33,16 +34,21 @@ for ref in refs:
 
 @pytest.mark.parametrize(
     ("method", "kind"),
-    [
-        ("thread_limits.ThreadLimits.apply", "OSError"),
-        ("task_executor.TaskExecutor.run", "zray.exceptions.WorkerCrashedError"),
-    ],
+    sweep(
+        [
+            ("thread_limits.ThreadLimits.apply", "OSError"),
+            ("task_executor.TaskExecutor.run", "zray.exceptions.WorkerCrashedError"),
+        ],
+        in_ci=1,
+        rows=True,
+    ),
 )
 def test_an_error_between_two_tasks_fails_a_task_with_that_error(place, method, kind):
     out = run(place, PRINT_ERRORS.format(kind=kind), startup=BREAK_WORKERS.format(method=method))
     assert out == "True\nTrue\n"
 
 
+@pytest.mark.long
 def test_a_node_of_the_previous_release_is_reported_and_can_be_stopped(place):
     other_protocol = "import zray.protocol.limits as limits; limits.PROTOCOL_VERSION = 2"
     site = place.program(other_protocol, "sitecustomize.py", "site").parent

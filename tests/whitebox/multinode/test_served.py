@@ -9,6 +9,7 @@ import pytest
 import zray
 from tests.cluster.serving import NAMESPACE, Prices
 from tests.multinode.test_served import SERVE, beside_a_node, got, nodes, program
+from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.brokers.peers.backpressure import HIGH_WATER_BYTES
 from zray.client import global_state
@@ -21,7 +22,7 @@ SIZE = 60_000
 """The size of an argument that is inlined in its call."""
 
 
-@pytest.mark.parametrize("kind", ["program", "worker"])
+@pytest.mark.parametrize("kind", sweep(["program", "worker"], in_ci=1))
 def test_remote_callers_hold_back_their_calls_while_an_actor_is_busy(
     nodes: Cluster, kind: str, tmp_path: Path
 ) -> None:

@@ -14,6 +14,8 @@ import signal
 from functools import partial
 from typing import Any
 
+import pytest
+
 from tests import probes
 from tests.multinode.commands import printed
 from tests.multinode.test_keys import change_keys, log_of, says
@@ -39,6 +41,7 @@ def voters(at: TestNode) -> set[str]:
     return {row["voter_id"] for row in probes.voters(at.directory)}
 
 
+@pytest.mark.long
 def test_tables_and_keys_outlive_the_head(cluster: Cluster) -> None:
     head, one, two = (cluster.add_node(num_cpus=1) for _ in range(3))
     folders = [str(cluster._keys), *cluster._issued_keys]

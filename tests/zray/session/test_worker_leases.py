@@ -7,6 +7,7 @@ import pytest
 from tests.lease_cluster import LeaseCluster
 from tests.outbox import taken
 from tests.task_client import ERROR, ONE, TWO, WORKER, Client
+from tests.tiers import sweep
 from tests.whitebox.cluster.interrupting import interrupted_at, places_of
 from zray.protocol import messages
 from zray.protocol.limits import BATCH_TASKS, LEASED_BACKLOG_US, LEASED_TASK_US
@@ -437,7 +438,7 @@ def test_each_task_gets_exactly_one_outcome_in_random_runs():
 
 
 @pytest.mark.usefixtures("no_collector")
-@pytest.mark.parametrize("hook", ["tracer", "profiler"])
+@pytest.mark.parametrize("hook", sweep(["tracer", "profiler"], in_ci=1))
 @pytest.mark.slow
 def test_an_asynchronous_exception_at_any_point_loses_and_repeats_no_task(hook):
     """Interrupts each kind of event at the first and last visit of each code location."""
