@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from typing import Any
 
 import zray
@@ -38,6 +40,12 @@ def measure(bench: Bench) -> list[Curve]:
     return [once, actors, shared]
 
 
+def _import_s() -> float:
+    """Time the import inside a new interpreter, whose own start varies by more than that."""
+    program = "from time import perf_counter as now; at = now(); import zray; print(now() - at)"
+    return float(subprocess.check_output([sys.executable, "-c", program]))
+
+
 def _once(bench: Bench) -> Curve:
     curve = Curve(
         "once",
@@ -47,10 +55,8 @@ def _once(bench: Bench) -> Curve:
         ),
     )
     times = 2 if bench.quick else 5
-    # Take the minimum of alternating runs, because noise would look like import time.
-    pairs = [(limits.python_s("pass"), limits.python_s("import zray")) for _ in range(times * 2)]
-    raw_s = min(raw for raw, _ in pairs)
-    import_s = min(with_import for _, with_import in pairs) - raw_s
+    raw_s = min(limits.python_s("pass") for _ in range(times * 2))
+    import_s = measuring.median([_import_s() for _ in range(times * 2)])
     samples: dict[str, list[float]] = {"init()": [], "first task": [], "shutdown()": []}
     pss: list[float] = []
     for _ in range(times):

@@ -344,6 +344,7 @@ def load_class(digest: bytes, data: bytes | None = None) -> type[Any]:
             digest, loaded.definition.data if loaded else data or stored_code.fetch(digest)
         )
         loaded.install()
+        loaded.definition.snapshot.seal()  # This adds references, so it precedes the count.
         loaded.reference_counts = loaded.count_references()
         cache_put(_loaded, key, loaded)
     return loaded.pairs[0][0]

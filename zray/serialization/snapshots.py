@@ -179,10 +179,14 @@ class Snapshot:
         self._empty: list[Any] = []
         self._recorded: tuple[Any, ...] = ()
 
+    def seal(self) -> None:
+        """Join the recorded references for is_unchanged(). Nothing may be added afterwards."""
+        self._recorded = (*self._referents, *self._items, *self._values)
+
     def is_unchanged(self) -> bool:
         """Return whether every watched object still holds the same references."""
         if not self._recorded:
-            self._recorded = (*self._referents, *self._items, *self._values)
+            self.seal()
         now = (
             *get_referents(*self._objects),
             *chain(*self._containers),

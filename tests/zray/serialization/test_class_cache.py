@@ -393,6 +393,21 @@ def test_a_readers_change_to_a_class_list_is_reset_for_the_next_value(
     assert read_elsewhere(data, keeper, added) == "[2, 2, 2]\n"
 
 
+@pytest.mark.parametrize("items", [[1], np.ones(4)], ids=["list", "array"])
+def test_a_reader_loads_mutable_class_data_again_only_if_a_task_has_kept_it(
+    keeper: Keeper, program: dict[str, Any], items: Any
+) -> None:
+    program["WithList"].items = items
+    data = [sent(program["WithList"]())] * 3
+    cached = "[*__import__('sys').modules['zray.serialization.class_cache']._loaded.values()]"
+    kept = "vars(__import__('sys')).setdefault('kept', [])"
+    distinct = f"len(set(map(id, {kept})))"
+    loads = f"({kept}.extend({cached}), {distinct})[1]"
+    assert read_elsewhere(data, keeper, loads) == "[1, 1, 1]\n"
+    copies = f"({kept}.append(value.items), {distinct})[1]"
+    assert read_elsewhere(data, keeper, copies) == "[1, 2, 3]\n"
+
+
 def test_a_dataclass_whose_fields_have_factories_is_sent_once(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
