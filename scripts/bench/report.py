@@ -64,7 +64,8 @@ INTRODUCTION = """# Benchmarks
 
 Each benchmark compares zray with a baseline from the same run, such as bare ZeroMQ, np.copyto or a
 bare fork. The baseline's columns are marked "raw". Absolute figures depend on the machine, and the
-ratios much less.
+ratios much less. A virtual machine's speed varies with its host's load, by a factor of two or more.
+Compare only the figures of one table, and expect noise in the latencies.
 
 ```sh
 scripts/bench/run --readme --plots docs/explanation/plots --report docs/explanation/benchmarks.md
