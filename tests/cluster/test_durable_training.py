@@ -9,7 +9,7 @@ from tests.cluster.nodes import line_of
 from tests.cluster.test_durable_programs import kill_all
 from tests.house.sources import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # It imports torch over twenty times.
 KILLS = 10
 
 
