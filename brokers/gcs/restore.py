@@ -43,12 +43,14 @@ from zray.protocol.journal_records import (
     JournalRecord,
 )
 from zray.protocol.packing import unpackb
+from zray.protocol.version import own_release
 
 from ..raft.configuration import Configuration
 from ..raft.log import HardState
 from ..storage.store import Entry, Row
 from ..storage.voter_id import delete_voter_id
 from ..storage.wal_store import WalStore, open_wal_store
+from . import cluster_version
 from .apply import VOTERS_KEY, VOTERS_TABLE, stored_config
 from .apply_deaths import CLEANUPS, job_key
 from .backup import rows_from_parts
@@ -131,7 +133,9 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
             " --dir, or start it without --restore"
         )
     parts = read_parts(file)
-    rows = restore_journals(str(directory.parent), parts, rows_from_parts(parts))
+    rows = rows_from_parts(parts)
+    _check_cluster_version(rows, file)
+    rows = restore_journals(str(directory.parent), parts, rows)
     directory = directory.resolve()  # It may be a link into the state directory.
     staging = directory.with_name(f"{directory.name}.restored")
     shutil.rmtree(staging, ignore_errors=True)  # An interrupted attempt may have left it.
@@ -144,6 +148,19 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
         directory.rmdir()
     staging.rename(directory)
     return {"rows": len(rows)}
+
+
+def _check_cluster_version(rows: list[Row], file: str) -> None:
+    """Raise GcsError if the backup is from after a raise beyond this release."""
+    own, key = own_release(), (cluster_version.TABLE, cluster_version.KEY)
+    for row in rows:
+        if (row.table, row.key) == key and (
+            version := cluster_version.parse(row.entry.value)
+        ) > own.newest:
+            raise GcsError(
+                f"{file} has the cluster version {version}, which {own} cannot use: restore it"
+                " with a newer release, or use a backup from before the version was raised"
+            )
 
 
 def inspect_directory(directory: Path) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from zray.errors import GcsCompactedError, GcsError, GcsUnavailableError
 from zray.host.backup_file import BackupFile, read_parts
 from zray.journal.journal import read_journal
 from zray.journal.journal_store import JournalStore
+from zray.protocol import limits
 from zray.protocol.journal_records import LOST, JournalRecord, record_key
 from zray.protocol.limits import NODE_LEASE_S_MIN
 from zray.protocol.packing import packb, unpackb
@@ -116,6 +117,16 @@ def test_a_restored_cluster_keeps_its_values_and_marks_nodes_actors_and_jobs_dea
     assert other.ask(gcs_commands.ActorRegister(rival)) is None
     with pytest.raises(GcsError, match="has the tables of a cluster already"):
         restore.restore(tmp_path / "new" / "tables", file)
+
+
+def test_a_backup_from_after_a_raise_is_rejected_and_leaves_nothing(world, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(limits, "PROTOCOL_VERSION", limits.PROTOCOL_VERSION + 1)
+        world.client(b"node").join(NODE)
+        file = kept(tmp_path / "b", parts_of(world.store))
+    with pytest.raises(GcsError, match="a backup from before the version was raised"):
+        restore.restore(tmp_path / "new" / "tables", file)
+    assert not (tmp_path / "new").exists()
 
 
 @pytest.mark.parametrize(
