@@ -167,7 +167,7 @@ class Draining:
         yield "actors that those drivers serve, until they close", len(served)
         yield "long-lived actors created there that would not survive it", len(lasting)
         pinned = sum(lease.for_actor for lease in leases)
-        yield "actors of other nodes that can't restart on another node", pinned
+        yield "actors of other nodes that have not moved yet, or cannot", pinned
 
     def _in_transit(self) -> Iterator[tuple[str, int]]:
         leases = self._scheduler.remote_grants.leases.values()

@@ -104,7 +104,7 @@ def test_a_drain_that_cannot_move_an_actor_reports_it_and_keeps_the_node(cluster
         code, told = drain(first, second, "--timeout", "1.5")
         assert code == 1
         assert told["gone"] is False
-        assert told["waited_for"] == ["actors of other nodes that can't restart on another node: 1"]
+        assert told["waited_for"] == ["actors of other nodes that have not moved yet, or cannot: 1"]
         assert not is_leaving(second)
         assert zray.get(bound.node.remote(), timeout=30) == second.node_id
         assert zray.get(at_any.remote(), timeout=30) == second.node_id

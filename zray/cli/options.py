@@ -200,9 +200,7 @@ Ephemeral = Annotated[
 ]
 DrainS = Annotated[
     float | None,
-    typer.Option(
-        metavar="SECONDS", help="How long a node that is no voter drains on SIGTERM. Default: 25."
-    ),
+    typer.Option(metavar="SECONDS", help="How long a node drains on SIGTERM. Default: 25."),
 ]
 Memory = Annotated[str | None, typer.Option(metavar="BYTES", help="Memory to offer, such as 8GiB.")]
 Resources = Annotated[
