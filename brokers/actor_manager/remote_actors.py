@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 from zray import errors
 from zray.protocol import peer_messages
-from zray.protocol.ids import ActorId, NodeId
+from zray.protocol.ids import ActorId, NodeId, node_of
 
+from ..peers.membership import UNLINKABLE
 from .termination import KILLED
 
 if TYPE_CHECKING:
@@ -59,6 +60,9 @@ class RemoteActors:
                 except errors.ActorUnavailableError as error:
                     if error.reason != _UNREACHABLE or not is_idempotent:
                         raise
+            if cluster.membership.cannot_link(node_of(actor)):
+                text = f"actor {actor.hex()} is out of reach: {UNLINKABLE}"
+                raise errors.ActorUnavailableError(text, actor_id=actor.hex(), reason=_UNREACHABLE)
             if loop.now >= deadline:
                 raise _unreachable_error(actor, cluster.membership.owner_node_of(actor))
             await loop.sleep(_POLL_S)

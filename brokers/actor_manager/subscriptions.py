@@ -19,6 +19,7 @@ from zray.protocol import messages, peer_messages
 from zray.protocol.end_reasons import NODE_LOST
 from zray.protocol.ids import ActorId, NodeId, ProcessId, node_of
 
+from ..peers.membership import UNLINKABLE
 from .death_notices import death_row, send_states
 from .manager import Death
 
@@ -32,6 +33,7 @@ class ActorSubscriptions:
     def __init__(self, cluster: Cluster) -> None:
         self._node, self._sender = cluster.node, cluster.node.sender
         self._members, self._successors = cluster.members, cluster.successors
+        self._membership = cluster.membership
         self._subscribed_at: dict[ActorId, NodeId] = {}
         """The owner node at which each watched actor is subscribed."""
         self.awaiting_failover: set[ActorId] = set()
@@ -54,6 +56,8 @@ class ActorSubscriptions:
         """Subscribe at the actor's owner node. If it has none, report the actor dead with
         `cause`."""
         owner_node = self._successors.owner_node_of(actor)
+        if owner_node is None and self._membership.cannot_link(node_of(actor)):
+            owner_node, cause = b"", f"{UNLINKABLE}, so make it detached or let a task create it"
         if owner_node is None:
             self.awaiting_failover.add(actor)
             self._subscribed_at.pop(actor, None)

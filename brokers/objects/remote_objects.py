@@ -23,6 +23,7 @@ from zray.protocol.ids import NodeId, ObjectId, node_of
 from zray.protocol.purposes import PULLED, Purpose
 from zray.protocol.roles import Role
 
+from ..peers.membership import UNLINKABLE
 from ..processes.loop import SWEEP_S
 from ..processes.outcomes import error_outcome
 from ..transfer import commands as transferring
@@ -115,6 +116,12 @@ class RemoteObjects:
         directory.all_copies_lost_outcome = error_outcome(
             errors.ObjectLostError("every node that had this object is gone")
         )
+        directory.ownership.unlinkable_outcome = error_outcome(
+            errors.ObjectLostError(
+                f"this object is out of reach: {UNLINKABLE}. Let a task or an actor create the"
+                " object, or pass the reference in a list to a task that returns its value"
+            )
+        )
         cluster.members.on(peer_messages.AddRef, self.on_add_ref)
         cluster.members.on(peer_messages.AddRefAck, self.on_add_ref_ack)
         cluster.members.on(peer_messages.RemoveRef, self.on_remove_ref)
@@ -186,6 +193,7 @@ class RemoteObjects:
         }
         named.update(map(node_of, directory.entries))
         directory.lost_nodes &= named
+        directory.ownership.unlinkable &= named
         self._prune_at = len(directory.lost_nodes) + _PRUNE_STEP
 
     def tick(self) -> None:
@@ -203,6 +211,9 @@ class RemoteObjects:
             if not self.ownership_transfer.must_keep_refs(node):
                 del self._dying[node]
                 self._directory.process_died(node)
+        for node in [*filter(self._membership.cannot_link, self._pending_messages)]:
+            self._directory.ownership.unlinkable.add(node)
+            self.node_lost(node)
         for node in [
             node
             for node, early in self._pending_messages.items()

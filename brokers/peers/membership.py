@@ -30,6 +30,9 @@ drift of 1 % and the time to stop a process. It grows in proportion for a longer
 _STALL_S = 1.0
 """A longer gap between two ticks means that this process was stalled."""
 
+UNLINKABLE = "another remote driver owns it, and two remote drivers are not connected"
+"""The reason why an actor or an object is out of reach. See Membership.cannot_link()."""
+
 REDIAL_S = 1.0
 """The interval between two attempts to reach a live node."""
 
@@ -270,6 +273,11 @@ class Membership:
     def is_partitioned(self, node: NodeId) -> bool:
         """Return whether a node is alive but has no link to this one."""
         return node in self.living and node not in self.linked
+
+    def cannot_link(self, node: NodeId) -> bool:
+        """Return whether this node and another live one are both clients or gateways."""
+        rows = self.living.get(self.own), self.living.get(node)
+        return node != self.own and all(row and row.role is not Role.NODE for row in rows)
 
     def _dial(self, node: NodeId, now: float) -> None:
         row = self.living[node]

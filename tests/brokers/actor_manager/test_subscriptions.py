@@ -34,6 +34,7 @@ class World(dict[bytes, Any]):
         self.on = Mock()
         cluster = Mock(members=self, node=Mock(sender=post, processes=Processes()))
         cluster.successors.owner_node_of = self._home
+        cluster.membership.cannot_link.return_value = False
         cluster.node.actor_manager.watch = lambda *watch: self.here.append(watch)
         self.watchers = ActorSubscriptions(cluster)
 
