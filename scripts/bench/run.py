@@ -112,7 +112,9 @@ def main(arguments: list[str]) -> int:
     if options.report is not None:
         data = options.report.with_suffix(".json")
         data.write_text(json.dumps(plain(results), indent=1) + "\n", encoding="utf-8")
-        texts = pages(results, source=source, plots=plots, index=options.report, quick=options.quick)
+        texts = pages(
+            results, source=source, plots=plots, index=options.report, quick=options.quick
+        )
         for path, text in texts.items():
             path.parent.mkdir(exist_ok=True)
             path.write_text(text, encoding="utf-8")
