@@ -385,7 +385,7 @@ def simulate_script(
     return run_with_limits(limits, run, run) if limits else run()
 
 
-def scenario(test: Callable[..., None]) -> Callable[..., None]:
+def scenario(test: Callable[..., None], long_seeds: int = LONG_SEEDS) -> Callable[..., None]:
     """Turn a function whose first argument is a Cluster into a test, with the real limits.
 
     Its seed follows from its name, so the parameters of a test differ in their timing too.
@@ -395,7 +395,7 @@ def scenario(test: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(test)
     def run(request: pytest.FixtureRequest, **arguments: Any) -> None:
         first = zlib.crc32(request.node.name.encode()) % 1000
-        seeds = range(first, first + (LONG_SEEDS if request.config.getoption("--long") else 1))
+        seeds = range(first, first + (long_seeds if request.config.getoption("--long") else 1))
         chosen = request.config.getoption("--seed")
         for seed in seeds if chosen is None else [chosen]:
             command = f"scripts/test '{request.node.nodeid}' --seed {seed}"

@@ -1,6 +1,6 @@
 """Checks each entry of the manual's table of which options survive which failure."""
 
-import shutil
+from functools import partial
 
 import pytest
 
@@ -45,10 +45,9 @@ def by_name():
 
 @pytest.mark.parametrize("recovery", sweep(["state", "replay"], in_ci=1))
 @pytest.mark.parametrize("entry", sweep(entries(), in_ci=10), ids=" - ".join)
-@scenario
+@partial(scenario, long_seeds=1)  # Each cell has its own seed, and ten of each would take an hour.
 def test_an_actor_survives_what_the_manual_says(cluster, entry, recovery, tmp_path):
     text, failure, expected = entry
-    shutil.rmtree(tmp_path / "durable", ignore_errors=True)  # --long runs several seeds.
     text = text.replace("DIR", str(tmp_path / "durable")).replace('"state"', repr(recovery))
     options = {"name": "log", **ON_SLOT, **eval(f"dict({text})")}
     head = cluster.start()
