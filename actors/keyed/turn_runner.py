@@ -220,7 +220,7 @@ class TurnRunner:
         if (is_plain and not self._parts.attempts.earlier) or self._admit(turn):
             encoded = self._execute(turn)
             if turn.end is not None or encoded is None:
-                self._shut_down(turn)
+                self._shut_down(turn, is_undone=encoded is None and not turn.deletes)
             if executor.hub.is_closed or self._context.exiting is not None:
                 return  # The end of the worker has cancelled the turn.
             # Nothing waits from here to _finish(), so a checkpoint has all of it or none.
@@ -305,7 +305,7 @@ class TurnRunner:
         failures = attempts.running.failures
         if turn.is_killed or failures == executor.methods.retries_of(turn.target):
             return False
-        self._shut_down(turn)
+        self._shut_down(turn, is_undone=True)
         self._apply(turn, None)
         # The next attempt has the same positions.
         executor.hooks.idempotent_calls.idempotency_keys.suspend()
@@ -328,7 +328,10 @@ class TurnRunner:
         turn.call.members = [*turn.members] if turn.call.returns == BATCHED else None
         return True
 
-    def _shut_down(self, turn: Turn) -> None:
+    def _shut_down(self, turn: Turn, *, is_undone: bool) -> None:
+        # The key's tasks run while the hook waits. Their calls would have no idempotency key, so
+        # one that another attempt makes too would take effect twice.
+        turn.activation.is_undone |= is_undone
         turn.is_journaled, turn.may_park = False, not turn.is_killed
         token = current_activation.set(None)  # The hook may send calls even after a kill.
         self._executor.activations.shut_down(turn.key, self._executor.fibers.drive)

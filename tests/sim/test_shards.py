@@ -12,6 +12,7 @@ import pytest
 import zray
 from tests.sim import programs
 from tests.sim.bank import INGREDIENTS, Account, AsyncAccount, open_bank, simulate_bank
+from tests.sim.bank_accounts import RefusedError
 from tests.sim.crash_points import SHARD_POINTS
 from tests.sim.scenario import scenario
 from tests.tiers import sweep
@@ -216,3 +217,27 @@ def test_keys_of_two_shards_that_wait_for_each_other_get_a_deadlock_error(cluste
         bob = next(bank[key] for key in range(20) if bank[key]._actor_id != ann._actor_id)
         with pytest.raises(errors.DeadlockError):
             zray.get([ann.pay_slowly.remote(bob), bob.pay_slowly.remote(ann)], timeout=15)
+
+
+class SlowToStop(AsyncAccount):
+    async def __ray_shutdown__(self):
+        await asyncio.sleep(0.1)
+
+    async def pay_in_a_task(self, other):
+        async def pay():
+            await asyncio.sleep(0.01)
+            await other.book.remote("rent", 30)
+
+        task = asyncio.create_task(pay())
+        if not programs.is_noted("refused"):
+            programs.note("refused")
+            raise RefusedError
+        await task
+
+
+@scenario
+def test_a_task_of_an_undone_call_sends_nothing_while_its_key_shuts_down(cluster):
+    with cluster.driver(cluster.start()):
+        bank = open_bank(SlowToStop, shards=1)
+        zray.get(bank["ann"].pay_in_a_task.remote(bank["bob"]))
+        assert balances(bank, ["bob"]) == [30]
