@@ -50,6 +50,10 @@ class Log:
     def forward(self, other, value, **options):
         return [other.add.options(**options).remote(value)]
 
+    def forward_and_hold(self, other, value):
+        self.held = self.forward(other, value)  # A call whose reference is dropped never inherits.
+        return self.held
+
 
 class AsyncLog(Log):
     async def forever(self):
@@ -217,7 +221,7 @@ def test_background_work_and_calls_between_journaled_actors_inherit_nothing(tmp_
     log, spawner = blocked(Log, gate, recovery="replay"), zray.remote(AsyncLog).remote()
     relay = zray.remote(Log).options(recovery="replay").remote()
     zray.get([relay.read.remote(), spawner.read.remote()])
-    (credit,) = zray.get(relay.forward.options(timeout=1).remote(log, "credit"))
+    (credit,) = zray.get(relay.forward_and_hold.options(timeout=1).remote(log, "credit"))
     zray.get(spawner.spawn.options(timeout=1).remote(log, gate))
     expires(log.read.options(timeout=1).remote())
     gate.touch()

@@ -223,6 +223,8 @@ def test_a_shard_answers_while_a_backup_has_locked_its_database(place: Place) ->
         for _ in range(5):
             zray.get([each.grow.remote(100_000) for each in accounts], timeout=60)
             zray.get([each.receive.remote(1) for each in accounts], timeout=60)
+        for key in range(20, 30):  # The last checkpoints must still have the deferred rows.
+            zray.get(keys()[key].grow.remote(1_000_000), timeout=60)
         assert [each.latest() for each in files] == before != []
         for each in files:
             each.close()
