@@ -153,14 +153,12 @@ def restore(directory: Path, file: str) -> dict[str, Any]:
 def _check_cluster_version(rows: list[Row], file: str) -> None:
     """Raise GcsError if the backup is from after a raise beyond this release."""
     own, key = own_release(), (cluster_version.TABLE, cluster_version.KEY)
-    for row in rows:
-        if (row.table, row.key) == key and (
-            version := cluster_version.parse(row.entry.value)
-        ) > own.newest:
-            raise GcsError(
-                f"{file} has the cluster version {version}, which {own} cannot use: restore it"
-                " with a newer release, or use a backup from before the version was raised"
-            )
+    packed = next((row.entry.value for row in rows if (row.table, row.key) == key), None)
+    if (version := cluster_version.parse(packed)) > own.newest:
+        raise GcsError(
+            f"{file} has the cluster version {version}, which {own} cannot use: restore it"
+            " with a newer release, or use a backup from before the version was raised"
+        )
 
 
 def inspect_directory(directory: Path) -> dict[str, Any]:
