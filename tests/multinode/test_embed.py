@@ -13,6 +13,7 @@ import psutil
 
 import zray
 from tests.cluster.serving import NAMESPACE, Program
+from zray.errors import ActorNotFoundError, ClusterError
 from zray.testing import Cluster
 
 WAIT_S = 20.0
@@ -77,13 +78,19 @@ def test_a_caller_moves_to_another_replica_after_a_close_and_after_a_node_loss(
 def test_a_remote_driver_rejoins_its_cluster_and_serves_its_name_again(cluster: Cluster) -> None:
     head = cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.embed(f"zray://{head.address}", keys=cluster.keys, reconnect=True) as embedded:
-        embedded.serve("sums", Sums())
+        lost = embedded.serve("sums", Sums())._actor_id
+
+        def is_served_again() -> bool:
+            # The lost actor keeps the name until its lease expires, and then nobody has it briefly.
+            with contextlib.suppress(ActorNotFoundError, ClusterError):
+                return embedded.is_connected and zray.get_actor("sums")._actor_id != lost
+            return False
+
         children = psutil.Process().children()
         (own_node,) = (each for each in children if '"embedded": true' in each.cmdline()[-1])
         own_node.kill()
         drive(embedded, lambda: not embedded.is_connected)
-        # The name stays taken until the lost node's lease has expired.
-        drive(embedded, lambda: embedded.is_connected and "sums" in zray.util.list_named_actors())
+        drive(embedded, is_served_again)
         ref = call_from_there.remote(3)
         drive(embedded, ref.done)
         assert ref.result() == [3, 7, 6]
