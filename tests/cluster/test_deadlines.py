@@ -50,8 +50,13 @@ class Log:
     def forward(self, other, value, **options):
         return [other.add.options(**options).remote(value)]
 
-    def forward_and_hold(self, other, value):
-        self.held = self.forward(other, value)  # A call whose reference is dropped never inherits.
+    def add_after_a_task(self, value, gate):
+        zray.get(hold.remote(gate))
+        return self.add(value)
+
+    def forward_and_hold(self, other, value, gate):
+        # A call whose reference is dropped never inherits.
+        self.held = [other.add_after_a_task.remote(value, gate)]
         return self.held
 
 
@@ -218,10 +223,12 @@ def test_nested_calls_inherit_the_deadline_unless_they_opt_out(tmp_path):
 @pytest.mark.slow
 def test_background_work_and_calls_between_journaled_actors_inherit_nothing(tmp_path):
     gate = tmp_path / "gate"
-    log, spawner = blocked(Log, gate, recovery="replay"), zray.remote(AsyncLog).remote()
-    relay = zray.remote(Log).options(recovery="replay").remote()
-    zray.get([relay.read.remote(), spawner.read.remote()])
-    (credit,) = zray.get(relay.forward_and_hold.options(timeout=1).remote(log, "credit"))
+    log, relay = (zray.remote(Log).options(recovery="replay").remote() for _ in range(2))
+    spawner = zray.remote(AsyncLog).remote()
+    zray.get([each.read.remote() for each in (log, relay, spawner)])
+    # The submitter spares such a call anyway, so only the call's own task would show a deadline.
+    (credit,) = zray.get(relay.forward_and_hold.options(timeout=1).remote(log, "credit", gate))
+    wait_until(Path(f"{gate}.entered").exists, LONG_S)
     zray.get(spawner.spawn.options(timeout=1).remote(log, gate))
     expires(log.read.options(timeout=1).remote())
     gate.touch()
