@@ -26,10 +26,11 @@ def test_a_random_program_matches_the_reference(case):
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize(
-    "kinds", ["tasks-after_shutdown", "kept_arguments", "changing_classes", "map_reused_output"]
+    "kinds",
+    ["full_store-after_shutdown", "kept_arguments", "changing_classes", "map_reused_output"],
 )
 def test_steps_that_release_0_1_got_wrong_match_the_reference(kinds):
-    """tests/mutants/values.py reintroduces these bugs, and test_held_arrays.py finds the first."""
+    """tests/mutants/values.py reintroduces each of these bugs."""
     if report := run(Case(seed=1, nodes=1, only=tuple(kinds.split("-")))):
         pytest.fail(report, pytrace=False)
 

@@ -8,6 +8,13 @@ _TEST = "tests/differential/test_differential.py -k "
 
 VALUES = (
     Fault(
+        "values: the store reuses memory that a disconnected program still maps",
+        "brokers/handlers/process_death.py",
+        "        node.store.retain_mapped(process_id)\n",
+        "        pass\n",
+        _TEST + "after_shutdown",
+    ),
+    Fault(
         "values: a kept argument is a view of a slab that later calls reuse",
         "zray/client/store_client.py",
         "view = self.segment.readable(offset + start, nbytes)",
