@@ -60,10 +60,13 @@ class RemoteActors:
                 except errors.ActorUnavailableError as error:
                     if error.reason != _UNREACHABLE or not is_idempotent:
                         raise
-            if cluster.membership.cannot_link(node_of(actor)):
-                text = f"actor {actor.hex()} is out of reach: {UNLINKABLE}"
-                raise errors.ActorUnavailableError(text, actor_id=actor.hex(), reason=_UNREACHABLE)
             if loop.now >= deadline:
+                # Before the deadline, such a node may be dead with a lease that has yet to expire.
+                if cluster.membership.cannot_link(node_of(actor)):
+                    text = f"actor {actor.hex()} is out of reach: {UNLINKABLE}"
+                    raise errors.ActorUnavailableError(
+                        text, actor_id=actor.hex(), reason=UNLINKABLE
+                    )
                 raise _unreachable_error(actor, cluster.membership.owner_node_of(actor))
             await loop.sleep(_POLL_S)
         return 0

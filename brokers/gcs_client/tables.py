@@ -32,6 +32,7 @@ from ..gcs.commands import PAGE_LEN_MAX, Command
 from ..gcs.permissions import may_issue
 from ..gcs.records import ActorRecord, new_job
 from ..lineage.local_tables import STATES
+from ..peers.membership import UNLINKABLE
 from ..processes.futures import Future
 from ..processes.jobs import JOB_VARIABLE
 from .session import REQUEST_TIMEOUT_S, GcsSession
@@ -138,8 +139,13 @@ class GcsTables:
         while (holder := await self.request(gcs_commands.ActorRegister(record))) is not None:
             if loop.now >= deadline:
                 return False
-            if holder and await remote.at_owner_node(holder, remote.incarnations):
-                return False
+            try:
+                if holder and await remote.at_owner_node(holder, remote.incarnations):
+                    return False
+            except errors.ActorUnavailableError as error:
+                if error.reason != UNLINKABLE:
+                    raise
+                return False  # The holder's node has outlived a lease, so it is alive.
             await loop.sleep(_RETRY_S)
         return True
 

@@ -360,6 +360,38 @@ def test_what_another_remote_driver_owns_fails_with_the_reason_and_a_remedy(
     other.communicate("\n", timeout=60)
 
 
+HOLDS_A_NAME = """
+import sys, zray
+zray.init(sys.argv[1], keys=sys.argv[2], namespace="shared")
+
+@zray.remote(num_cpus=0)
+class Holder:
+    def ping(self): pass
+
+holder = Holder.options(name="service").remote()
+zray.get(holder.ping.remote())
+print("named", flush=True)
+sys.stdin.readline()
+"""
+
+
+def test_the_name_of_another_remote_drivers_actor_is_taken_until_that_driver_is_lost(
+    place: Place, nodes: Cluster, connect: Callable[..., Any]
+) -> None:
+    assert nodes.keys is not None
+    other = place.launch(HOLDS_A_NAME, address_of(nodes), nodes.keys, embedded=True)
+    assert line_of(other) == "named"
+    connect(namespace="shared")
+    service = Counter.options(name="service", num_cpus=0)
+    with pytest.raises(errors.NameTakenError):
+        service.remote()
+    for each in psutil.Process(other.pid).children(recursive=True):
+        each.kill()
+    other.kill()
+    # A supervisor restarts a service before the lease of its previous process has expired.
+    assert zray.get(service.remote(1).add.remote(1), timeout=60) == 2
+
+
 # -- failed connections --------------------------------------------------------------------------
 
 
