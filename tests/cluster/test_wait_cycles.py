@@ -215,11 +215,10 @@ def test_a_reply_does_not_wait_for_a_later_call_that_may_need_it(make, tmp_path)
     zray.get([first.call.remote(second), *(first.call.remote(None) for _ in range(500))])
 
     def both(other):
-        refs = [
-            other.call.remote(None),
-            other.call.remote(zray.get_runtime_context().current_actor),
-        ]
-        return zray.get(refs[0])
+        # On a busy machine, the method counts as quick only after a burst of quick runs.
+        quick = [other.call.remote(None) for _ in range(100)]
+        _calls_back = other.call.remote(zray.get_runtime_context().current_actor)
+        return zray.get(quick)
 
     for _ in range(20):
         zray.get(second.pay.remote(both, first, tmp_path, 0), timeout=60)
