@@ -78,12 +78,12 @@ def test_a_caller_moves_to_another_replica_after_a_close_and_after_a_node_loss(
 def test_a_remote_driver_rejoins_its_cluster_and_serves_its_name_again(cluster: Cluster) -> None:
     head = cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.embed(f"zray://{head.address}", keys=cluster.keys, reconnect=True) as embedded:
-        lost = embedded.serve("sums", Sums())._actor_id
+        lost = embedded.serve("sums", Sums())
 
         def is_served_again() -> bool:
             # The lost actor keeps the name until its lease expires, and then nobody has it briefly.
             with contextlib.suppress(ActorNotFoundError, ClusterError):
-                return embedded.is_connected and zray.get_actor("sums")._actor_id != lost
+                return embedded.is_connected and zray.get_actor("sums") != lost
             return False
 
         children = psutil.Process().children()
