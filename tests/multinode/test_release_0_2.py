@@ -1,7 +1,7 @@
 """Everything that release 0.2 has stored opens whole.
 
 release_0_2_writer.py wrote the fixture with that release. Never write it with a later one.
-release_0_3_writer.py has stored the data of the same program with release 0.3.
+The writers of releases 0.3 and 0.4 have stored the data of the same program with those releases.
 """
 
 import json
@@ -40,6 +40,20 @@ def extract(place, kind, *names, release="0_2", subject="release"):
                     path.write_bytes(archive.extractfile(member).read())
 
 
+def await_expired_leases(place):
+    """Wait until the stored nodes are dead. Their leases may outlast a lookup of the new head."""
+
+    def all_nodes_answer():
+        try:
+            state.list_actors()
+        except state.StateMissingError:
+            return False
+        return True
+
+    with zray.init(str(place.node)):
+        wait_until(all_nodes_answer, 40)
+
+
 def check_journals(place):
     with zray.init(str(place.node), namespace="stored"):
         wait_until(lambda: {"kept replay", "kept state"} <= {*zray.util.list_named_actors()}, 40)
@@ -59,12 +73,14 @@ def check_tables(place):
 
 
 @pytest.mark.parametrize(
-    ("release", "kind"), [("0_2", "closed"), ("0_2", "killed"), ("0_3", "killed")]
+    ("release", "kind"),
+    [("0_2", "closed"), ("0_2", "killed"), ("0_3", "killed"), ("0_4", "killed")],
 )
 def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, kind):
     extract(place, kind, "node", "durable", "jobs.json", release=release)
     assert place.run("state", "durable", "--verify").returncode == 0
     place.start(*HEAD)
+    await_expired_leases(place)
     assert json.loads(place.drive(PROGRAM, "read_directory")) == {
         "actors": [LEDGER] * 2,
         "keyed": [[[11, 11, 0], [1, 2, 8], []]] * 3,
@@ -97,8 +113,9 @@ def test_a_backup_restores_its_tables_and_journals(place):
     check_tables(place)
 
 
-def test_a_backup_of_format_3_restores_the_keys_and_timers_of_a_shard(place):
-    extract(place, "killed", "keys.backup", release="0_3")
+@pytest.mark.parametrize("release", ["0_3", "0_4"])
+def test_a_backup_restores_the_keys_and_timers_of_a_shard(place, release):
+    extract(place, "killed", "keys.backup", release=release)
     place.start(*HEAD, "--restore", "keys.backup")
     place.drive(KEYS, "read")
     (shard,) = json.loads(place.run("state", str(place.node), "--json").stdout)["actors"]

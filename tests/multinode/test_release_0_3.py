@@ -2,6 +2,7 @@
 
 release_0_3_writer.py wrote the fixture with that release. Never write it with a later one.
 test_release_0_2.py opens the folder "killed", which has the data of its own program.
+release_0_4_writer.py has stored the data of the same program with release 0.4.
 """
 
 import json
@@ -10,8 +11,9 @@ import sys
 import pytest
 
 from tests.multinode.release_0_3_program import KEYS
-from tests.multinode.test_release_0_2 import HEAD, HERE, extract
+from tests.multinode.test_release_0_2 import HEAD, HERE, await_expired_leases, extract
 from tests.multinode.test_voters import start
+from tests.tiers import sweep
 
 pytestmark = pytest.mark.skipif(
     sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
@@ -25,6 +27,7 @@ zray.init(namespace="stored")
 news, method = zray.topic("news"), zray.get_actor("replicated")[0].hear
 print(news.subscriber_count(), news.unsubscribe(method, "kept"), news.subscriber_count())
 """
+each_release = pytest.mark.parametrize("release", ["0_3", "0_4"])
 
 
 def stored_keys_and_timers(place, directory):
@@ -33,8 +36,9 @@ def stored_keys_and_timers(place, directory):
     return [sum(row[name] or 0 for row in report["actors"]) for name in ("keys", "key_timers")]
 
 
-def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place):
-    extract(place, "unfinished", "durable", release="0_3")
+@each_release
+def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place, release):
+    extract(place, "unfinished", "durable", release=release)
     assert stored_keys_and_timers(place, "durable") == [8, 2]
     assert json.loads(place.drive(PROGRAM, "read_directory", env={"ZRAY_ADDRESS": "local"})) == {
         "tellers": [[1, 11], [1, 11]],
@@ -48,17 +52,19 @@ def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place):
 
 
 @pytest.mark.parametrize("source", ["directories", "backup"])
-def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place, source):
+@pytest.mark.parametrize("release", sweep(["0_3", "0_4"], in_ci=1))
+def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place, source, release):
     place.env["IS_LATER_RELEASE"] = "1"
     if source == "backup":
-        extract(place, "cluster", "tables.backup", "job", release="0_3")
+        extract(place, "cluster", "tables.backup", "job", release=release)
         head = place.start(*HEAD, "--restore", "tables.backup")
     else:
-        extract(place, "cluster", "node", "other", "job", release="0_3")
+        extract(place, "cluster", "node", "other", "job", release=release)
         for copy in ("node", "other"):
             assert stored_keys_and_timers(place, copy) == [KEYS, 2]
         head = place.start(*HEAD)
     start(place, "other", "--join", head["address"], "--keys", "none")
+    await_expired_leases(place)
     assert json.loads(place.drive(PROGRAM, "read_cluster")) == {
         "keys": [[key, "HIGH", [] if key else HEARD, str(key)] for key in range(KEYS)],
         "kept": [0, "HIGH", HEARD, "None"],
@@ -70,8 +76,9 @@ def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place,
     assert place.run("logs", "--job", job, *node).stdout.count("attempt with stored") == attempts
 
 
-def test_an_exported_journal_of_format_2_replays(place):
-    extract(place, "cluster", "exported.journal", release="0_3")
+@each_release
+def test_an_exported_journal_of_format_2_replays(place, release):
+    extract(place, "cluster", "exported.journal", release=release)
     done = place.run("replay", "exported.journal")
     assert done.returncode == 0, done.stdout + done.stderr
     calls = [line.split(None, 1)[1] for line in done.stdout.splitlines() if "add(" in line]

@@ -68,7 +68,7 @@ def maps_of_release(release):
                         yield stored
 
 
-@pytest.mark.parametrize("release", ["0_2", "0_3"])
+@pytest.mark.parametrize("release", ["0_2", "0_3", "0_4"])
 def test_the_maps_of_a_release_survive_a_round_trip(release):
     maps = list(maps_of_release(release))
     assert {"env" in each for each in maps} == {True, False}, "both kinds of map are found"
