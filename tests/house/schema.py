@@ -1,7 +1,8 @@
 """Describes the messages, GCS commands and stored records, and compares two such schemas.
 
 schemas/N.json is the schema of protocol version N. `python -m tests.house.schema` records that of
-the current version, and refuses a change that needs the next one.
+the current version, and refuses a change that needs the next one. The file that is named after the
+last release is the schema as it was released, and nothing rewrites it.
 """
 
 import enum

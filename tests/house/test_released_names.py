@@ -51,10 +51,12 @@ def _of_module(module: str) -> Iterator[str]:
 
 
 def _own_names(module: Any) -> list[str]:
+    """Return what a module without __all__ defines, and the limits that it offers."""
     return [
         name
         for name, value in vars(module).items()
-        if not name.startswith("_") and getattr(value, "__module__", None) == module.__name__
+        if not name.startswith("_")
+        and (getattr(value, "__module__", None) == module.__name__ or name.endswith("_MAX"))
     ]
 
 

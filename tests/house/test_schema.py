@@ -13,6 +13,7 @@ from zray.protocol.codec import Message, Row, kinds_of
 from zray.protocol.version import own_release
 
 OWN = own_release()
+RELEASE, RELEASED_PROTOCOL = "0.4.0", 5
 DRAIN, CHECKPOINT = "protocol.peer_messages.Drain", "journal.checkpoints.Checkpoint"
 
 
@@ -30,6 +31,16 @@ def test_the_source_has_the_recorded_schema_of_its_version(current):
 def test_the_source_works_with_the_recorded_schema_of_its_oldest_version(current):
     problems = schema.problems_with_older(schema.recorded(OWN.oldest), current, OWN.newest)
     assert not problems, report(problems)
+
+
+def test_the_source_works_with_the_last_release(current):
+    released = schema.recorded(RELEASE)
+    problems = schema.problems_with_older(released, current, RELEASED_PROTOCOL + 1)
+    if OWN.newest == RELEASED_PROTOCOL:
+        found = schema.changes(released, current)
+        problems += [f"{each.entry} {each.what}" for each in found if each.effect == NEEDS_VERSION]
+    assert not problems, report(problems)
+    assert OWN.oldest <= RELEASED_PROTOCOL
 
 
 def test_the_schema_has_every_message(current):

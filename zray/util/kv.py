@@ -12,6 +12,7 @@ from zray.client import global_state
 from zray.errors import GcsError
 from zray.protocol import messages
 from zray.protocol.limits import KV_VALUE_BYTES_MAX
+from zray.protocol.limits import OPTION_BYTES_MAX as OPTION_BYTES_MAX  # A released name.
 from zray.protocol.packing import encode_text
 from zray.protocol.sizes import check_option_size, check_size
 
