@@ -131,18 +131,23 @@ def serve(
 def _observed_by_tests(node: Node) -> Iterator[None]:
     """Tell the test suite, if it has started this node, of the start and of a broken invariant."""
     path = os.environ.get(_TESTS_VARIABLE)
+    if path is None:
+        yield
+        return
 
     def tell(text: str) -> None:
         # A test may have filled the disk, or started the node as another user.
-        with contextlib.suppress(OSError), open(str(path), "a", encoding="utf-8") as file:
+        with contextlib.suppress(OSError), open(path, "a", encoding="utf-8") as file:
             file.write(json.dumps(text) + "\n")
 
-    if path is not None:
-        tell("started")
-    yield
+    tell("started")
     try:
-        if path is not None:
-            node.check()
+        yield
+    except AssertionError:
+        tell(traceback.format_exc())
+        raise
+    try:
+        node.check()
     except AssertionError:
         tell(traceback.format_exc())
 

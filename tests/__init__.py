@@ -28,9 +28,8 @@ Checks of the project:
     for_workers/    a cheap stand-in for pytest, which workers import with a test's module
     mutants/        known bugs that scripts/mutants injects, each with a test that catches it
 
-The modules in this directory are shared helpers. tiers.py selects the tests of
-`scripts/test --slow`, knobs.py shrinks limits, and guarantees.toml lists the tests of each
-documented guarantee.
+The modules in this directory are shared helpers. tiers.py assigns the tests to tiers, knobs.py
+shrinks limits, and guarantees.toml lists the tests of each documented guarantee.
 Tests poll with waiting.wait_until() instead of sleeping for a fixed time. Benchmarks belong in
 scripts/bench.
 """

@@ -11,7 +11,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
@@ -20,8 +20,9 @@ import pytest
 
 from tests.knobs import Marks, marks_file, shrunk, tiny_choice
 from tests.leaks import Snapshot
-from tests.node_reports import VARIABLE, NodeReports
-from tests.tiers import is_slow, is_state_machine
+from tests.leases import DEFAULT_LEASE_S, SHORT_LEASE_S
+from tests.node_reports import VARIABLE, NodeReports, is_broken_invariant
+from tests.tiers import implied_markers, is_slow, is_state_machine
 from tests.watchdog import set_hard_limit, time_limit
 
 if TYPE_CHECKING:
@@ -69,17 +70,13 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the slow tests, and Hypothesis's state machines, which CI only samples."""
-    if is_slow(item):
-        item.add_marker(pytest.mark.slow)
-    if is_state_machine(item):
-        item.add_marker(pytest.mark.sweep)
-        if not item.config.getoption("--long"):
-            whole = item.cls.settings
-            fewer = max(20, whole.max_examples // 5)
-            item.cls.settings = type(whole)(
-                whole, max_examples=fewer, derandomize=True, database=None
-            )
+    """Add the markers of the tiers, and give a state machine fewer examples without --long."""
+    for name in implied_markers(item):
+        item.add_marker(name)
+    if is_state_machine(item) and not item.config.getoption("--long"):
+        whole = item.cls.settings
+        fewer = max(20, whole.max_examples // 5)
+        item.cls.settings = type(whole)(whole, max_examples=fewer, derandomize=True, database=None)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -103,43 +100,40 @@ def seed(request: pytest.FixtureRequest) -> int | None:
 
 @pytest.fixture(scope="session", autouse=True)
 def run_folder() -> Iterator[Path]:
-    """Give this run its own temporary directory, so the leak check ignores concurrent runs."""
+    """Give this run its own directory for nodes and their registry, apart from concurrent runs."""
     folder = Path(tempfile.mkdtemp(prefix="zt", dir=SHORT_TMP))
-    before = {
-        name: os.environ.get(name) for name in ("TMPDIR", "XDG_RUNTIME_DIR", "XDG_STATE_HOME")
-    }
-    was, tempfile.tempdir = tempfile.gettempdir(), str(folder)
     # pytest keeps tmp_path directories for debugging, so they must outlive this directory.
-    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", was)
-    os.environ.update(dict.fromkeys(before, str(folder)), XDG_STATE_HOME=str(folder / "state"))
-    try:
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", tempfile.gettempdir())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(folder))
+        patch.setenv("TMPDIR", str(folder))
+        patch.setenv("XDG_RUNTIME_DIR", str(folder))
+        patch.setenv("XDG_STATE_HOME", str(folder / "state"))
+        for name in ("ZRAY_TMPDIR", "RAY_TMPDIR"):  # They would override TMPDIR.
+            patch.delenv(name, raising=False)
         yield folder
-    finally:
-        tempfile.tempdir = was
-        for name, value in before.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
-        shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def node_reports(
-    run_folder: Path, record_testsuite_property: Callable[[str, object], None]
-) -> Iterator[NodeReports]:
+def node_reports(run_folder: Path) -> Iterator[NodeReports]:
     """Count the nodes that start, and make each check its invariants when it exits."""
     reports = NodeReports(run_folder / "nodes")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(VARIABLE, str(run_folder / "nodes"))
         yield reports
-    record_testsuite_property("node_starts", reports.starts())
     reports.check()
 
 
 @pytest.fixture(scope="session")
 def own_nodes() -> None:
     """Every fixture that lets a test start nodes depends on this one, which makes the test slow."""
+
+
+@pytest.fixture
+def lease_s(request: pytest.FixtureRequest) -> int:
+    """Return the node lease of the test's own cluster. A parameter of this name overrides it."""
+    return SHORT_LEASE_S if request.node.get_closest_marker("short_lease") else DEFAULT_LEASE_S
 
 
 @pytest.fixture(scope="session")
@@ -169,6 +163,7 @@ def _nodes_of_the_test(request: pytest.FixtureRequest, node_reports: NodeReports
     """Fail a fast test that starts a node, and any test whose node breaks an invariant."""
     before = node_reports.starts()
     yield
+    request.node.user_properties.append(("node_starts", node_reports.take_new_starts()))
     node_reports.check()
     assert node_reports.starts() == before or _may_start_nodes(request.node), (
         "this test starts a node: use a shared one, or a fixture such as own_node or own_nodes"
@@ -210,6 +205,13 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
         missed = {marker.args[0] for marker in item.iter_markers("reaches")} - reached
         assert not missed, f"the test has not reached {sorted(missed)}"
     return result
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
+    """Keep CI from retrying a test that has seen a broken invariant."""
+    if call.excinfo is not None and is_broken_invariant(call.excinfo.value):
+        item.add_marker("no_retry")
 
 
 @pytest.fixture

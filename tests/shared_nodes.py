@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from tests.leases import DEFAULT_LEASE_S
+from tests.node_reports import BrokenInvariantError
 from tests.waiting import wait_until
 from zray.launch import config, nodes
 from zray.state import ask
@@ -65,7 +67,7 @@ def _await_idle(directories: list[str]) -> None:
         wait_until(is_idle)
     except AssertionError:
         advice = "remove it, or give the file its own node with mark.node(private=True)"
-        raise AssertionError(f"a shared node is not idle; {advice}: {found}") from None
+        raise BrokenInvariantError(f"a shared node is not idle; {advice}: {found}") from None
 
 
 class SharedNodes:
@@ -96,7 +98,11 @@ class SharedNodes:
         """Yield a cluster that has one node for each dict of add_node()'s arguments."""
         if self._idle_cluster is not None and self._idle_cluster[0] != options:
             self._stop_cluster()
-        cluster = Cluster() if self._idle_cluster is None else self._idle_cluster[1]
+        cluster = (
+            Cluster(lease_s=DEFAULT_LEASE_S)
+            if self._idle_cluster is None
+            else self._idle_cluster[1]
+        )
         is_new = self._idle_cluster is None
         self._idle_cluster = None
         try:

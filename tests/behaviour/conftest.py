@@ -9,6 +9,7 @@ import pytest
 import zray
 from tests.behaviour import subjects
 from tests.behaviour.kinds import HOME
+from tests.leases import DEFAULT_LEASE_S
 from zray.testing import Cluster
 
 pytest.register_assert_rewrite("tests.behaviour.features")
@@ -26,7 +27,7 @@ def connect():
             zray.init(**addresses[caller], namespace=subjects.NAMESPACE)
             current = caller
 
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         home, other = cluster.add_node(labels=HOME), cluster.add_node()
         addresses = {
             "local": {"address": home.directory},

@@ -18,6 +18,7 @@ import psutil
 
 from tests import probes
 from tests.cluster.nodes import Place
+from tests.leases import SHORT_LEASE_S
 from tests.probes import gcs_pid
 from tests.waiting import wait_until
 from zray.errors import ClusterError
@@ -93,7 +94,7 @@ class Machines:
     """A cluster of three machines, of which the first starts as the head."""
 
     def __init__(self, folder: Path) -> None:
-        self.place = Place(folder)
+        self.place = Place(folder, SHORT_LEASE_S)
         self.place.env["HOME"] = str(folder)
         first = Machine(self.place, "n1", "--head")
         first.start()

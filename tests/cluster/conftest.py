@@ -42,6 +42,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.cluster)
 
 
+@pytest.hookimpl(tryfirst=True)  # Otherwise a test's id depends on when pytest loads this file.
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize the tests that use `node` by the kind of driver."""
     if "node" not in metafunc.fixturenames:
@@ -105,9 +106,9 @@ def own_node(request: pytest.FixtureRequest, own_nodes: None, no_leaks: Snapshot
 
 
 @pytest.fixture
-def place(run_folder: Path, own_nodes: None, no_leaks: Snapshot) -> Iterator[Place]:
+def place(run_folder: Path, own_nodes: None, no_leaks: Snapshot, lease_s: int) -> Iterator[Place]:
     """Yield a new Place, and kill the processes that the test leaves in it."""
-    made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)))
+    made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)), lease_s)
     yield made
     made.close()
     shutil.rmtree(made.folder)

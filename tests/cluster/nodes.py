@@ -14,6 +14,7 @@ from typing import Any
 
 import psutil
 
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray.state import ask
 
@@ -23,8 +24,8 @@ COMMAND = [os.path.join(sysconfig.get_path("scripts"), "zray-node")]
 class Place:
     """A directory with its own last-node record, temporary directory and programs."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, lease_s: int = DEFAULT_LEASE_S) -> None:
+        self.folder, self._lease_s = folder, lease_s
         self.node = folder / "node"
         self.env = {
             name: value for name, value in os.environ.items() if not name.startswith("ZRAY_")
@@ -43,9 +44,14 @@ class Place:
     def run(
         self, *arguments: str, timeout_s: float = 30.0, env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run zray-node and wait for it to exit. A head gets the shortest lease by default."""
-        if arguments[:1] == ("start",) and "--head" in arguments:
-            arguments = ("start", "--lease-s", "2", *arguments[1:])  # The last value counts.
+        """Run zray-node and wait for it to exit. A head gets the lease of this place by default."""
+        if (
+            arguments[:1] == ("start",)
+            and "--head" in arguments
+            and self._lease_s != DEFAULT_LEASE_S
+        ):
+            # The last value counts.
+            arguments = ("start", "--lease-s", str(self._lease_s), *arguments[1:])
         return subprocess.run(
             [*COMMAND, *arguments],
             env=self.env | (env or {}),

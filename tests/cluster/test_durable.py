@@ -215,6 +215,7 @@ def test_a_large_state_is_compacted_and_resumed(node, tmp_path):
     zray.kill(buffer)
 
 
+@pytest.mark.mandatory
 @pytest.mark.slow
 def test_a_directory_of_format_2_opens(node, tmp_path):
     with tarfile.open(Path(__file__).with_name("durable_format_2.tar.xz")) as archive:

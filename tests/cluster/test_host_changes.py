@@ -79,6 +79,7 @@ def test_systemd_tmpfiles_skips_the_directory_of_a_running_node(place: Place) ->
     assert place.run("status").returncode == 0
 
 
+@pytest.mark.short_lease
 @pytest.mark.long
 def test_a_node_restarts_itself_after_its_files_are_replaced(place: Place) -> None:
     place.start("--head", "--keys", "none", "--port", "0")

@@ -10,6 +10,7 @@ import pytest
 import zray
 import zray.testing
 from tests.cluster.nodes import Place
+from tests.leases import DEFAULT_LEASE_S
 from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -224,7 +225,7 @@ def test_work_waits_on_its_preferred_node_for_the_import(tmp_path, monkeypatch) 
 
             return zray.get_runtime_context().get_node_id(), "slow_sim" in sys.modules
 
-    with zray.testing.Cluster() as cluster:
+    with zray.testing.Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node(num_cpus=2)
         cluster.add_node(num_cpus=2)
         with zray.init(cluster.address, preload=["slow_sim"]):

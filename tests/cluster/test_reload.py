@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from tests.cluster.kernels import kernel
+from tests.leases import DEFAULT_LEASE_S
 from tests.tiers import sweep
 from zray.testing import Cluster
 
@@ -38,7 +39,7 @@ def address(request, own_nodes):
     if request.param == "local":
         yield "local"
         return
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node(num_cpus=2)
         yield cluster.address
 

@@ -69,6 +69,7 @@ def test_an_unknown_actor_name_is_reported(node):
     assert "nobody: no actor with a journal on this node matches" in found.stderr
 
 
+@pytest.mark.mandatory
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="the fixture contains Python 3.11 bytecode")
 def test_a_journal_of_this_format_can_be_replayed_by_later_releases():
     found = replay(Path(__file__).with_name("format_1.journal"))

@@ -22,7 +22,7 @@ from zray.exceptions import (
     TaskCancelledError,
 )
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 TICK_S, NEVER_S = 0.01, 1e8
 JOURNALED = [
     {"recovery": "replay"},
@@ -99,6 +99,7 @@ def pass_time(seconds=5 * TICK_S):
     zray.get(other.add.options(after=seconds).remote(0))
 
 
+@pytest.mark.quick
 def test_a_delayed_call_does_not_hold_up_later_ones_and_takes_a_snapshot():
     clock, array, started_at = Clock.remote(), np.ones(200_000), time.monotonic()
     clock.add.options(after=NEVER_S).remote("never")
@@ -295,6 +296,7 @@ def test_a_durable_actor_fires_its_timers_late_rather_than_never(recovery, tmp_p
     zray.kill(clock, delete_state=True)
 
 
+@pytest.mark.mandatory
 @pytest.mark.slow
 def test_the_timers_and_batches_in_a_stored_directory_open(tmp_path):
     with tarfile.open(Path(__file__).with_name("durable_timers.tar.xz")) as archive:

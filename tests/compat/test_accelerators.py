@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import zray as ray
+from tests.leases import DEFAULT_LEASE_S
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -27,7 +28,7 @@ def nodes(request: Any) -> Iterator[None]:
         with ray.init(address="local", **has):
             yield
         return
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=0)
         made.add_node(**has)
         with ray.init(made.address):

@@ -16,6 +16,7 @@ import psutil
 
 from tests.differential.fill_store import fill_store
 from tests.leaks import command_of, open_descriptors
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray.state import ask
 from zray.testing import Cluster
@@ -105,7 +106,7 @@ def _standalone_node(case):
 
 @contextmanager
 def _cluster(case):
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         sizes = {"num_cpus": case.cpus, "object_store_memory": case.store_bytes}
         for index in range(case.nodes):
             cluster.add_node(resources={f"node{index}": 1}, **sizes)

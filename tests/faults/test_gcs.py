@@ -17,6 +17,7 @@ import pytest
 import zray
 from tests.faults.injection import Faults
 from tests.leaks import Snapshot, command_of
+from tests.leases import DEFAULT_LEASE_S
 from tests.probes import gcs_pid
 from tests.tiers import sweep
 from tests.waiting import wait_until
@@ -47,7 +48,7 @@ Counter: Any = _Counter
 @pytest.fixture
 def cluster(faults: Faults, no_leaks: Snapshot) -> Iterator[Cluster]:
     """Start a head, whose GCS has a standby, and connect to it."""
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=1)
         zray.init(made.address, log_to_driver=False)
         try:

@@ -16,7 +16,7 @@ from tests.brokers.gcs.gcs_process import Driven, GcsProcess
 from tests.faults.injection import Faults
 from zray.brokers.gcs import commands as gcs_commands
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.no_retry]
 
 CALLS = ("write", "sync", "room", "name")
 STEPS_MAX = 60

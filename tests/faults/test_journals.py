@@ -12,6 +12,7 @@ import pytest
 import zray
 from tests.faults.injection import Faults
 from tests.leaks import Snapshot
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.test_recovery import Log, host_of
 from tests.waiting import wait_until
 from zray.testing import Cluster, TestNode
@@ -25,7 +26,7 @@ NODE = "brokers node"
 @pytest.fixture
 def cluster(faults: Faults, no_leaks: Snapshot) -> Iterator[Cluster]:
     """Start the driver's node, and another node for its actors."""
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=1)
         made.add_node(num_cpus=1, resources={"there": 1})
         with zray.init(made.address):

@@ -85,6 +85,7 @@ def await_whole(places: Places) -> None:
             return
 
 
+@pytest.mark.no_retry
 def test_each_write_is_applied_once_when_any_voter_is_killed_at_any_crash_point(
     faults: Faults, places: Places, request: pytest.FixtureRequest
 ) -> None:

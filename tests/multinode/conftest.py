@@ -27,9 +27,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture
-def cluster(own_nodes: None, no_leaks: Snapshot) -> Iterator[Cluster]:
+def cluster(own_nodes: None, no_leaks: Snapshot, lease_s: int) -> Iterator[Cluster]:
     """Return an empty zray.testing.Cluster, and check for leaks after the test."""
-    with Cluster() as made:
+    with Cluster(lease_s=lease_s) as made:
         yield made
 
 
@@ -44,9 +44,9 @@ def two_nodes(request: pytest.FixtureRequest, shared_nodes: SharedNodes) -> Iter
 
 
 @pytest.fixture
-def place(run_folder: Path, own_nodes: None, no_leaks: Snapshot) -> Iterator[Place]:
+def place(run_folder: Path, own_nodes: None, no_leaks: Snapshot, lease_s: int) -> Iterator[Place]:
     """Return a Place for zray-node with its own HOME, and kill its processes after the test."""
-    made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)))
+    made = Place(Path(tempfile.mkdtemp(prefix="p", dir=run_folder)), lease_s)
     made.env["HOME"] = str(made.folder)
     yield made
     made.close()

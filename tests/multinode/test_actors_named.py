@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError
@@ -70,7 +71,7 @@ def kills(name: str) -> None:
 
 @pytest.fixture(scope="module")
 def two(own_nodes: None) -> Iterator[Cluster]:
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=1, resources={"here": 100})
         made.add_node(num_cpus=1, resources={"there": 100})
         with zray.init(made.address):

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray.exceptions import DeadlineExceededError, TaskCancelledError
 from zray.testing import Cluster
@@ -47,7 +48,7 @@ KINDS = {
 @pytest.fixture(scope="module")
 def nodes(own_nodes):
     """The first node creates the actors, and the second one runs them."""
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node()
         cluster.add_node(resources={"far": 10})
         cluster.add_node()

@@ -13,9 +13,12 @@ import pytest
 import zray
 import zray.util.collective as col
 from tests.cluster.ranks import Rank, check_operations, each_operation, on_all, ones
+from tests.leases import DEFAULT_LEASE_S
 from tests.tiers import sweep
 from zray.errors import CollectiveError
 from zray.testing import Cluster
+
+pytestmark = pytest.mark.slow
 
 PLACES = [0, 1, 2, 0, 1]
 """The node of each rank."""
@@ -24,7 +27,7 @@ SIZE = len(PLACES)
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         for node in range(3):
             made.add_node(num_cpus=1, resources={f"node{node}": 10})
         with zray.init(made.address):

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray import errors
 from zray.testing import Cluster
@@ -26,7 +27,7 @@ LARGE = 1 << 20
 
 @pytest.fixture(scope="module")
 def nodes(own_nodes: None) -> Iterator[Cluster]:
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=2, resources={"near": 1})
         made.add_node(num_cpus=1, resources={"far": 1})
         made.add_node(num_cpus=1, resources={"unused": 1})

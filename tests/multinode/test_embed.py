@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import psutil
+import pytest
 
 import zray
 from tests.cluster.serving import NAMESPACE, Program
@@ -75,6 +76,7 @@ def test_a_caller_moves_to_another_replica_after_a_close_and_after_a_node_loss(
         assert zray.get(ref, timeout=2 * WAIT_S) == third.process.pid
 
 
+@pytest.mark.short_lease
 def test_a_remote_driver_rejoins_its_cluster_and_serves_its_name_again(cluster: Cluster) -> None:
     head = cluster.add_node(num_cpus=1, resources={"far": 1})
     with zray.embed(f"zray://{head.address}", keys=cluster.keys, reconnect=True) as embedded:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.leases import DEFAULT_LEASE_S
 from tests.tiers import sweep
 from zray.testing import Cluster
 
@@ -33,7 +34,7 @@ SHORT_RUNS = {
     ids=["one node", "three nodes"],
 )
 def address(own_nodes, request):
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         for _ in range(request.param):
             cluster.add_node(num_cpus=2, object_store_memory=256 << 20)
         yield cluster.address
@@ -116,7 +117,7 @@ transformers.GPT2LMHeadModel(config).save_pretrained(sys.argv[1])
 def test_grpo_learns_and_resumes_in_a_cluster_after_a_kill(tmp_path):
     arguments = ("--model", write_tiny_model(tmp_path / "model"), "--target", "0.35")
     kill_grpo_after_two_steps(tmp_path, *arguments)
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         for _ in range(2):
             cluster.add_node(num_cpus=2, object_store_memory=256 << 20)
         ready, result = run("grpo", cluster.address, tmp_path, *arguments)
@@ -124,6 +125,7 @@ def test_grpo_learns_and_resumes_in_a_cluster_after_a_kill(tmp_path):
     assert float(result.split()[1]) < 0.3, "the first reward was near the target already"
 
 
+@pytest.mark.network
 @needs_transformers
 @pytest.mark.long
 @pytest.mark.timeout(1500)

@@ -25,6 +25,7 @@ import zray
 from tests.cluster.nodes import COMMAND
 from tests.cluster.test_gateway import Client, Connect, connect
 from tests.house.sources import ROOT
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.commands import printed
 from tests.tiers import sweep
 from tests.waiting import wait_until
@@ -81,7 +82,7 @@ def nodes(own_nodes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     """Start two nodes with small stores. Their workers can import `market`, and no gateway can."""
     folder = tmp_path_factory.mktemp("application")
     (folder / "market.py").write_text(MARKET)
-    with Cluster() as made, pytest.MonkeyPatch.context() as patch:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made, pytest.MonkeyPatch.context() as patch:
         made.add_node(num_cpus=2, object_store_memory=STORE_BYTES)
         made.add_node(num_cpus=1, object_store_memory=STORE_BYTES, resources={"far": 1})
         patch.syspath_prepend(folder)

@@ -236,6 +236,7 @@ def test_a_killed_node_is_declared_dead_immediately(pair: Cluster) -> None:
         zray.get(far.add.remote(1), timeout=20)
 
 
+@pytest.mark.short_lease
 def test_a_paused_node_is_declared_dead_and_rejoins_with_a_new_id(
     pair: Cluster,
 ) -> None:

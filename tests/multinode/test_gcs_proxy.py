@@ -149,6 +149,7 @@ def test_commands_in_flight_run_once_when_the_gcs_is_killed(
     assert all("is gone" not in log(each) for each in cluster.nodes)
 
 
+@pytest.mark.short_lease
 @pytest.mark.long
 def test_a_gcs_session_survives_a_reset_of_the_link_to_the_head(
     pair: Pair, writing: Callable[[], Writing]
@@ -184,6 +185,7 @@ def test_a_brief_network_stall_only_delays_commands(
     assert "is gone" not in pair.log(pair.node) + pair.log(pair.head)
 
 
+@pytest.mark.short_lease
 @pytest.mark.long
 def test_a_node_that_was_declared_dead_learns_it_when_the_partition_heals(pair: Pair) -> None:
     for forwarder in (pair.forwarder, pair.back):

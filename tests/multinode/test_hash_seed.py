@@ -9,6 +9,7 @@ import pytest
 
 import zray
 from tests.cluster.nodes import Place
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.objects import at
 from zray.testing import Cluster
 
@@ -56,14 +57,14 @@ def test_a_set_of_strings_has_the_same_order_on_every_node(cluster: Cluster) -> 
 
 @pytest.mark.slow
 def test_set_order_is_the_same_on_nodes_without_keys(no_leaks: object) -> None:
-    with Cluster(keys=False) as cluster:
+    with Cluster(keys=False, lease_s=DEFAULT_LEASE_S) as cluster:
         first, second = orders(cluster)
     assert first == second
 
 
 @pytest.mark.long
 def test_another_cluster_has_a_different_set_order(cluster: Cluster) -> None:
-    with Cluster() as other:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as other:
         assert orders(cluster)[0] != orders(other)[0]
 
 

@@ -143,6 +143,7 @@ def test_a_killed_node_is_reported_as_soon_as_its_connections_close(cluster: Clu
 # -- paused nodes --------------------------------------------------------------------------------
 
 
+@pytest.mark.short_lease
 def test_actors_of_a_paused_node_are_fenced_before_they_are_replaced(
     three: Cluster, tmp_path: Path
 ) -> None:
@@ -170,6 +171,7 @@ def test_actors_of_a_paused_node_are_fenced_before_they_are_replaced(
     print(f"replaced after {replaced_s:.2f} s")
 
 
+@pytest.mark.short_lease
 def test_calls_to_a_paused_node_use_bounded_memory_and_do_not_delay_other_calls(
     three: Cluster,
 ) -> None:
@@ -206,6 +208,7 @@ def test_calls_to_a_paused_node_use_bounded_memory_and_do_not_delay_other_calls(
 # ----------------------------------------------------------------------------------------- the GCS
 
 
+@pytest.mark.short_lease
 def test_a_paused_gcs_is_replaced_before_actors_are_fenced(three: Cluster, tmp_path: Path) -> None:
     actor = Ticker.options(resources={"far": 1}).remote(str(tmp_path))
     _host, pid = host_of(three, actor)
@@ -220,6 +223,7 @@ def test_a_paused_gcs_is_replaced_before_actors_are_fenced(three: Cluster, tmp_p
     assert zray.get(actor.add.remote(), timeout=20) == 2
 
 
+@pytest.mark.short_lease
 @pytest.mark.timeout(120)
 def test_work_continues_while_the_gcs_is_killed_repeatedly(three: Cluster, tmp_path: Path) -> None:
     actor = Ticker.options(resources={"far": 1}, name="steady").remote(str(tmp_path))
@@ -281,6 +285,7 @@ def test_work_continues_while_the_gcs_is_killed_repeatedly(three: Cluster, tmp_p
 # ---------------------------------------------------------------------------------------- the head
 
 
+@pytest.mark.short_lease
 @pytest.mark.timeout(120)
 def test_a_restarted_head_finds_the_other_nodes_and_their_actors_intact(
     place: Place, tmp_path: Path
@@ -321,6 +326,7 @@ def test_a_restarted_head_finds_the_other_nodes_and_their_actors_intact(
     assert place.run("stop", "--all").returncode == 0
 
 
+@pytest.mark.short_lease
 def test_sigterm_stops_a_node_that_is_restarting(cluster: Cluster) -> None:
     cluster.add_node(num_cpus=1)
     node = cluster.add_node(num_cpus=1)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.objects import MB, Maker, asked, at, await_nothing_left, received, total
 from zray.testing import Cluster, TestNode
 
@@ -16,7 +17,7 @@ from zray.testing import Cluster, TestNode
 @pytest.fixture(scope="module")
 def three_nodes(own_nodes: None) -> Iterator[Cluster]:
     """Start three nodes, each with a custom resource for pinning tasks to it."""
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         for name in ("first", "second", "third"):
             made.add_node(num_cpus=1, resources={name: 4})
         with zray.init(made.address):

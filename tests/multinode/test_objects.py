@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.objects import (
     MB,
     Keeper,
@@ -24,13 +25,15 @@ from tests.multinode.objects import (
 )
 from zray.testing import Cluster, TestNode
 
+pytestmark = pytest.mark.slow
+
 LARGE = 100 * MB
 
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
     """Start three nodes, each with a custom resource for pinning tasks to it."""
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         for name in ("first", "second", "third"):
             made.add_node(num_cpus=2, resources={name: 4})
         with zray.init(made.address):
@@ -64,6 +67,7 @@ def test_a_result_that_is_used_on_its_own_node_is_not_transferred(three_nodes: C
     await_nothing_left(three_nodes)
 
 
+@pytest.mark.quick
 def test_a_transfer_between_two_nodes_bypasses_the_owner_node(three_nodes: Cluster) -> None:
     ref = at(ones, "second").remote(10 * MB)
     home = three_nodes.nodes[0]

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.groups import (
     WAIT_S,
     Resident,
@@ -45,7 +46,7 @@ from zray.util import (
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=2)
         made.add_node(num_cpus=2, labels={"zone": "b"})
         made.add_node(num_cpus=2, resources={"far": 2})
@@ -248,6 +249,7 @@ def makes_a_group(detached: bool) -> PlacementGroup:
     return made
 
 
+@pytest.mark.slow
 def test_a_group_created_by_a_task_outlives_the_task(three_nodes: Cluster):
     there = makes_a_group.options(label_selector={"zone": "b"})
     group = zray.get(there.remote(False), timeout=WAIT_S)

@@ -10,6 +10,7 @@ import pytest
 
 import zray
 from tests.cluster import test_ray_programs
+from tests.leases import DEFAULT_LEASE_S
 from zray.testing import Cluster
 
 PROGRAMS = {
@@ -22,7 +23,7 @@ PROGRAMS = {
 @pytest.fixture(scope="module")
 def three_nodes(own_nodes: None) -> Iterator[Cluster]:
     """Start three shared nodes, and connect to the one without CPUs."""
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=0)
         made.add_node(num_cpus=2, resources={"licence": 2})
         made.add_node(num_cpus=2)

@@ -15,6 +15,8 @@ from tests.waiting import wait_until
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
+pytestmark = pytest.mark.mandatory
+
 
 @pytest.fixture
 def stored(tmp_path):

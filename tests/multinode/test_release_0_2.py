@@ -17,9 +17,12 @@ from tests.waiting import wait_until
 from zray.util import kv, state
 from zray.util.placement_group import get_placement_group
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
-)
+pytestmark = [
+    pytest.mark.skipif(
+        sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
+    ),
+    pytest.mark.mandatory,
+]
 
 HERE = Path(__file__).parent
 PROGRAM = (HERE / "release_0_2_program.py").read_text()
@@ -38,20 +41,6 @@ def extract(place, kind, *names, release="0_2", subject="release"):
                     path.mkdir(0o700)
                 elif member.isfile():
                     path.write_bytes(archive.extractfile(member).read())
-
-
-def await_expired_leases(place):
-    """Wait until the stored nodes are dead. Their leases may outlast a lookup of the new head."""
-
-    def all_nodes_answer():
-        try:
-            state.list_actors()
-        except state.StateMissingError:
-            return False
-        return True
-
-    with zray.init(str(place.node)):
-        wait_until(all_nodes_answer, 40)
 
 
 def check_journals(place):
@@ -80,7 +69,6 @@ def test_the_directory_of_a_head_and_a_durable_directory_open(place, release, ki
     extract(place, kind, "node", "durable", "jobs.json", release=release)
     assert place.run("state", "durable", "--verify").returncode == 0
     place.start(*HEAD)
-    await_expired_leases(place)
     assert json.loads(place.drive(PROGRAM, "read_directory")) == {
         "actors": [LEDGER] * 2,
         "keyed": [[[11, 11, 0], [1, 2, 8], []]] * 3,

@@ -11,13 +11,15 @@ import sys
 import pytest
 
 from tests.multinode.release_0_3_program import KEYS
-from tests.multinode.test_release_0_2 import HEAD, HERE, await_expired_leases, extract
+from tests.multinode.test_release_0_2 import HEAD, HERE, extract
 from tests.multinode.test_voters import start
-from tests.tiers import sweep
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
-)
+pytestmark = [
+    pytest.mark.skipif(
+        sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
+    ),
+    pytest.mark.mandatory,
+]
 
 PROGRAM = (HERE / "release_0_3_program.py").read_text()
 HEARD = [["kept", 1], ["kept", 2]]
@@ -52,7 +54,7 @@ def test_waiting_turns_held_calls_and_async_calls_take_effect_once(place, releas
 
 
 @pytest.mark.parametrize("source", ["directories", "backup"])
-@pytest.mark.parametrize("release", sweep(["0_3", "0_4"], in_ci=1))
+@each_release
 def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place, source, release):
     place.env["IS_LATER_RELEASE"] = "1"
     if source == "backup":
@@ -64,7 +66,6 @@ def test_replicated_shards_subscriptions_and_a_job_with_retries_come_back(place,
             assert stored_keys_and_timers(place, copy) == [KEYS, 2]
         head = place.start(*HEAD)
     start(place, "other", "--join", head["address"], "--keys", "none")
-    await_expired_leases(place)
     assert json.loads(place.drive(PROGRAM, "read_cluster")) == {
         "keys": [[key, "HIGH", [] if key else HEARD, str(key)] for key in range(KEYS)],
         "kept": [0, "HIGH", HEARD, "None"],

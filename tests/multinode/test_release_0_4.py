@@ -14,15 +14,18 @@ import pytest
 
 import zray
 from tests.multinode.release_0_4_program import BOOT_ID
-from tests.multinode.test_release_0_2 import HEAD, HERE, await_expired_leases, extract
+from tests.multinode.test_release_0_2 import HEAD, HERE, extract
 from tests.multinode.test_revival import problems
 from tests.multinode.test_voters import start
 from tests.waiting import wait_until
 from zray.util import state
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
-)
+pytestmark = [
+    pytest.mark.skipif(
+        sys.version_info[:2] != (3, 11), reason="the fixture contains bytecode of Python 3.11"
+    ),
+    pytest.mark.mandatory,
+]
 
 PROGRAM = (HERE / "release_0_4_program.py").read_text()
 LEDGERS = ("state", "replay", "key")
@@ -137,7 +140,6 @@ def test_revived_durable_actors_their_modules_and_the_tables_come_back(place, so
     head = place.start(*HEAD, *(["--restore", *names] if source == "backup" else []))
     join = ("--join", head["address"], "--keys", "none")
     start(place, "other", *join)
-    await_expired_leases(place)
     check_program(place, "cluster")
     assert read_actor(place, "modules", "importer") == ["beside", "outside", "uploaded"]
     check_tables(place)

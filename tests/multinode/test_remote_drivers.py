@@ -21,6 +21,7 @@ import pytest
 import zray
 from tests.cluster.nodes import Place, line_of
 from tests.leaks import Snapshot, command_of
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.commands import printed
 from tests.multinode.test_start_join import start
 from tests.tiers import sweep
@@ -41,7 +42,7 @@ def nodes(cluster: Cluster) -> Cluster:
 @pytest.fixture(scope="module")
 def standing(own_nodes: None) -> Iterator[Cluster]:
     """Start a shared node for the tests of failed connections."""
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         made.add_node(num_cpus=1)
         yield made
 
@@ -166,6 +167,7 @@ def test_a_remote_drivers_actor_restarts_while_other_nodes_call_it(
     assert "shut out" not in Path(nodes.nodes[0].directory, "node.log").read_text()
 
 
+@pytest.mark.short_lease
 @pytest.mark.long
 def test_a_node_that_rejoins_with_a_new_id_serves_a_remote_driver(
     connect: Callable[..., Any], nodes: Cluster
@@ -375,6 +377,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.short_lease
 def test_the_name_of_another_remote_drivers_actor_is_taken_until_that_driver_is_lost(
     place: Place, nodes: Cluster, connect: Callable[..., Any]
 ) -> None:

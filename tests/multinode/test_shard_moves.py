@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from zray.testing import Cluster
 from zray.util import state
@@ -60,7 +61,7 @@ def assert_on_time(handles: list[Any]) -> None:
 
 
 def test_shards_spread_over_new_nodes_without_a_failed_call_or_a_restart(tmp_path: Path) -> None:
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node(num_cpus=1, resources={"fit": 3})
         cluster.add_node(num_cpus=1)
         zray.init(cluster.address)
@@ -97,7 +98,7 @@ def test_shards_spread_over_new_nodes_without_a_failed_call_or_a_restart(tmp_pat
 def test_timers_keep_their_pace_after_a_failover(
     tmp_path: Path, recovery: str, skew_s: int
 ) -> None:
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node(num_cpus=0)
         owner = cluster.add_node(num_cpus=1, resources={"fit": 1, "owner": 1})
         zray.init(cluster.address)

@@ -63,6 +63,7 @@ def stall_for(seconds: float) -> None:
     wait_until(lambda: time.monotonic() > until, seconds + 10)
 
 
+@pytest.mark.short_lease
 def test_a_head_survives_stalls_longer_than_its_grace_period(place: Place) -> None:
     head = start(place, "head", "--head", "--grace-s", "1")
     with zray.init(head["directory"]):

@@ -5,6 +5,7 @@ import os
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from zray.errors import UpgradeError
 from zray.testing import Cluster
 
@@ -40,7 +41,10 @@ def test_an_actor_keeps_its_node_its_objects_and_every_call(no_leaks):
             replies += zray.get([counter.add.remote() for _ in range(20)])
         return [count for count, _is_done in replies] == [*range(len(replies))]
 
-    with Cluster() as cluster, zray.init(cluster.add_node(num_cpus=2).directory):
+    with (
+        Cluster(lease_s=DEFAULT_LEASE_S) as cluster,
+        zray.init(cluster.add_node(num_cpus=2).directory),
+    ):
         blocker = zray.remote(num_cpus=2)(Counter).remote()
         zray.get(blocker.add.remote())
         cluster.add_node(num_cpus=2)

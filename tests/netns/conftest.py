@@ -144,22 +144,16 @@ class Fleet:
 
 
 @pytest.fixture
-def lease_s() -> int:
-    """Return the lease of `fleet`. A test overrides it with a parameter of this name."""
-    return 2
-
-
-@pytest.fixture
 def fleet(namespaces: None, run_folder: Path, no_leaks: Snapshot, lease_s: int) -> Iterator[Fleet]:
     yield from _made(run_folder, lease_s=lease_s)
 
 
 @pytest.fixture
-def voters(namespaces: None, run_folder: Path, no_leaks: Snapshot) -> Iterator[Fleet]:
-    yield from _made(run_folder, "--voter")
+def voters(namespaces: None, run_folder: Path, no_leaks: Snapshot, lease_s: int) -> Iterator[Fleet]:
+    yield from _made(run_folder, "--voter", lease_s=lease_s)
 
 
-def _made(run_folder: Path, *options: str, lease_s: int = 2) -> Iterator[Fleet]:
+def _made(run_folder: Path, *options: str, lease_s: int) -> Iterator[Fleet]:
     place = Place(Path(tempfile.mkdtemp(prefix="n", dir=run_folder)))
     place.env["HOME"] = str(place.folder)
     network = Network()

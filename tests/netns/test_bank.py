@@ -13,6 +13,8 @@ from tests.netns.bank.checker import Checker
 from tests.netns.bank.cluster import Cluster
 from tests.netns.failed_runs import keeping_logs
 
+pytestmark = pytest.mark.no_retry
+
 
 @pytest.mark.timeout(700)
 @pytest.mark.usefixtures("namespaces", "no_leaks")

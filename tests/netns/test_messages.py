@@ -9,6 +9,8 @@ from tests.netns.hosts import HOME
 from tests.tiers import sweep
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.no_retry
+
 
 class ThreeHosts(messages.Site):
     """The receivers run on `far`. A sender runs there, on the head, or on a laptop."""

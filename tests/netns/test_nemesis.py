@@ -8,6 +8,8 @@ from tests.netns import failed_runs
 from tests.netns.nemesis.model import Event, Model
 from tests.netns.nemesis.runner import Settings, running
 
+pytestmark = pytest.mark.no_retry
+
 
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("namespaces")

@@ -9,6 +9,8 @@ import pytest
 from tests.netns.hosts import HOME, NODE_DIRECTORY, PORT, Hosts
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.no_retry
+
 SOURCE = (Path(__file__).parents[2] / "docs" / "examples" / "order_service.py").read_text()
 UPGRADED = SOURCE.replace('("status", "count",', '("number", "status", "count",')
 PRICES = {"tea": 450, "rice": 199, "salt": 75, "oil": 820, "figs": 333}

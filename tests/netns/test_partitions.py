@@ -117,6 +117,7 @@ def test_a_partition_of_one_second_only_delays_work(fleet: Fleet, tmp_path: Path
     assert all("is gone" not in node.log() for node in fleet.nodes)
 
 
+@pytest.mark.short_lease
 @pytest.mark.parametrize("direction", sweep(["both", "from the host", "to the host"], in_ci=1))
 def test_a_partitioned_node_is_declared_dead_and_rejoins_with_a_new_id(
     fleet: Fleet, tmp_path: Path, direction: str
@@ -181,6 +182,7 @@ def mend(fleet: Fleet, host: Node, direction: str) -> None:
             other.restore_towards(host.machine)
 
 
+@pytest.mark.short_lease
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(120)
@@ -204,6 +206,7 @@ def test_a_node_partitioned_for_half_a_minute_restarts_and_rejoins_later(
     await_use(fleet)
 
 
+@pytest.mark.short_lease
 def test_the_other_nodes_restart_when_the_head_is_partitioned_for_longer_than_a_lease(
     fleet: Fleet, tmp_path: Path
 ) -> None:

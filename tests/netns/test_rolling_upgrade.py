@@ -10,6 +10,8 @@ from tests.netns.hosts import NODE_DIRECTORY, PORT, Hosts
 from tests.netns.test_order_service import DELIVERED, PRICES, SOURCE, audit
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.no_retry
+
 OLD, NEW = zray.__version__, next_release.NAME
 DIR = ("--dir", NODE_DIRECTORY)
 CUSTOMERS = f"""

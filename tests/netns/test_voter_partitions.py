@@ -37,6 +37,7 @@ def is_whole(fleet: Fleet) -> bool:
     return seen == [["leader", "voter", "voter"]] * 3
 
 
+@pytest.mark.short_lease
 @pytest.mark.slow
 @pytest.mark.timeout(150)
 def test_a_voter_partition_delays_writes_briefly_and_never_duplicates_an_actor(

@@ -12,7 +12,7 @@ from scripts.lib import platforms
 from scripts.lib.platforms import PLATFORMS, PROGRAMS, ROOT, Outcome
 
 
-@pytest.mark.long  # CI runs these on each platform.
+@pytest.mark.long  # `scripts/test --all` runs these on each platform.
 @pytest.mark.cluster
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("name", sorted(path.name for path in PROGRAMS.glob("*.py")))

@@ -8,6 +8,7 @@ from tests.soak.operations import OPERATIONS
 from tests.soak.visitors import VISITS
 
 
+@pytest.mark.no_retry
 @pytest.mark.timeout(400)
 def test_every_operation_is_right_and_leaves_no_descriptor_or_thread(own_nodes, no_leaks):
     samples, counts = soak.run(rounds=2 * len(VISITS))

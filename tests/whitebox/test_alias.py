@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from zray.launch import node_address
 from zray.testing import Cluster
 
@@ -56,7 +57,7 @@ zray.init()
 assert zray.get(zray.remote(lambda: __import__("ray").IS_REAL).remote())
 pytest.raises(zray.errors.UserError, zray.install_as_ray)
 """
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         address = str(cluster.add_node(num_cpus=0).directory)
         cluster.add_node(num_cpus=1)
         (tmp_path / "run").mkdir()

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import zray
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.objects import asked, at, await_nothing_left, received
 from tests.waiting import wait_until
 from zray.brokers.objects.inline_transfer import INLINE_TRANSFER_BYTES_MAX
@@ -19,7 +20,7 @@ SIZE = 100_000
 
 @pytest.fixture(scope="module")
 def nodes(own_nodes):
-    with Cluster() as made:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as made:
         for name in ("first", "second"):
             made.add_node(num_cpus=1, resources={name: 8})
         with zray.init(made.address):

@@ -20,6 +20,8 @@ from zray.protocol.code_ids import code_hash
 from zray.protocol.codec import encode
 from zray.protocol.ids import object_id, process_id
 
+pytestmark = pytest.mark.mandatory
+
 NODE = b"node" + bytes(4)
 DRIVER, DONE = process_id(NODE, b"drv\0"), process_id(NODE, b"drv\1")
 SMALL, LARGE = b"code of a function", bytes(range(256)) * 6000

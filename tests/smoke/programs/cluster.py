@@ -29,7 +29,7 @@ zray.init(sys.argv[1], keys=sys.argv[2])
 assert zray.get(zray.remote(lambda: bytes(1 << 20)).remote()) == bytes(1 << 20)
 """
 
-with Cluster() as cluster:
+with Cluster(lease_s=12) as cluster:
     first, second, third = (cluster.add_node(resources={name: 1}, voter=True) for name in "abc")
     address = "zray://" + first.address.removeprefix("tcp://")
     subprocess.run([sys.executable, "-c", REMOTE_DRIVER, address, cluster.keys], check=True)

@@ -22,6 +22,7 @@ import numpy as np
 import zray
 import zray.util.collective as col
 from tests.cluster.ranks import Rank, on_all, ones
+from tests.leases import DEFAULT_LEASE_S
 from zray.errors import CollectiveError
 from zray.testing import Cluster
 from zray.util.collective.inter_node import Bridge
@@ -210,7 +211,7 @@ def main() -> int:
     parser.add_argument("--deaths-in", nargs="*", default=OPERATIONS, choices=OPERATIONS)
     given = parser.parse_args()
     wrong = []
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         for node in range(NODES):
             cluster.add_node(num_cpus=2, resources={f"node{node}": 100})
         with zray.init(cluster.address, log_to_driver=False):

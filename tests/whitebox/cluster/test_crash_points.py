@@ -13,7 +13,7 @@ import pytest
 import zray
 from zray.actors.recovery import checkpointer
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.no_retry]
 
 REPLAY = "zray.actors.recovery.replay.replayer:Replayer.run"
 STEPS = [

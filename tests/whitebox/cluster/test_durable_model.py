@@ -18,6 +18,8 @@ from tests.cluster.nodes import line_of
 from tests.cluster.test_durable_programs import kill_all
 from tests.tiers import sweep
 
+pytestmark = pytest.mark.no_retry
+
 RUNS, STEPS = 3, 16
 SINGLES, KEYS = ("replay", "state", "shared"), ("a", "b")
 DEFINITIONS = """

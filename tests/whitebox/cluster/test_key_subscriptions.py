@@ -270,6 +270,7 @@ ROWS_OF_FORMAT_2 = {
 """Key 0 hears "a" of "fixture" in its job, and key 1 all of "fixture" in "stored", conflated."""
 
 
+@pytest.mark.mandatory
 def test_rows_of_format_2_are_registered(keys):
     def write_rows():
         for row, value in ROWS_OF_FORMAT_2.items():

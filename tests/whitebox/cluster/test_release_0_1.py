@@ -20,9 +20,12 @@ from zray.protocol import arguments, outcome
 from zray.protocol.arguments import UNKNOWN_ITEM, unpack_record
 from zray.serialization import blob
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11), reason="the fixtures contain bytecode of Python 3.11"
-)
+pytestmark = [
+    pytest.mark.skipif(
+        sys.version_info[:2] != (3, 11), reason="the fixtures contain bytecode of Python 3.11"
+    ),
+    pytest.mark.mandatory,
+]
 
 HERE = Path(__file__).parent
 FIXTURE = msgpack.unpackb(

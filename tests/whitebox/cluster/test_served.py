@@ -13,6 +13,7 @@ import zray
 from tests.cluster.serving import NAMESPACE, Program
 from tests.cluster.test_served import SERVE, got, prices, program, quoted
 from tests.knobs import shrunk
+from tests.leases import DEFAULT_LEASE_S
 from zray import errors
 from zray.client import global_state
 from zray.testing import Cluster
@@ -30,6 +31,7 @@ class Opened:
         return Path.touch, (self.path,)
 
 
+@pytest.mark.quick
 def test_a_data_only_object_unpickles_nothing(program: Program, tmp_path: Path) -> None:
     assert program.do("embedded.serve('data', Prices(), data_only=True) and None") == "None"
     prices = zray.get_actor("data", namespace=NAMESPACE)
@@ -63,7 +65,10 @@ def test_a_served_object_rejects_ray_call_and_private_attributes(prices: Any) ->
 @pytest.mark.usefixtures("own_nodes")
 def test_a_program_that_kills_its_own_served_object_confirms_the_kill() -> None:
     """Otherwise the node and the program would wait for each other until the timeout."""
-    with shrunk({"brokers.actor_manager.termination.CONFIRM_TIMEOUT_S": 600.0}), Cluster() as one:
+    with (
+        shrunk({"brokers.actor_manager.termination.CONFIRM_TIMEOUT_S": 600.0}),
+        Cluster(lease_s=DEFAULT_LEASE_S) as one,
+    ):
         own = Program(one.add_node().directory)
         kill = "zray.kill(zray.get_actor('prices', namespace=NAMESPACE))"
         try:

@@ -98,6 +98,7 @@ def restore(place: Place, name: str = "backup") -> Node:
     return start(place, f"from-{name}", "--head", "--restore", str(place.folder / name), *BOTH)
 
 
+@pytest.mark.no_retry
 def test_transfers_between_actors_and_keys_on_three_nodes_add_up_after_a_restore(
     place: Place,
 ) -> None:
@@ -246,6 +247,7 @@ def backup_lock(path: Path) -> PageFile:
     return pages
 
 
+@pytest.mark.short_lease
 def test_a_node_that_hangs_during_the_cut_fails_it_and_the_next_attempt_omits_its_actor(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 import zray
 import zray.testing
+from tests.leases import DEFAULT_LEASE_S
 from tests.printed import printed
 from tests.waiting import wait_until
 from zray.cli.status import status
@@ -41,7 +42,7 @@ def test_actors_fill_the_bundles_of_all_nodes_and_status_names_them(tmp_path):
             status(zray.nodes()[0]["Directory"], as_json=as_json)
         return said()
 
-    with zray.testing.Cluster() as cluster:
+    with zray.testing.Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         for name in "ab":
             cluster.add_node(num_cpus=1, num_gpus=2, labels={"name": name})
         with zray.init(cluster.address):

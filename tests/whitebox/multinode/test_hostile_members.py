@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 
 import zray
 from tests.brokers.peers.test_validation import HONEST, OTHER, OURS, THEIRS, payloads_of, replaced
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from tests.whitebox.multinode.hostile import HostileNode, Vitals
 from tests.wire import forged_peer
@@ -70,7 +71,7 @@ def besieged(own_nodes: None, tmp_path_factory: pytest.TempPathFactory) -> Itera
     os.environ["PYTHONPATH"] = f"{folder}{os.pathsep}{before}"
     _unpickled.append(folder / "unpickled")
     try:
-        with Cluster() as made:
+        with Cluster(lease_s=DEFAULT_LEASE_S) as made:
             made.add_node(num_cpus=1)
             made.add_node(num_cpus=1, resources={"far": 1})
             with zray.init(made.address):

@@ -1,9 +1,13 @@
 """The tests of tests/multinode/test_release_0_1_tables.py that need zray's internals."""
 
+import pytest
+
 from tests.multinode.test_release_0_1_tables import stored
 from zray.brokers.storage.lineage_log import LineageLog
 from zray.protocol.packing import unpackb
 from zray.protocol.specs import TaskSpec
+
+pytestmark = pytest.mark.mandatory
 
 __all__ = ["stored"]  # Fixtures.
 

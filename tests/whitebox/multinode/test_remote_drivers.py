@@ -11,6 +11,7 @@ import pytest
 import zray
 from tests.cluster.nodes import Place
 from tests.leaks import Snapshot
+from tests.leases import DEFAULT_LEASE_S
 from tests.multinode.test_remote_drivers import address_of, refused
 from zray.net.curve import ClusterKeys
 from zray.protocol.limits import PROTOCOL_VERSION
@@ -20,7 +21,7 @@ from zray.testing import Cluster
 
 @pytest.mark.slow
 def test_init_fails_with_a_revoked_key(no_leaks: Snapshot, tmp_path: Path) -> None:
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node(num_cpus=1)
         assert cluster.keys is not None
         keys = ClusterKeys.load(cluster.keys)

@@ -17,6 +17,7 @@ import pytest
 
 import zray
 from tests.house.sources import ROOT
+from tests.leases import DEFAULT_LEASE_S
 from tests.waiting import wait_until
 from tests.whitebox.multinode.members import Member
 from zray.net.curve import ClusterKeys
@@ -55,7 +56,7 @@ class Service(zray.Actor):
 @pytest.fixture(scope="module")
 def service(own_nodes: None) -> Iterator[tuple[Cluster, zray.ActorHandle]]:
     """Start two nodes, connect a driver, and create the service."""
-    with Cluster() as cluster:
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
         cluster.add_node(num_cpus=1)
         cluster.add_node(num_cpus=1)
         with zray.init(cluster.address, namespace="shop"):

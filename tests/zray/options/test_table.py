@@ -204,7 +204,7 @@ def test_unsupported_options_are_rejected(given: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "given",
     [
-        {"scheduling_strategy": object()},
+        pytest.param({"scheduling_strategy": object()}, id="an object"),
         {"scheduling_strategy": "PACK"},
         {"label_selector": ["zone"]},
         {"label_selector": {"zone": 1}},

@@ -68,6 +68,8 @@ def maps_of_release(release):
                         yield stored
 
 
+@pytest.mark.mandatory
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0_2", "0_3", "0_4"])
 def test_the_maps_of_a_release_survive_a_round_trip(release):
     maps = list(maps_of_release(release))

@@ -16,6 +16,8 @@ from tests.zray.serialization.code_table import runtime_with
 from zray.serialization import blob, sources
 from zray.serialization.functions import export
 
+pytestmark = pytest.mark.no_retry
+
 RECEIVER = """
 import pickle, sys, types
 from zray.serialization import blob, sources
@@ -188,6 +190,7 @@ def test_the_receiver_gets_what_cloudpickle_gives(code: dict[bytes, bytes], case
     assert receive(ours + ours[:2], code) == receive(theirs + theirs[:2], code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "value"),
     [

@@ -87,8 +87,8 @@ class Level(enum.IntEnum):
 @pytest.mark.parametrize(
     "value",
     [
-        object(),
-        [Canary()],
+        pytest.param(object(), id="an object"),
+        pytest.param([Canary()], id="an instance in a list"),
         {"a": {1: Level.LOW}},
         len,
         np.array([None]),

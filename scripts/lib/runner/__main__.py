@@ -1,0 +1,155 @@
+"""Runs one tier of the tests of the working directory.
+
+Ctrl-C, SIGTERM and SIGHUP interrupt all parts, and the runner waits for them to clean up.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from scripts.lib.platforms import PLATFORMS
+from scripts.lib.runner import checkout, plan, report
+from scripts.lib.runner.process import PartProcess, RunnerError, collect, has_namespaces
+from scripts.lib.runner.progress import Progress
+from scripts.lib.runner.schedule import CANNOT_START, INTERRUPTED, Schedule
+
+_CI_MINUTES = 30
+_FLAKES_MAX = 3
+_POLL_S = 0.1
+_PROGRESS_S = 30
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser()
+    parser.set_defaults(spent_s=0)
+    tiers = parser.add_subparsers(dest="tier", required=True)
+    for name in ("fast", "slow", "all", "long"):
+        tiers.add_parser(name)
+    ci = tiers.add_parser("ci", prog=".ci/run")
+    ci.add_argument("--minutes", type=float, default=_CI_MINUTES, help="the deadline")
+    ci.add_argument("--base", metavar="COMMIT", help="the commit before the changes")
+    ci.add_argument("--spent-s", type=float, default=0, help="the time of the installation")
+    return parser.parse_args()
+
+
+def parts_of(given: argparse.Namespace, folder: Path) -> list[plan.Part]:
+    tests = collect(folder, with_long=given.tier == "long")
+    platforms = [platform.name for platform in PLATFORMS]
+    if given.tier == "ci":
+        from tests.mutants.faults import FAULTS
+
+        commit, changed = checkout.commit(), checkout.changed_files(given.base)
+        selectors = {fault.test for fault in FAULTS}
+        return plan.ci_tier(tests, platforms, commit=commit, changed=changed, selectors=selectors)
+    if given.tier == "all":
+        return plan.all_tier(tests, platforms)
+    tiers = {"fast": plan.fast_tier, "slow": plan.slow_tier, "long": plan.long_tier}
+    return tiers[given.tier](tests)
+
+
+def execute(schedule: Schedule, folder: Path) -> Iterator[PartProcess]:
+    """Run the parts, and yield each once the schedule has its results."""
+    running: list[PartProcess] = []
+    signals: list[int] = []
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
+            signal.signal(number, lambda number, _frame: signals.append(number))
+    try:
+        while True:
+            if signals:
+                signals.clear()
+                schedule.is_interrupted = True
+                for process in running:
+                    process.interrupt()
+            while (part := schedule.start_next(time.monotonic())) is not None:
+                own = Path(tempfile.mkdtemp(dir=folder))
+                running.append(PartProcess(part, own, schedule.deadline_of(part)))
+            if not running:
+                return
+            if (ended := next((each for each in running if each.has_ended()), None)) is None:
+                time.sleep(_POLL_S)
+                continue
+            running.remove(ended)
+            schedule.on_ended(ended.part, ended.results(), is_complete=ended.is_complete())
+            yield ended
+    finally:  # An error of the runner, such as a full disk, must leave no nodes behind.
+        for process in running:
+            process.interrupt()
+        while running := [process for process in running if not process.has_ended()]:
+            time.sleep(_POLL_S)
+
+
+def run(given: argparse.Namespace, folder: Path) -> int:
+    told_at = began = time.monotonic() - given.spent_s
+    progress = Progress(checkout.checksum()) if given.tier == "all" else None
+    parts = parts_of(given, folder)
+    if given.tier == "ci":
+        schedule = Schedule(parts, deadline=began + 60 * given.minutes, flakes_max=_FLAKES_MAX)
+    else:
+        earlier = {} if progress is None else progress.load(parts)
+        schedule = Schedule(plan.without(parts, earlier))
+        schedule.results.update(earlier)
+    if not has_namespaces():
+        print("The parts share this machine's ports: network namespaces need root and iproute2.")
+    count, ended = sum(len(part.cases) for part in parts), list[PartProcess]()
+    with closing(execute(schedule, folder)) as processes:
+        for process in processes:
+            ended.append(process)
+            if progress is not None:
+                progress.save(schedule.results)
+            if not schedule.is_interrupted:
+                print_part(process)
+            if (now := time.monotonic()) - told_at > _PROGRESS_S:
+                told_at, share = now, len(schedule.results) / count
+                print(
+                    f"{share:4.0%}  {report.clock(now - began)}  {report.total(schedule.results)}"
+                )
+    report.write_files(schedule.results)
+    if progress is not None and not schedule.is_interrupted:
+        progress.remove()
+    print(*report.costs(ended), *report.failures(schedule.results), sep="\n")
+    print_end(given.tier, parts, schedule, time.monotonic() - began)
+    return schedule.status()
+
+
+def print_part(process: PartProcess) -> None:
+    """Print the output of a command, a retry, or a part that has not passed."""
+    part = process.part
+    if process.status or part.is_retry or part.cases[0].is_command or not process.is_complete():
+        title = f"a retry of {part.cases[0]}" if part.is_retry else part
+        print(f"\n── {title}: status {process.status}\n{process.output()}")
+
+
+def print_end(tier: str, parts: Sequence[plan.Part], schedule: Schedule, seconds: float) -> None:
+    if schedule.is_interrupted:
+        advice = " The same command continues it." if tier == "all" else ""
+        print(f"The run was interrupted after {report.clock(seconds)}.{advice}")
+    else:
+        print(f"The run took {report.clock(seconds)}.")
+    if tier == "ci":
+        print(*report.reach(parts, schedule.results), sep="\n")
+    print(report.total(schedule.results))
+
+
+def main() -> int:
+    given = parse_arguments()
+    sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            return run(given, Path(folder))
+    except RunnerError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return CANNOT_START
+    except KeyboardInterrupt:  # No part has started yet.
+        return INTERRUPTED
+
+
+if __name__ == "__main__":
+    sys.exit(main())

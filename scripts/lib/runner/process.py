@@ -1,0 +1,152 @@
+"""Runs one part in a process with its own log, home directory and network namespace.
+
+tests/conftest.py adds a temporary directory, which holds the part's nodes and their registry.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from scripts.lib.runner.plan import Case, Part
+from scripts.lib.runner.schedule import FAILED, PASSED, Result
+
+COLLECTED, SELECTION, RESULTS = "collected.json", "selection.json", "results.jsonl"
+_CPU_BOUND_TIMEOUT_S = 600
+"""A CPU-bound test has a low priority, so the other processes may starve it for a while."""
+_LONG_TIMEOUT_S = 900
+_NETWORK = """
+ip link set lo up
+ip link add eth0 type veth peer name unplugged
+ip address add 198.51.100.2/24 dev eth0
+ip link set unplugged up
+ip link set eth0 up
+ip route add default dev eth0
+exec "$@"
+"""
+"""A node that listens on all interfaces needs an address to advertise. No packet can leave."""
+_IN_NAMESPACE = ("unshare", "--net", "sh", "-ec", _NETWORK, "sh")
+
+
+class RunnerError(Exception):
+    """The run cannot start. The message says why."""
+
+
+@functools.cache
+def has_namespaces() -> bool:
+    """Return whether this user can give a part its own network namespace."""
+    try:
+        return subprocess.run([*_IN_NAMESPACE, "true"], capture_output=True).returncode == 0
+    except FileNotFoundError:
+        return False
+
+
+def _pytest(folder: Path) -> list[str]:
+    plugin = ["-p", "scripts.lib.runner.plugin", f"--runner-dir={folder}"]
+    options = ["-qq", "--tb=short", "-rN", "-o", f"cache_dir={folder / 'cache'}"]
+    return [sys.executable, "-m", "pytest", *plugin, *options]
+
+
+def collect(folder: Path, *, with_long: bool) -> list[Case]:
+    """Return the tests of the working directory."""
+    command = [*_pytest(folder), "--collect-only", *(["--long"] if with_long else [])]
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace")
+    if done.returncode:
+        raise RunnerError(f"pytest cannot collect the tests:\n{done.stdout}{done.stderr}")
+    tests = json.loads((folder / COLLECTED).read_text())
+    return [Case(name, frozenset(markers)) for name, markers in tests.items()]
+
+
+class PartProcess:
+    """A part that has started. No test of it starts after the monotonic time `deadline`."""
+
+    def __init__(self, part: Part, folder: Path, deadline: float) -> None:
+        self.part, self._folder = part, folder
+        self._first = part.cases[0]
+        self._began = time.monotonic()
+        self._before_interrupt: dict[Case, Result] | None = None
+        self.wall_s = 0.0
+        self.cpu_s = 0.0
+        """The CPU time of the process and of those that it has waited for."""
+        (folder / "home").mkdir(parents=True)
+        command = self._first.name.split() if self._first.is_command else self._prepare(deadline)
+        environment = dict(os.environ)
+        if not part.needs_network:  # A download needs the user's configuration and caches.
+            environment["HOME"] = str(folder / "home")
+            command = [*_IN_NAMESPACE, *command] if has_namespaces() else command
+        with open(folder / "log", "wb") as log:
+            # A separate process group receives Ctrl-C only once, from interrupt().
+            self._process = subprocess.Popen(
+                ["nice", "-n", "10" if part.is_cpu_bound else "0", *command],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                process_group=0,
+            )
+
+    def _prepare(self, deadline: float) -> list[str]:
+        """Write the plugin's files, and return pytest's command line."""
+        selection = {"names": [case.name for case in self.part.cases], "deadline": deadline}
+        (self._folder / SELECTION).write_text(json.dumps(selection))
+        (self._folder / RESULTS).touch()
+        options = ["--limits", self._first.limits] if self._first.limits else []
+        if self.part.is_long:
+            options += ["--long", f"--timeout={_LONG_TIMEOUT_S}"]
+        elif self.part.is_cpu_bound:
+            options.append(f"--timeout={_CPU_BOUND_TIMEOUT_S}")
+        return [*_pytest(self._folder), *options, *sorted(self.part.files)]
+
+    def interrupt(self) -> None:
+        """Send SIGINT. Later results do not count, because the signal itself can fail a test."""
+        if self._before_interrupt is None:
+            self._before_interrupt = {} if self._first.is_command else self.results()
+        # pytest stops its own nodes, but a shell script waits for its child.
+        send = os.killpg if self._first.is_command else os.kill
+        send(self._process.pid, signal.SIGINT)
+
+    def has_ended(self) -> bool:
+        """Return whether the process has ended, and if so record its costs."""
+        before = _cpu_s_of_children()
+        if self._process.poll() is None:
+            return False
+        self.cpu_s = _cpu_s_of_children() - before
+        self.wall_s = time.monotonic() - self._began
+        return True
+
+    def results(self) -> dict[Case, Result]:
+        if self._before_interrupt is not None:
+            return self._before_interrupt
+        if not self._first.is_command:
+            cases = {case.name: case for case in self.part.cases}
+            *lines, _unfinished = (self._folder / RESULTS).read_text().split("\n")
+            return {cases[name]: Result(**fields) for name, fields in map(json.loads, lines)}
+        if self._process.returncode == 0:
+            return {self._first: Result("passed", self.wall_s)}
+        may_retry = "no_retry" not in self._first.markers
+        return {self._first: Result("failed", self.wall_s, self.output(), may_retry)}
+
+    def is_complete(self) -> bool:
+        """Return whether each case has a result, and the results explain the exit status."""
+        results = self.results().values()
+        status = FAILED if any(each.outcome == "failed" for each in results) else PASSED
+        is_explained = self._first.is_command or self._process.returncode == status
+        return len(results) == len(self.part.cases) and is_explained
+
+    @property
+    def status(self) -> int:
+        return self._process.returncode
+
+    def output(self) -> str:
+        return (self._folder / "log").read_text(errors="replace")
+
+
+def _cpu_s_of_children() -> float:
+    times = os.times()
+    return times.children_user + times.children_system

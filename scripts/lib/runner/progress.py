@@ -1,0 +1,49 @@
+"""Stores the results of `scripts/test --all`, so that the same command continues after a stop.
+
+Failures are stored too, or an interruption would be a retry.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from scripts.lib.runner.plan import Case, Part
+from scripts.lib.runner.process import RunnerError
+from scripts.lib.runner.schedule import Result
+
+PATH = Path("build/test-progress.json")
+
+
+class Progress:
+    """The stored results of the tree that has this checksum."""
+
+    def __init__(self, checksum: str) -> None:
+        self._checksum = checksum
+
+    def load(self, parts: Iterable[Part]) -> dict[Case, Result]:
+        """Return the results of an interrupted run, and say whether this run continues it."""
+        try:
+            stored = json.loads(PATH.read_text())
+        except FileNotFoundError:
+            return {}
+        except ValueError as error:
+            raise RunnerError(f"{PATH} is damaged ({error}): delete it to start again") from None
+        if stored["checksum"] != self._checksum:
+            print("The files have changed since the interrupted run, so this run starts again.")
+            return {}
+        known = stored["results"]
+        print(f"This run continues after {len(known)} tests. Delete {PATH} to start again.")
+        cases = (case for part in parts for case in part.cases)
+        return {case: Result(**known[str(case)]) for case in cases if str(case) in known}
+
+    def save(self, results: Mapping[Case, Result]) -> None:
+        rows = {str(case): result._asdict() for case, result in results.items()}
+        PATH.parent.mkdir(exist_ok=True)
+        written = PATH.with_suffix(".new")
+        written.write_text(json.dumps({"checksum": self._checksum, "results": rows}))
+        written.replace(PATH)
+
+    def remove(self) -> None:
+        PATH.unlink(missing_ok=True)
