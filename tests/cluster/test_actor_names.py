@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 from zray.exceptions import ActorDiedError, NameTakenError
 from zray.util import list_named_actors
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 ROUNDS = 40
 POLL_S = 0.005

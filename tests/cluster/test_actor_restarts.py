@@ -14,7 +14,7 @@ from tests import probes
 from tests.waiting import wait_until
 from zray.exceptions import ActorDiedError, ActorUnavailableError, UserError
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 POLL_S = 0.005
 
@@ -154,6 +154,7 @@ def test_the_error_of_a_dead_actor_gives_the_cause(tmp_path):
         assert part in str(error)
 
 
+@pytest.mark.quick
 def test_the_error_of_a_restarting_actor_is_retryable(tmp_path):
     actor = Lasting.remote()
     waiting = actor.note.remote(str(tmp_path / "notes"), 1, str(tmp_path / "never"))

@@ -15,6 +15,7 @@ from zray.state import ask
 pytestmark = [
     pytest.mark.usefixtures("node"),
     pytest.mark.node(num_cpus=2, namespace="here", object_store_memory=64 << 20),
+    pytest.mark.slow,
 ]
 MB = 1 << 20
 

@@ -13,6 +13,7 @@ from tests.cluster.observing import wait_for_empty_store
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
     pytest.mark.usefixtures("memory_comes_back"),
+    pytest.mark.slow,
 ]
 MANY = 300
 PART_BYTES = 40_000

@@ -17,6 +17,8 @@ from tests.printed import printed
 from tests.waiting import wait_until
 from zray import errors
 
+pytestmark = pytest.mark.slow
+
 
 def get(refs):
     return zray.get(refs, timeout=60)
@@ -205,6 +207,7 @@ def test_a_stored_value_that_the_caller_cannot_unpickle_can_be_passed(make):
     assert get(make("key").run.remote(ask, make("state"))) == 0
 
 
+@pytest.mark.quick
 def test_a_repeat_that_passes_another_key_does_not_commit(make, tmp_path):
     keys = zray.KeyedActors(Account, name="passed", shards=1)
     first, second = [keys["a"]], [keys["b"]]

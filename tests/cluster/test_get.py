@@ -15,7 +15,7 @@ from zray.util.actor_pool import ActorPool
 from zray.util.multiprocessing import Pool
 from zray.util.queue import Queue
 
-pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=4)]
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=4), pytest.mark.slow]
 LONG_S = 60
 SOON_S = 20
 """Much shorter than the long tasks, but long enough for a busy machine."""

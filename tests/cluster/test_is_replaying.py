@@ -11,6 +11,8 @@ from tests.cluster.nodes import COMMAND
 from tests.waiting import wait_until
 from zray.util import state
 
+pytestmark = pytest.mark.slow
+
 
 def get(refs):
     return zray.get(refs, timeout=60)
@@ -47,6 +49,7 @@ class Desk:
             os._exit(1)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("isolation", ["process", "shared"])
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 def test_only_completed_calls_are_shown_as_replayed(node, tmp_path, recovery, isolation):

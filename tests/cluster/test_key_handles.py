@@ -11,6 +11,8 @@ from tests.waiting import wait_until
 from zray import errors
 from zray.util import ActorPool
 
+pytestmark = pytest.mark.slow
+
 
 def get(refs):
     return zray.get(refs, timeout=30)
@@ -49,6 +51,7 @@ def boxes():
         yield zray.KeyedActors(Box, name="boxes", shards=1)
 
 
+@pytest.mark.quick
 def test_a_handle_names_its_key_everywhere(boxes):
     box = boxes["a", 1]
     for copy in (
@@ -66,6 +69,7 @@ def test_a_handle_names_its_key_everywhere(boxes):
         zray.upgrade(box, Box)
 
 
+@pytest.mark.quick
 def test_a_kill_ends_one_key(boxes):
     box, other = boxes["killed"], zray.watch(boxes["spared"])
     watch = zray.watch(box)

@@ -16,6 +16,8 @@ import zray
 from tests.waiting import wait_until
 from zray import errors
 
+pytestmark = pytest.mark.slow
+
 ACTIVE_MAX = 2048
 
 
@@ -138,6 +140,7 @@ def test_waiting_keys_block_no_others_and_keep_their_own_order_through_a_crash(m
     assert others == [[1, 2], [None], [*range(5)]]
 
 
+@pytest.mark.quick
 def test_only_a_real_cycle_is_a_deadlock_and_its_call_never_runs(keys):
     a, b, c = (keys[each] for each in "abc")
     with pytest.raises(errors.DeadlockError, match=r"'c'\) waits for .*'a'\) waits for .*'b'"):

@@ -102,6 +102,7 @@ def test_errors_leave_the_shard_running(carts):
     assert get(carts["a"].read.remote()) == ("a", ["half"])
 
 
+@pytest.mark.slow
 def test_references_in_an_instance_stay_alive(carts):
     get(carts["a"].keep.remote([zray.put(np.ones(100_000))]))
     get([carts[key].add.remote(0) for key in range(6000)])

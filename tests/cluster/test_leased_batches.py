@@ -10,7 +10,7 @@ from tests import probes
 from tests.waiting import wait_until
 from zray.state import ask
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 
 @zray.remote

@@ -14,6 +14,8 @@ from tests import probes
 from tests.cluster.nodes import COMMAND
 from tests.cluster.observing import lineage
 
+pytestmark = pytest.mark.slow
+
 TAKES, AFTER, BY = "takes", "after", "submitted by"
 
 
@@ -50,6 +52,7 @@ def links(ref: Any) -> dict[str, set[str]]:
     return tied
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("leased", [False, True])
 def test_a_task_links_to_its_ref_arguments(node: Any, leased: bool) -> None:
     for _ in range(10 * leased):  # A synchronous caller gets a leased worker.

@@ -12,6 +12,7 @@ ALONG_BYTES_MAX = 512
 pytestmark = [
     pytest.mark.node(object_store_memory=256 << 20),
     pytest.mark.usefixtures("node", "memory_comes_back"),
+    pytest.mark.slow,
 ]
 NUMBERS = 5000
 MANY = 50

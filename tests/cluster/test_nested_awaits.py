@@ -16,7 +16,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=1)]
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.node(num_cpus=1), pytest.mark.slow]
 TIMEOUT_S = 30
 PAUSE_S = 0.1
 

@@ -8,7 +8,7 @@ import pytest
 
 import zray
 
-pytestmark = pytest.mark.node(num_cpus=1)
+pytestmark = [pytest.mark.node(num_cpus=1), pytest.mark.slow]
 
 
 @zray.remote

@@ -18,6 +18,7 @@ from zray.state import ask
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
     pytest.mark.usefixtures("memory_comes_back"),
+    pytest.mark.slow,
 ]
 MB = 1_000_000
 
@@ -92,6 +93,7 @@ def test_an_array_of_any_dtype_and_shape_round_trips(dtype, shape):
     assert got.tobytes() == array.tobytes()
 
 
+@pytest.mark.quick
 def test_pandas_and_arrow_tables_round_trip():
     frame = pd.DataFrame({"a": np.arange(200_000), "b": np.random.default_rng(1).random(200_000)})
     table = pa.table({"a": np.arange(200_000), "t": [str(i) for i in range(200_000)]})

@@ -21,6 +21,8 @@ from tests.waiting import wait_until
 from zray import errors
 from zray.util import state
 
+pytestmark = pytest.mark.slow
+
 SETTING = contextvars.ContextVar("setting", default=None)
 
 
@@ -122,6 +124,7 @@ def test_no_unrelated_key_runs_inside_a_transaction(make, cls, awaited, tmp_path
     database.close()
 
 
+@pytest.mark.quick
 def test_an_async_method_does_not_resume_inside_a_plain_wait(make, tmp_path):
     keys, others, gate, path = make(MixedKey), make(MixedKey), Gate.remote(), tmp_path / "log"
 

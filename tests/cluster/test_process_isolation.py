@@ -21,7 +21,7 @@ from tests.cluster.programs import double, pid
 from tests.waiting import wait_until
 from zray import errors
 
-pytestmark = pytest.mark.node(num_cpus=1)
+pytestmark = [pytest.mark.node(num_cpus=1), pytest.mark.slow]
 
 
 @zray.remote

@@ -11,6 +11,8 @@ import zray
 from tests.waiting import wait_until
 from zray import errors
 
+pytestmark = pytest.mark.slow
+
 ISOLATIONS = pytest.mark.parametrize("isolation", ["process", "shared"])
 
 
@@ -97,6 +99,7 @@ def create(folder, isolation):
     return zray.remote(Account).options(**options).remote(folder, ledger), ledger
 
 
+@pytest.mark.quick
 @ISOLATIONS
 def test_async_calls_run_one_at_a_time_and_exactly_once(node, tmp_path, isolation):
     account, ledger = create(tmp_path, isolation)

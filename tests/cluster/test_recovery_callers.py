@@ -12,7 +12,7 @@ import pytest
 import zray
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.node(num_cpus=3)
+pytestmark = [pytest.mark.node(num_cpus=3), pytest.mark.slow]
 LARGE_BYTES = 300_000
 
 

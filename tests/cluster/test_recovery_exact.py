@@ -17,6 +17,8 @@ from tests.tiers import sweep
 from tests.waiting import wait_until
 from zray.errors import ActorDiedError, ReplayError
 
+pytestmark = pytest.mark.slow
+
 MODES = pytest.mark.parametrize("recovery", ["replay", "state"])
 ISOLATIONS = pytest.mark.parametrize("isolation", ["process", "shared"])
 

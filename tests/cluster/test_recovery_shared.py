@@ -18,7 +18,7 @@ import zray
 from tests.waiting import wait_until
 from zray.errors import OptionError, ReplayError
 
-pytestmark = pytest.mark.node(num_cpus=1)  # One CPU means one shared worker.
+pytestmark = [pytest.mark.node(num_cpus=1), pytest.mark.slow]  # One CPU means one shared worker.
 
 
 @zray.remote(recovery="replay", isolation="shared")
@@ -86,6 +86,7 @@ def test_all_actors_of_a_worker_recover_their_state(node, recovery):
     assert len({first for first, *_others in drawn}) == len(drawn) == 12 * 2 * 14
 
 
+@pytest.mark.quick
 def test_interleaved_actors_have_separate_random_state(node):
     logs = [Log.remote() for _ in range(4)]
     pairs = [(logs[0], logs[2]), (logs[1], logs[3])] * 5

@@ -12,6 +12,7 @@ from tests.cluster.observing import lineage, wait_for_empty_store
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
     pytest.mark.usefixtures("memory_comes_back"),
+    pytest.mark.slow,
 ]
 MANY, NUMBERS = 300, 5000
 

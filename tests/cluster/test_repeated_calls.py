@@ -13,7 +13,7 @@ import zray
 from tests.waiting import wait_until
 from zray.errors import CallRecoveryError, ReplayError
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 MODES = pytest.mark.parametrize("recovery", ["replay", "state"])
 POLICY = zray.RestartPolicy(on=(ConnectionError,))
 

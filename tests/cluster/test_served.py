@@ -18,6 +18,8 @@ from tests.waiting import wait_until
 from zray import errors
 from zray.util import state
 
+pytestmark = pytest.mark.slow
+
 SERVE = "embedded.serve('prices', Prices()) and None"
 
 
@@ -50,6 +52,7 @@ class Shop:
         return zray.get(prices.quote.remote("tea"))
 
 
+@pytest.mark.quick
 def test_a_served_object_answers_drivers_tasks_and_actors(program: Program, prices: Any) -> None:
     assert got(prices.quote.remote("tea")) == 3.5
     assert got(quoted.remote(prices)) == 3.5

@@ -148,6 +148,7 @@ def test_a_subscription_from_init_survives_a_crash_without_doubling(ticks, optio
     assert get(subscriber.values.remote()) == ([2] if options["recovery"] == "restart" else [1, 2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 def test_a_message_between_journaled_actors_takes_effect_exactly_once(ticks, recovery, tmp_path):
     source = Source.options(recovery=recovery).remote()

@@ -95,6 +95,7 @@ class BadStart:
         raise ConnectionError("no database")
 
 
+@pytest.mark.slow
 @RECOVERY
 @pytest.mark.parametrize(("cls", "cause"), [(BadMigration, "dollars"), (BadStart, "no database")])
 def test_a_failed_upgrade_leaves_the_old_actor_running(node, options, cls, cause):
@@ -108,6 +109,7 @@ def test_a_failed_upgrade_leaves_the_old_actor_running(node, options, cls, cause
         assert get(account.add.remote()) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovery", ["replay", "state"])
 def test_an_upgrade_that_kills_the_worker_fails_and_the_actor_recovers(node, recovery):
     class Crashing:

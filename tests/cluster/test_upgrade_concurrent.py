@@ -17,6 +17,8 @@ from tests.waiting import wait_until
 from zray.errors import ActorDiedError, TaskCancelledError, UpgradeError
 from zray.util import state
 
+pytestmark = pytest.mark.slow
+
 
 def get(refs):
     return zray.get(refs, timeout=60)
@@ -360,6 +362,7 @@ def test_an_upgrade_stops_a_task_that_is_running_at_that_moment(node, tmp_path):
         zray.kill(actor)
 
 
+@pytest.mark.quick
 def test_work_and_data_that_nothing_would_restore_fail_the_upgrade(node):
     class Manual:
         async def start(self):

@@ -241,6 +241,7 @@ def test_a_construction_error_names_the_environment():
         VectorEnv(odd(1), num_actors=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("actors", "who"), [(2, "Environments 2 to 3"), (4, "Environment 2")])
 def test_a_dead_worker_is_named_and_close_ends_all_actors(actors, who):
     environments = VectorEnv(odd(4), num_actors=actors)

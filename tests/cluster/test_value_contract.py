@@ -23,6 +23,7 @@ SLAB_PART_BYTES_MAX = 256 << 10
 pytestmark = [
     pytest.mark.node(object_store_memory=256 << 20),
     pytest.mark.usefixtures("memory_comes_back"),
+    pytest.mark.slow,
 ]
 SIZES = [
     8,

@@ -13,6 +13,8 @@ from tests.cluster.test_committed_calls import make
 from tests.waiting import wait_until
 from zray import errors
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make"]
 
 

@@ -14,6 +14,7 @@ from tests.cluster.test_task_failures import note, tries
 pytestmark = [
     pytest.mark.node(object_store_memory=512 << 20),
     pytest.mark.usefixtures("memory_comes_back"),
+    pytest.mark.slow,
 ]
 MB = 1_000_000
 COUNTS = [10, 1000, 7000, MB]
@@ -41,6 +42,7 @@ def test_an_array_from_get_is_copy_on_write():
     assert zray.get(ref)[5] == 5
 
 
+@pytest.mark.quick
 def test_get_writable_returns_a_private_copy():
     ref = zray.put(np.arange(MB))
     mine = zray.get(ref, writable=True)

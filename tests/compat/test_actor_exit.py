@@ -13,6 +13,8 @@ import pytest
 import zray as ray
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class Worker:
     def pid(self):

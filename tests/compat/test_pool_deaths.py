@@ -6,6 +6,8 @@ import zray
 from zray.exceptions import ActorDiedError
 from zray.util import ActorPool
 
+pytestmark = pytest.mark.slow
+
 
 @zray.remote
 class Echo:

@@ -7,6 +7,8 @@ import pytest
 
 import zray as ray
 
+pytestmark = pytest.mark.slow
+
 
 class Buffer:
     def __init__(self, _key=None):
@@ -48,6 +50,7 @@ class AsyncBuffer(Buffer):
         return key in self.items
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("cls", "options"),
     [

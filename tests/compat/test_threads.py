@@ -8,6 +8,8 @@ import pytest
 
 import zray as ray
 
+pytestmark = pytest.mark.slow
+
 
 def threads():
     """Return OMP_NUM_THREADS, and OpenBLAS's thread count if numpy bundles it."""

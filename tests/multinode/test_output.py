@@ -6,7 +6,11 @@ import subprocess
 import sys
 import textwrap
 
+import pytest
+
 from zray.testing import Cluster
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = textwrap.dedent("""
     import sys
@@ -33,6 +37,7 @@ PROGRAM = textwrap.dedent("""
 """)
 
 
+@pytest.mark.quick
 def test_remote_output_is_shown_only_by_its_own_driver(two_nodes: Cluster) -> None:
     far = next(node for node in two_nodes.nodes if node.node_id != two_nodes.nodes[0].node_id)
     drivers = {

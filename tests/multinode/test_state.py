@@ -344,6 +344,7 @@ def test_events_since_returns_each_nodes_new_events_once(two_nodes: Cluster) -> 
     assert sum(row.fields["count"] for row in found) == 2
 
 
+@pytest.mark.slow
 def test_running_and_waiting_tasks_report_their_since_time_and_name(
     two_nodes: Cluster, gate: str
 ) -> None:

@@ -48,6 +48,7 @@ def spread(nodes: list[bytes]) -> int:
     return max(counts) - min(counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_each_set_ends_evenly_spread(seed: int) -> None:
     rng = random.Random(seed)

@@ -143,6 +143,7 @@ def play(seed):
     assert set(nodes.seen.values()) == {accepted}, f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_all_readers_get_the_accepted_attempt():
     for seed in range(1500):
         play(seed)

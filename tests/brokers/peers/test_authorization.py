@@ -116,6 +116,7 @@ def test_message_kinds_of_other_roles_are_rejected_regardless_of_content(role: R
                 check_role(decode(forged_peer(row, *HONEST[row]), row.payloads[0]), role, PEER)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.none() | st.integers(-(2**63), 2**64 - 1) | st.binary() | st.text(), max_size=7))
 def test_malformed_fields_raise_only_the_expected_errors(fields: list[Any]) -> None:

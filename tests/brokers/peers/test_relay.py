@@ -262,6 +262,7 @@ def test_messages_behind_the_borrow_barrier_pause_their_sender(world):
     assert world.listening == {0: READABLE}
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("brokers.peers.relay._PAUSE_BYTES")
 def test_the_last_reads_of_many_senders_do_not_overflow_a_link(world):
     stream, links = SendStream(LINK_BACKLOG_BYTES_MAX), world.members.links

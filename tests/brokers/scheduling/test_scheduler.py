@@ -564,6 +564,7 @@ def test_the_shortlist_forgets_drained_keys_behind_keys_that_never_start(node: N
     assert len(family.order) == MANY_KEYS
 
 
+@pytest.mark.slow
 def test_the_work_for_a_task_does_not_grow_with_the_number_of_keys(monkeypatch) -> None:
     def hashes_per_task(count: int) -> float:
         node, hashes = Node(), itertools.count()
@@ -583,6 +584,7 @@ def test_the_work_for_a_task_does_not_grow_with_the_number_of_keys(monkeypatch) 
     assert hashes_per_task(2000) < 1.2 * hashes_per_task(200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_no_task_that_fits_stays_queued_behind_many_that_do_not(seed) -> None:
     """The oracle is a scan of all keys. With two varying amounts, the sweep must find the task."""

@@ -41,6 +41,7 @@ def cut_power(folder: Path, synced: bytes, rng: random.Random) -> None:
     (folder / "unsynced").write_text("the boot before this one")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_store_returns_to_its_last_checkpoint_after_a_power_loss(
     tmp_path: Path, seed: int

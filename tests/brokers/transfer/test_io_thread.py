@@ -172,6 +172,7 @@ def test_a_large_object_arrives_intact_and_the_source_is_unpinned(ends):
     settle([source, puller], lambda: not source.pins, "the pin to go")
 
 
+@pytest.mark.slow
 def test_small_objects_arrive_too(ends):
     source, puller = ends(2)
     sizes = {number.to_bytes(16, "big"): 1 + number * 40_000 for number in range(60)}

@@ -209,6 +209,7 @@ def test_a_blocked_lane_is_no_problem_while_nothing_moves():
     assert pair.problem == "do not connect"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["stalled", "swallowing"])
 def test_lanes_that_keep_failing_cost_less_and_less_and_are_reported(fault):
     pair = Pair(fault=lambda _lane: fault)
@@ -225,6 +226,7 @@ def test_lanes_that_keep_failing_cost_less_and_less_and_are_reported(fault):
     assert pair.source.idle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_random_faults_of_lanes_lose_no_chunk(seed):
     rng, faults = random.Random(seed), {}

@@ -171,6 +171,7 @@ def test_two_pullers_exchange_their_chunks():
     assert served.count(names[0]) < 70
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("readers", "late"), [(8, 0), (8, 10), (3, 0)])
 def test_a_broadcast_costs_its_origin_little_more_than_one_copy(readers: int, late: int):
     """Each reader gets the earlier readers as sources, and each node has a single uplink."""

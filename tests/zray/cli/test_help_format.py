@@ -43,6 +43,7 @@ def test_both_names_serve_the_dashboard(name, monkeypatch):
     assert (directory, options["port"], options["open_browser"]) == ("node", 7, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["", "start", "keys", "keys list", "gcs", "gcs backup"])
 def test_flags_have_no_value_placeholder(command):
     assert "<bool>" not in help_text(*command.split())

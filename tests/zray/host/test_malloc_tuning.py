@@ -29,6 +29,7 @@ for count in 20, 400:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     platform.libc_ver()[0] != "glibc", reason="only glibc adapts its mmap threshold"
 )

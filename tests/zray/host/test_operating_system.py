@@ -19,6 +19,7 @@ def run(system, program):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", IMITATIONS)
 def test_each_way_to_start_names_linux_and_a_remedy(system, tmp_path):
     done = run(

@@ -78,6 +78,7 @@ def shard(tmp_path):
         yield shard
 
 
+@pytest.mark.slow
 def test_a_copy_is_intact_after_each_part_through_restarts_gaps_and_compactions(shard, monkeypatch):
     monkeypatch.setattr(journal_module, "_COMPACT_BYTES", PAGE_BYTES + 300)
     rng, changes = shard.rng, set()

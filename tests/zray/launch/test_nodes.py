@@ -93,6 +93,7 @@ def test_a_node_that_was_just_killed_is_not_alive(run_folder: Path) -> None:
     wait_until(lambda: not nodes.is_node_alive(folder))
 
 
+@pytest.mark.slow
 def test_a_node_without_enough_memory_to_start_reports_that(run_folder: Path) -> None:
     program = """
 import resource

@@ -143,6 +143,7 @@ def test_a_peer_that_starts_late_gets_all_queued_messages(make_ends, keys):
     assert link.queued(OTHER) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "limit"), [(10, 2**16), (200_000, 2**22)])
 def test_a_peer_that_does_not_read_costs_a_bounded_number_of_bytes(ends, size, limit):
     link = ends.links(backlog_bytes_max=limit)

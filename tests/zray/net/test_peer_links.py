@@ -98,6 +98,7 @@ def numbered(count):
     return [b"%d" % number for number in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("protocol.link_batches.BATCH_BYTES")
 def test_resets_in_mid_transfer_lose_repeat_and_reorder_nothing(peers, keys):
     one, two = peers.add(keys), peers.add(keys)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.house.sources import ROOT
 from tests.knobs import Marks, limits, marks_file, shrunk, tiny_choice
 from zray.brokers.placement_groups import table
@@ -40,6 +42,7 @@ def test_a_child_gets_the_value_and_reports_the_mark_only_at_the_limit():
         assert "BUNDLES_MAX" in marks.reached()
 
 
+@pytest.mark.slow
 def test_a_test_that_does_not_reach_its_limit_fails(tmp_path):
     file = tmp_path / "test_idle.py"
     file.write_text('import pytest\n@pytest.mark.reaches("BUNDLES_MAX", 1)\ndef test_idle(): pass')

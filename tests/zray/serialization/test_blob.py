@@ -101,6 +101,7 @@ def test_a_large_array_is_not_copied() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_copy_by_two_threads_is_complete() -> None:
     array = np.arange((20 << 20) + 5, dtype="u4")
     assert (through(array) == array).all()
@@ -443,6 +444,7 @@ def test_invalid_serializer_registrations_are_rejected() -> None:
         register_serializer(int, serializer=5, deserializer=int)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_tensors_round_trip_as_writable_copies() -> None:
     torch = pytest.importorskip("torch")
     tensor = torch.arange(10_000, dtype=torch.bfloat16)

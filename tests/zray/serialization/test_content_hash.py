@@ -37,6 +37,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(VALUES, min_size=2, max_size=6))
 def test_hashes_are_equal_exactly_if_the_values_are(values):

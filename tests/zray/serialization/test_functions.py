@@ -166,6 +166,7 @@ def test_bytecode_of_another_python_is_refused(monkeypatch: pytest.MonkeyPatch) 
         functions.load(data)
 
 
+@pytest.mark.slow
 def test_each_load_iterates_over_a_set_literal_in_the_same_order(tmp_path):
     """Regression: an actor that had loaded its class twice diverged in a replay."""
 

@@ -238,6 +238,7 @@ def test_a_map_waits_for_all_items_and_passes_an_error_to_its_item(client):
 # -- asynchronous exceptions ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("by_profiler", [False, True])
 @pytest.mark.parametrize("found", [ONE, BOOM], ids=["value", "error"])

@@ -349,6 +349,7 @@ def test_unsent_items_of_a_dead_worker_are_released(client: Client) -> None:
     assert sorted(given_up) == [second, third]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["one task takes all", "a task for each", "a callback for each"])
 def test_resolving_pending_arguments_takes_linear_time(client: Client, kind: str) -> None:
     """Regression: each message scanned everything that was awaited, which took quadratic time."""

@@ -432,6 +432,7 @@ def test_a_task_without_retries_dies_with_its_worker(client):
 # -- random runs ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_each_task_gets_exactly_one_outcome_in_random_runs():
     for seed in range(100):
         LeaseCluster(seed).run(150)
