@@ -207,11 +207,17 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     return result
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
-    """Keep CI from retrying a test that has seen a broken invariant."""
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Let neither a retry nor `xfail` excuse a broken invariant."""
+    report = yield
     if call.excinfo is not None and is_broken_invariant(call.excinfo.value):
         item.add_marker("no_retry")
+        report.outcome = "failed"
+        vars(report).pop("wasxfail", None)
+    return report
 
 
 @pytest.fixture

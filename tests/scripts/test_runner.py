@@ -9,10 +9,12 @@ import textwrap
 from collections import Counter
 from pathlib import Path
 
+import psutil
 import pytest
 
 from scripts.lib.runner import checkout
 from scripts.lib.runner.process import has_namespaces
+from tests.leaks import command_of
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -151,9 +153,25 @@ def test_ci_retries_no_oracle_invariant_unit_test_or_static_check(project):
         def test_invariant(leaks):
             pathlib.Path(os.environ["_ZRAY_TEST_NODES"]).write_text('"a lost object"\\n')
             flake("invariant")
+
+        @pytest.mark.xfail
+        def test_invariant_of_an_expected_failure():
+            with open(os.environ["_ZRAY_TEST_NODES"], "a") as file:
+                print('"a lost actor"', file=file)
+            flake("expected")
+
+        @pytest.fixture(scope="module")
+        def shared():
+            yield (changes := [])
+            assert not changes
+
+        def test_guilty(shared): shared.append(1)
+
+        @pytest.mark.cluster
+        def test_innocent(shared): count("innocent")
     """
     project.add("one", tests)
-    assert project.run("ci", "--minutes=0", status=1).endswith("\n1 passed, 7 failed, 0 skipped\n")
+    assert project.run("ci", "--minutes=0", status=1).endswith("\n2 passed, 9 failed, 0 skipped\n")
     assert set(project.runs().values()) == {1}
 
 
@@ -212,6 +230,58 @@ def test_all_cleans_up_on_sigint_and_continues_the_run_of_the_same_files(project
     runs = project.runs()
     assert (runs["done"], runs["failed"], runs["waits"]) == (1 + is_edited, 1 + is_edited, 2)
     assert not stored.exists()
+
+
+def test_a_killed_run_of_all_stops_its_parts_and_keeps_the_failure_of_an_unfinished_test(project):
+    tests = """
+        @pytest.fixture
+        def slow_teardown():
+            yield
+            try:
+                count("waits")
+                time.sleep(500)
+            finally:
+                count("cleaned")
+
+        def test_fails(slow_teardown): flake("a")
+    """
+    project.add("one", tests)
+    process, stored = project.start("all"), project.root / "build/test-progress.json"
+    wait_until(lambda: stored.exists() and "test_fails" in stored.read_text(), END_S)
+    wait_until(lambda: project.runs()["waits"], END_S)
+    process.kill()
+    ended(process, -signal.SIGKILL)
+    wait_until(lambda: project.runs()["cleaned"], END_S)
+    assert "the first try of a" in project.run("all", status=1)
+
+
+def test_a_crash_of_pytest_leaves_no_daemon(project):
+    start = "subprocess.Popen(['sleep', '500'], start_new_session=True)"
+    project.add("one", f"def test_it(): count(str({start}.pid)); os._exit(0)")
+    project.run("fast", status=1)
+    (pid,) = map(int, project.runs())
+    wait_until(
+        lambda: not any(each.pid == pid and command_of(each) for each in psutil.process_iter())
+    )
+
+
+def test_a_leaked_thread_fails_the_run_instead_of_hanging_it(project):
+    tests = """
+        import threading
+        from scripts.lib.runner import plugin
+
+        def test_it():
+            plugin._EXIT_TIMEOUT_S = 1
+            threading.Thread(target=threading.Event().wait).start()
+    """
+    project.add("one", tests)
+    assert "threading.py" in project.run("fast", status=1)
+
+
+def test_a_file_that_skips_itself_is_named(project):
+    project.add("one", "pytest.importorskip('no_such_module')")
+    project.add("other", "def test_it(): pass")
+    assert "tests/one/test_it.py: Skipped: could not import" in project.run("fast", status=0)
 
 
 def test_parallel_parts_share_neither_ports_nor_directories(project, monkeypatch):

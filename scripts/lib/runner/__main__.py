@@ -18,11 +18,11 @@ from scripts.lib.platforms import PLATFORMS
 from scripts.lib.runner import checkout, plan, report
 from scripts.lib.runner.process import PartProcess, RunnerError, collect, has_namespaces
 from scripts.lib.runner.progress import Progress
-from scripts.lib.runner.schedule import CANNOT_START, INTERRUPTED, Schedule
+from scripts.lib.runner.schedule import CANNOT_START, INTERRUPTED, Schedule, certain
 
 _CI_MINUTES = 30
 _FLAKES_MAX = 3
-_POLL_S = 0.1
+_POLL_S = 0.2
 _PROGRESS_S = 30
 
 
@@ -54,7 +54,7 @@ def parts_of(given: argparse.Namespace, folder: Path) -> list[plan.Part]:
     return tiers[given.tier](tests)
 
 
-def execute(schedule: Schedule, folder: Path) -> Iterator[PartProcess]:
+def execute(schedule: Schedule, folder: Path, progress: Progress | None) -> Iterator[PartProcess]:
     """Run the parts, and yield each once the schedule has its results."""
     running: list[PartProcess] = []
     signals: list[int] = []
@@ -71,6 +71,9 @@ def execute(schedule: Schedule, folder: Path) -> Iterator[PartProcess]:
             while (part := schedule.start_next(time.monotonic())) is not None:
                 own = Path(tempfile.mkdtemp(dir=folder))
                 running.append(PartProcess(part, own, schedule.deadline_of(part)))
+            if progress is not None:
+                unfinished = (certain(process.results()) for process in running)
+                progress.save(schedule.results, *unfinished)
             if not running:
                 return
             if (ended := next((each for each in running if each.has_ended()), None)) is None:
@@ -99,11 +102,9 @@ def run(given: argparse.Namespace, folder: Path) -> int:
     if not has_namespaces():
         print("The parts share this machine's ports: network namespaces need root and iproute2.")
     count, ended = sum(len(part.cases) for part in parts), list[PartProcess]()
-    with closing(execute(schedule, folder)) as processes:
+    with closing(execute(schedule, folder, progress)) as processes:
         for process in processes:
             ended.append(process)
-            if progress is not None:
-                progress.save(schedule.results)
             if not schedule.is_interrupted:
                 print_part(process)
             if (now := time.monotonic()) - told_at > _PROGRESS_S:

@@ -18,7 +18,7 @@ def _git(*words: str) -> str:
     try:
         return os.fsdecode(subprocess.check_output(["git", *words]))
     except (OSError, subprocess.CalledProcessError) as error:
-        raise RunnerError(f"this tier needs git and a clone of the repository: {error}") from None
+        raise RunnerError(f"git cannot describe this checkout: {error}") from None
 
 
 def _paths(command: str, *words: str) -> list[str]:

@@ -5,7 +5,9 @@ The runner and the plugin exchange JSON files in the directory that --runner-dir
 
 from __future__ import annotations
 
+import faulthandler
 import json
+import os
 import resource
 import time
 from collections.abc import Generator
@@ -17,6 +19,9 @@ import pytest
 from scripts.lib.runner.process import COLLECTED, RESULTS, SELECTION
 from scripts.lib.runner.schedule import Result
 
+_COLLECTION_TIMEOUT_S, _EXIT_TIMEOUT_S = 600, 60
+"""These limit the time before and after the tests, which have their own limits."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--runner-dir", type=Path, help="the directory of the runner's files")
@@ -27,15 +32,38 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(kind(config.getoption("--runner-dir")))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    with open(os.dup(2), "w") as uncaptured:
+        faulthandler.dump_traceback_later(_COLLECTION_TIMEOUT_S, exit=True, file=uncaptured)
+        try:
+            return (yield)
+        finally:
+            faulthandler.cancel_dump_traceback_later()
+
+
+def pytest_unconfigure() -> None:
+    """End the process, with its stacks, if a leaked thread keeps it from exiting."""
+    faulthandler.dump_traceback_later(_EXIT_TIMEOUT_S, exit=True, file=2)
+
+
 class Lister:
-    """Writes the name and the markers of each test."""
+    """Writes the name and the markers of each test, and the files that skip themselves."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._skipped: list[str] = []
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.skipped:
+            _path, _line, reason = report.longrepr
+            self._skipped.append(f"{report.nodeid}: {reason}")
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         tests = {item.nodeid: [mark.name for mark in item.iter_markers()] for item in session.items}
-        (self._folder / COLLECTED).write_text(json.dumps(tests))
+        (self._folder / COLLECTED).write_text(
+            json.dumps({"tests": tests, "skipped": self._skipped})
+        )
 
 
 class Reporter:
@@ -47,7 +75,7 @@ class Reporter:
         self._deadline: float = selection["deadline"]
         self._path = folder / RESULTS
         self._reports: list[pytest.TestReport] = []
-        self._is_left_out = self._had_children = False
+        self._is_left_out = self._had_children = self._ends_shared_fixture = False
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
@@ -60,7 +88,8 @@ class Reporter:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
-        self._reports, self._had_children = [], False
+        self._reports = []
+        self._had_children = self._ends_shared_fixture = False
         self._is_left_out = time.monotonic() >= self._deadline
         if self._is_left_out:
             # Unlike the end of the session, a skip lets pytest report errors of shared fixtures.
@@ -69,14 +98,22 @@ class Reporter:
         returned = yield
         # The usage changes whenever this process reaps a child.
         self._had_children |= resource.getrusage(resource.RUSAGE_CHILDREN) != usage
-        with open(self._path, "a") as file:
-            file.write(json.dumps([item.nodeid, self._result(item)._asdict()]) + "\n")
+        self._append(item.nodeid, self._result(item))
         return returned
+
+    def pytest_fixture_post_finalizer(self, fixturedef: pytest.FixtureDef) -> None:
+        self._ends_shared_fixture |= fixturedef.scope != "function"
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._reports.append(report)
-        if report.failed and psutil.Process().children():
-            self._had_children = True
+        if report.failed:
+            self._had_children |= bool(psutil.Process().children())
+            # The final line replaces this one, unless the teardown is interrupted.
+            self._append(report.nodeid, Result("failed", failure=report.longreprtext))
+
+    def _append(self, name: str, result: Result) -> None:
+        with open(self._path, "a") as file:
+            file.write(json.dumps([name, result._asdict()]) + "\n")
 
     def _result(self, item: pytest.Item) -> Result:
         seconds = sum(report.duration for report in self._reports)
@@ -86,10 +123,12 @@ class Reporter:
             output = [f"-- {title}\n{text}" for title, text in self._reports[-1].sections]
             markers = {mark.name for mark in item.iter_markers()}
             had_processes = self._had_children or "cluster" in markers
+            # Any earlier test may have caused that error, so a retry of this one proves nothing.
+            is_shared_error = self._ends_shared_fixture and self._reports[-1].failed
             return result._replace(
                 outcome="failed",
                 failure="\n".join(tracebacks + output),
-                may_retry=had_processes and "no_retry" not in markers and not self._is_left_out,
+                may_retry=had_processes and "no_retry" not in markers and not is_shared_error,
             )
         if any(report.skipped for report in self._reports):
             return result._replace(outcome="left out" if self._is_left_out else "skipped")

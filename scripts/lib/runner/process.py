@@ -5,6 +5,8 @@ tests/conftest.py adds a temporary directory, which holds the part's nodes and t
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import functools
 import json
 import os
@@ -14,6 +16,8 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
+
 from scripts.lib.runner.plan import Case, Part
 from scripts.lib.runner.schedule import FAILED, PASSED, Result
 
@@ -21,6 +25,9 @@ COLLECTED, SELECTION, RESULTS = "collected.json", "selection.json", "results.jso
 _CPU_BOUND_TIMEOUT_S = 600
 """A CPU-bound test has a low priority, so the other processes may starve it for a while."""
 _LONG_TIMEOUT_S = 900
+_PR_SET_PDEATHSIG = 1
+_PART_VARIABLE = "_ZRAY_TEST_PART"
+"""Identifies the processes of a part, even the daemons."""
 _NETWORK = """
 ip link set lo up
 ip link add eth0 type veth peer name unplugged
@@ -54,13 +61,15 @@ def _pytest(folder: Path) -> list[str]:
 
 
 def collect(folder: Path, *, with_long: bool) -> list[Case]:
-    """Return the tests of the working directory."""
+    """Return the tests of the working directory, and print the files that skip themselves."""
     command = [*_pytest(folder), "--collect-only", *(["--long"] if with_long else [])]
     done = subprocess.run(command, capture_output=True, text=True, errors="replace")
     if done.returncode:
         raise RunnerError(f"pytest cannot collect the tests:\n{done.stdout}{done.stderr}")
-    tests = json.loads((folder / COLLECTED).read_text())
-    return [Case(name, frozenset(markers)) for name, markers in tests.items()]
+    collected = json.loads((folder / COLLECTED).read_text())
+    for line in collected["skipped"]:
+        print(line)
+    return [Case(name, frozenset(markers)) for name, markers in collected["tests"].items()]
 
 
 class PartProcess:
@@ -76,19 +85,20 @@ class PartProcess:
         """The CPU time of the process and of those that it has waited for."""
         (folder / "home").mkdir(parents=True)
         command = self._first.name.split() if self._first.is_command else self._prepare(deadline)
-        environment = dict(os.environ)
+        environment = os.environ | {_PART_VARIABLE: str(folder)}
         if not part.needs_network:  # A download needs the user's configuration and caches.
             environment["HOME"] = str(folder / "home")
             command = [*_IN_NAMESPACE, *command] if has_namespaces() else command
         with open(folder / "log", "wb") as log:
             # A separate process group receives Ctrl-C only once, from interrupt().
             self._process = subprocess.Popen(
-                ["nice", "-n", "10" if part.is_cpu_bound else "0", *command],
+                ["nice", "-n", "5" if part.is_cpu_bound else "0", *command],
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 process_group=0,
+                preexec_fn=_interrupt_at_parent_death,
             )
 
     def _prepare(self, deadline: float) -> list[str]:
@@ -106,7 +116,7 @@ class PartProcess:
     def interrupt(self) -> None:
         """Send SIGINT. Later results do not count, because the signal itself can fail a test."""
         if self._before_interrupt is None:
-            self._before_interrupt = {} if self._first.is_command else self.results()
+            self._before_interrupt = self.results()
         # pytest stops its own nodes, but a shell script waits for its child.
         send = os.killpg if self._first.is_command else os.kill
         send(self._process.pid, signal.SIGINT)
@@ -118,15 +128,27 @@ class PartProcess:
             return False
         self.cpu_s = _cpu_s_of_children() - before
         self.wall_s = time.monotonic() - self._began
+        if self.status or not self.is_complete():
+            self._kill_orphans()
         return True
 
+    def _kill_orphans(self) -> None:
+        """Kill the nodes that a crash has kept the fixtures from stopping."""
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+                if process.environ().get(_PART_VARIABLE) == str(self._folder):
+                    process.kill()
+
     def results(self) -> dict[Case, Result]:
+        """Return the results so far."""
         if self._before_interrupt is not None:
             return self._before_interrupt
         if not self._first.is_command:
             cases = {case.name: case for case in self.part.cases}
             *lines, _unfinished = (self._folder / RESULTS).read_text().split("\n")
             return {cases[name]: Result(**fields) for name, fields in map(json.loads, lines)}
+        if self._process.returncode is None:
+            return {}
         if self._process.returncode == 0:
             return {self._first: Result("passed", self.wall_s)}
         may_retry = "no_retry" not in self._first.markers
@@ -145,6 +167,10 @@ class PartProcess:
 
     def output(self) -> str:
         return (self._folder / "log").read_text(errors="replace")
+
+
+def _interrupt_at_parent_death() -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGINT)
 
 
 def _cpu_s_of_children() -> float:

@@ -21,6 +21,7 @@ class Progress:
 
     def __init__(self, checksum: str) -> None:
         self._checksum = checksum
+        self._saved_count = 0
 
     def load(self, parts: Iterable[Part]) -> dict[Case, Result]:
         """Return the results of an interrupted run, and say whether this run continues it."""
@@ -38,8 +39,12 @@ class Progress:
         cases = (case for part in parts for case in part.cases)
         return {case: Result(**known[str(case)]) for case in cases if str(case) in known}
 
-    def save(self, results: Mapping[Case, Result]) -> None:
-        rows = {str(case): result._asdict() for case, result in results.items()}
+    def save(self, *results: Mapping[Case, Result]) -> None:
+        """Replace the file, unless no result is new."""
+        if (count := sum(map(len, results))) == self._saved_count:
+            return
+        self._saved_count = count
+        rows = {str(case): result._asdict() for each in results for case, result in each.items()}
         PATH.parent.mkdir(exist_ok=True)
         written = PATH.with_suffix(".new")
         written.write_text(json.dumps({"checksum": self._checksum, "results": rows}))

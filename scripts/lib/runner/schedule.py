@@ -30,6 +30,14 @@ class Result(NamedTuple):
     node_starts: int = 0
 
 
+def certain(results: Mapping[Case, Result]) -> dict[Case, Result]:
+    """Return the results of an unfinished part that are final.
+
+    No pass is, because shared nodes check their invariants at the end of the part.
+    """
+    return {case: result for case, result in results.items() if result.outcome == "failed"}
+
+
 class Schedule:
     """Hands out the parts of a plan, and keeps the result of each case.
 
@@ -92,8 +100,7 @@ class Schedule:
         """
         self._running.remove(part)
         if not is_complete and self.is_interrupted:
-            # Shared nodes check their invariants at the end of a part, so no pass is certain yet.
-            results = {case: each for case, each in results.items() if each.outcome == "failed"}
+            results = certain(results)
         elif not is_complete:
             crash = Result("failed", failure=f"The process of {part} has crashed; see above.")
             unfinished = [case for case in part.cases if case not in results]
