@@ -43,6 +43,7 @@ def make(value, nbytes=8 * MB - 4096):
     return made(value, nbytes)
 
 
+@pytest.mark.quick
 def test_objects_that_do_not_fit_are_spilled_and_restored_intact(own_node):
     refs = [zray.put(made(i)) for i in range(30)]
     assert store()["spill_bytes"] > 100 * MB

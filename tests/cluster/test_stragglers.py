@@ -105,6 +105,7 @@ def test_the_late_result_of_the_slower_attempt_is_freed(own_node: Any, tmp_path:
     wait_for_empty_store()
 
 
+@pytest.mark.quick
 def test_map_items_get_speculative_attempts(own_node: Any, tmp_path: Path) -> None:
     zray.get(small.map([""] * KNOWN))
     marker = tmp_path / "stopped"

@@ -394,6 +394,7 @@ def test_the_hook_follows_the_calls_and_a_replay_sees_the_same_client(
     assert events_of(till) == expected
 
 
+@pytest.mark.quick
 def test_a_batch_has_the_calls_of_several_clients(start: Start, connect: Connect):
     till, name, _target = create(Till)
     _gateway, address = start(name)

@@ -231,6 +231,7 @@ def test_stored_handles_timers_and_subscriptions_reach_a_revived_actor(place: Pl
         stop(place, node)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("role", sweep([(), ("--head",)], in_ci=1), ids=["standalone", "head"])
 def test_an_ended_actor_keeps_its_state_until_that_is_deleted(
     place: Place, role: tuple[str, ...]

@@ -80,6 +80,7 @@ class Writer:
         assert not self._thread.is_alive()
 
 
+@pytest.mark.quick
 @pytest.mark.timeout(150)
 def test_a_program_survives_the_heads_death_and_the_head_rejoins(place: Place) -> None:
     head = start(place, "head", "--head")

@@ -44,6 +44,7 @@ def test_an_unsynced_journal_is_kept_but_not_resumed_after_a_reboot(place: Place
     assert journals(node)
 
 
+@pytest.mark.short_lease
 def test_a_running_actor_is_recorded_again_after_the_gcs_has_lost_its_tables(place: Place) -> None:
     options = ("--keys", "none")
     head = start(place, "head", "--head", *options)

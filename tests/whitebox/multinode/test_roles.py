@@ -168,6 +168,7 @@ print(zray.get(service.echo.remote("still"), timeout=20))
 """
 
 
+@pytest.mark.short_lease
 def test_a_gateway_can_send_data_to_actors_but_not_code(
     service: tuple[Cluster, Any], exported: Callable[[Role], ClusterKeys]
 ) -> None:
