@@ -79,7 +79,6 @@ def test_many_threads_get_and_drop_one_named_actor():
         assert min(pool.map(once, range(3 * ROUNDS))) == 1
 
 
-@pytest.mark.slow
 def test_tasks_get_the_named_actor_that_their_driver_holds():
     @zray.remote(num_cpus=0.25)
     def once():

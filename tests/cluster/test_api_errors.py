@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.usefixtures("node"),
     pytest.mark.node(resources={"licence": 1}),
     pytest.mark.any_driver,
+    pytest.mark.slow,
 ]
 PAUSE_S = 0.005
 

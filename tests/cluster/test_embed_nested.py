@@ -12,6 +12,8 @@ import pytest
 import zray
 from tests.cluster.programs import double
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def embedded() -> Iterator[Any]:

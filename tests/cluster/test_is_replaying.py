@@ -86,7 +86,6 @@ def test_a_task_and_a_driver_never_replay(node):
     assert zray.get_runtime_context().is_replaying is False
 
 
-@pytest.mark.slow
 def test_the_replay_command_shows_its_calls_as_replayed(node, tmp_path):
     path, exported = tmp_path / "notes", tmp_path / "exported"
     desk = zray.remote(Desk).options(name="desk", recovery="replay").remote(path)

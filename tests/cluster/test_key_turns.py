@@ -243,7 +243,6 @@ def test_a_retried_task_may_call_its_keys_in_another_order(keys, tmp_path):
     assert get([keys[each].read.remote() for each in "abc"]) == [["a"], ["b"], ["c"]]
 
 
-@pytest.mark.slow
 def test_timers_outlive_eviction_and_resume_and_end_with_their_key(make):
     def remind(self, target, **options):
         self.timer = (target or me()).add.options(**options).remote(self.key)
@@ -334,7 +333,6 @@ def test_a_synchronous_key_keeps_its_thread_and_may_run_its_own_loop(make, tmp_p
     assert (tmp_path / "closed").read_text() == "x"
 
 
-@pytest.mark.slow
 def test_random_transfers_keep_every_balance_through_kills(keys):
     def transfer(self, other, amount, how):
         self.add(-amount)

@@ -74,7 +74,6 @@ def test_a_task_whose_arguments_are_too_large_to_record_still_links_to_its_refs(
     assert links(made[-1]) == {TAKES: {first.hex(), within.hex()}}
 
 
-@pytest.mark.slow
 def test_map_items_link_to_their_own_refs(node: Any) -> None:
     first, second = load.remote(1), load.remote(2)
     mapped = load.map([first, 5, second])
@@ -82,14 +81,12 @@ def test_map_items_link_to_their_own_refs(node: Any) -> None:
     assert [links(ref) for ref in mapped] == [{TAKES: {first.hex()}}, {}, {TAKES: {second.hex()}}]
 
 
-@pytest.mark.slow
 def test_child_tasks_link_to_their_parent(node: Any) -> None:
     parent = spread.remote(3)
     children = zray.get(parent, timeout=20)
     assert [links(ref) for ref in children] == [{BY: {parent.hex()}}] * 3
 
 
-@pytest.mark.slow
 def test_a_call_links_to_its_refs_and_to_the_previous_call_or_the_actor(
     node: Any,
 ) -> None:
@@ -105,7 +102,6 @@ def test_a_call_links_to_its_refs_and_to_the_previous_call_or_the_actor(
     assert {"how": TAKES, "to": start.hex()} in creation["links"]
 
 
-@pytest.mark.slow
 def test_the_command_outputs_a_tree_json_or_svg(node: Any, tmp_path: Any) -> None:
     value = zray.put(1)
     made = add.remote(value, 2)

@@ -145,7 +145,6 @@ def test_many_awaits_in_a_row_are_not_slow():
     assert zray.get(parent.remote(), timeout=TIMEOUT_S) == list(range(100))
 
 
-@pytest.mark.slow
 def test_a_task_reacquires_its_cpu_when_it_stops_waiting():
     @zray.remote
     def sleep(seconds):

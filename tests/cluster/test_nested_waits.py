@@ -40,7 +40,6 @@ def chained(depth, path):
     return 0 if depth == 0 else 1 + zray.get(chained.remote(depth - 1, path))
 
 
-@pytest.mark.slow
 @pytest.mark.node(num_cpus=2)
 def test_each_task_of_a_chain_runs_once(node, tmp_path):
     """Regression: a lease reply that arrived while the caller reported blocking sent the task

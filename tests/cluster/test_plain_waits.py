@@ -187,7 +187,6 @@ def test_the_option_must_be_a_bool(node):
         zray.KeyedActors(Key, name="k", interleave="yes")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("polls", [False, True])
 def test_a_program_that_needs_interleaving_finishes_with_a_warning(make, polls):
     keys, gate = make(), Gate.remote()
@@ -418,7 +417,6 @@ def test_why_follows_a_stuck_key_to_what_it_waits_for(make, how, tmp_path):
     get(call)
 
 
-@pytest.mark.slow
 def test_a_waiting_call_that_keeps_killing_its_shard_fails_alone(make):
     keys, gate = make(MixedKey), Gate.remote()
 

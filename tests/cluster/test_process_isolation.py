@@ -45,7 +45,6 @@ def _call(function: Callable[..., Any], *args: Any) -> Any:
 # -- tasks ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_process_state_is_restored_between_tasks(node):
     def change_all():
         os.chdir("/")

@@ -81,7 +81,6 @@ class Learner:
         return self.first_row.copy()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     sweep(

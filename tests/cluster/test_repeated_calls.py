@@ -128,7 +128,6 @@ def test_a_timer_that_keeps_killing_its_worker_is_given_up(recovery, tmp_path):
     assert path.read_text() == "xxx"
 
 
-@pytest.mark.slow
 @MODES
 def test_timers_and_persistent_calls_use_their_retries(recovery, tmp_path):
     options = {"recovery": recovery, "restart_policy": POLICY}
@@ -223,7 +222,6 @@ def test_an_overtaken_call_runs_once_although_its_reply_is_lost(recovery, tmp_pa
     assert get([late, fatal, ledger.read.remote()]) == ["task", None, ["timer", "task", "fatal"]]
 
 
-@pytest.mark.slow
 @MODES
 def test_an_actor_is_ready_while_its_last_call_waits_for_one_that_comes_later(recovery, tmp_path):
     def create(name):

@@ -11,7 +11,7 @@ import pytest
 import zray
 from zray.errors import ActorDiedError, DeadlockError, TaskCancelledError
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 
 def me() -> Any:

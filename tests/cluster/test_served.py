@@ -145,7 +145,6 @@ def test_a_program_that_computes_is_busy_and_not_dead(
     assert got([computes, behind]) == [str(gate), 3.5]
 
 
-@pytest.mark.slow
 def test_a_served_actor_can_be_killed_while_its_program_is_busy(
     program: Program, prices: Any, tmp_path: Path
 ) -> None:

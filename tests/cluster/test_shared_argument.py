@@ -9,7 +9,7 @@ import pytest
 
 import zray
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 SIZES = (100_000, 200_000)
 
 

@@ -16,7 +16,7 @@ import zray
 from tests.waiting import wait_until
 from zray.exceptions import GetTimeoutError, StreamStalledError
 
-pytestmark = pytest.mark.usefixtures("node")
+pytestmark = [pytest.mark.usefixtures("node"), pytest.mark.slow]
 
 
 class Plain:
@@ -85,7 +85,6 @@ async def cancel_reader(actor):
     return task  # A web server keeps it too.
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("how", ["cancel", "close", "drop", "cancel the reader", "kill the reader"])
 def test_a_stream_ends_at_its_next_yield_if_its_reader_leaves(kind, how):
@@ -169,7 +168,6 @@ def test_many_streams_of_a_stopped_process_do_not_stop_an_async_actor():
     assert zray.get(reader.finish.remote(), timeout=60) == 4000
 
 
-@pytest.mark.slow
 def test_a_stream_that_holds_up_no_call_may_pause():
     alone, blocked = create("plain"), create("plain")
     paused, stalled = alone.fast.remote(), blocked.patient.remote()
@@ -178,7 +176,6 @@ def test_a_stream_that_holds_up_no_call_may_pause():
     assert [*map(zray.get, itertools.islice(paused, 200))] == [*range(1, 201)]
 
 
-@pytest.mark.slow
 def test_a_slow_reader_is_not_stalled():
     actor = create("plain")
     stream = actor.patient.remote()

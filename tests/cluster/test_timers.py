@@ -210,7 +210,6 @@ def test_the_timers_of_a_shared_actor_end_with_it():
     assert seen(clock) == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", JOURNALED)
 def test_the_timers_of_a_journaled_actor_survive_its_crashes(options):
     clock, target = Clock.options(**options).remote(), Clock.options(recovery="replay").remote()
@@ -276,7 +275,6 @@ def test_a_notification_is_one_call_and_survives_recovery(options):
     assert seen(clock) == [("other", "killed"), ("dead", "killed")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recovery", sweep(["replay", "state"], in_ci=1))
 def test_a_durable_actor_fires_its_timers_late_rather_than_never(recovery, tmp_path):
     create = Clock.options(name=f"clock-{recovery}", recovery=recovery, durable=tmp_path).remote
@@ -297,7 +295,6 @@ def test_a_durable_actor_fires_its_timers_late_rather_than_never(recovery, tmp_p
 
 
 @pytest.mark.mandatory
-@pytest.mark.slow
 def test_the_timers_and_batches_in_a_stored_directory_open(tmp_path):
     with tarfile.open(Path(__file__).with_name("durable_timers.tar.xz")) as archive:
         for member in archive:

@@ -79,7 +79,6 @@ def upgrade_in_thread(actor, cls, **options):
     return future
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_running_calls_finish_and_later_ones_wait_in_order(node, tmp_path, kind):
     cls, options = KINDS[kind]
@@ -231,7 +230,6 @@ def endpoint(tmp_path_factory):
     thread.join()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "place", "options"),
     [
@@ -420,7 +418,6 @@ class Meeting(Plain):
         return self.rows
 
 
-@pytest.mark.slow
 def test_a_plain_actor_becomes_async_and_plain_again(node):
     actor = zray.remote(Plain).options(max_restarts=1).remote()
     zray.upgrade(actor, Meeting)
@@ -443,7 +440,6 @@ def test_a_class_that_needs_another_concurrency_group_is_refused(node):
         zray.upgrade(zray.remote(Plain).remote(), Grouped)
 
 
-@pytest.mark.slow
 def test_the_timers_and_subscriptions_of_an_async_group_go_on(node):
     class Listener(Async):
         async def __zray_start__(self):

@@ -135,7 +135,6 @@ def test_one_call_of_a_cycle_of_keys_and_actors_fails_without_running(make, wait
     assert_one_deadlock(actors, wait, tmp_path)
 
 
-@pytest.mark.slow
 def test_a_cycle_of_actors_without_a_journal_fails_too(make, tmp_path):
     assert_one_deadlock([make(None, Plain), make(None, Plain)], by_get, tmp_path)
 
@@ -148,7 +147,6 @@ def test_a_pool_thread_that_waits_for_its_own_process_gets_the_error(make, kind,
         zray.get(actor.pay.remote(by_thread, other, tmp_path, 1), timeout=60)
 
 
-@pytest.mark.slow
 def test_a_cycle_of_async_generators_fails(make):
     first, second = make("key", AsyncStreams), make("state", AsyncStreams)
     with pytest.raises(errors.DeadlockError):
@@ -168,7 +166,6 @@ async def with_wait_for(other):
     return await asyncio.wait_for(other.add.remote(), 4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wait", [with_timeout, with_asyncio_timeout, with_wait_for])
 def test_a_cycle_with_timeouts_ends_by_those(make, wait, tmp_path):
     failures = outcomes([make("key", class_for(wait)) for _ in "ab"], wait, tmp_path)
@@ -176,7 +173,6 @@ def test_a_cycle_with_timeouts_ends_by_those(make, wait, tmp_path):
     assert all(isinstance(each, TimeoutError) for each in failures if each)
 
 
-@pytest.mark.slow
 def test_a_long_chain_of_waits_is_no_cycle(make, tmp_path):
     first, second = make("key", Plain), make("state", Plain)
     slow = second.pay.remote(lambda _other: time.sleep(4), None, tmp_path, 2)

@@ -11,6 +11,8 @@ from tests.leases import DEFAULT_LEASE_S
 from zray.testing import Cluster
 from zray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+pytestmark = pytest.mark.slow
+
 KINDS = {
     "TPU": "TPU_VISIBLE_CHIPS",
     "HPU": "HABANA_VISIBLE_MODULES",

@@ -46,7 +46,6 @@ def kind(request):
     return ray.remote(cls).options(max_restarts=1, **options)
 
 
-@pytest.mark.slow
 def test_an_actor_that_exits_with_a_status_restarts_as_after_a_crash(kind):
     actor = kind.remote()
     before = ray.get(actor.pid.remote())

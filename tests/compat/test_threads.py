@@ -40,7 +40,6 @@ def test_the_thread_count_of_an_actor_matches_its_cpus():
         }
 
 
-@pytest.mark.slow
 def test_a_thread_count_set_by_the_user_is_kept():
     task = ray.remote(runtime_env={"env_vars": {"OMP_NUM_THREADS": "3"}})(threads)
     assert ray.get(task.options(num_cpus=2).remote())[0] == 3

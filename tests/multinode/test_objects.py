@@ -49,7 +49,6 @@ def nothing_left(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_large_arrays_are_transferred_in_both_directions(three_nodes: Cluster) -> None:
     array = np.ones(LARGE, dtype=np.uint8)
     assert zray.get(at(total, "second").remote(array), timeout=60) == LARGE

@@ -43,6 +43,8 @@ from zray.util import (
     remove_placement_group,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def three_nodes() -> Iterator[Cluster]:
@@ -249,7 +251,6 @@ def makes_a_group(detached: bool) -> PlacementGroup:
     return made
 
 
-@pytest.mark.slow
 def test_a_group_created_by_a_task_outlives_the_task(three_nodes: Cluster):
     there = makes_a_group.options(label_selector={"zone": "b"})
     group = zray.get(there.remote(False), timeout=WAIT_S)

@@ -362,6 +362,7 @@ def join(place: Place, name: str, head: Node, *options: str) -> Node:
     return start(place, name, "--join", head["address"], *options)
 
 
+@pytest.mark.short_lease
 @pytest.mark.long
 def test_the_replica_revives_an_actor_whose_node_stays_away(place: Place) -> None:
     head = start(place, "head", "--head")

@@ -62,7 +62,9 @@ def _pytest(folder: Path) -> list[str]:
 
 def collect(folder: Path, *, with_long: bool) -> list[Case]:
     """Return the tests of the working directory, and print the files that skip themselves."""
-    command = [*_pytest(folder), "--collect-only", *(["--long"] if with_long else [])]
+    # Rewriting the assertions of all files would take longer than importing them.
+    command = [*_pytest(folder), "--collect-only", "--assert=plain"]
+    command += ["--long"] if with_long else []
     done = subprocess.run(command, capture_output=True, text=True, errors="replace")
     if done.returncode:
         raise RunnerError(f"pytest cannot collect the tests:\n{done.stdout}{done.stderr}")

@@ -21,6 +21,8 @@ from zray.brokers.peers.validation import (
 from zray.protocol import messages, outcome, peer_messages
 from zray.protocol.codec import kind_of, kinds_of
 
+pytestmark = pytest.mark.slow
+
 OURS, THEIRS, OTHER = (bytes([each]) * 4 + bytes(4) for each in (1, 2, 3))
 FIELDS = {kind: kind.__struct_fields__ for kind in kinds_of(peer_messages.PeerMessage)}
 FIELDS[peer_messages.LinkHello] = ("details",)
@@ -389,7 +391,6 @@ _values = st.recursive(
 )
 
 
-@pytest.mark.slow
 @given(kind=st.sampled_from(list(HONEST)), data=st.data())
 def test_arbitrary_fields_pass_or_raise_a_breach_error(kind: type, data: st.DataObject) -> None:
     fields = [data.draw(_values | st.just(honest)) for honest in HONEST[kind]]

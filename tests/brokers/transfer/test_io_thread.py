@@ -49,6 +49,8 @@ from zray.protocol.transfer_messages import (
 )
 from zray.store.segment import Segment
 
+pytestmark = pytest.mark.slow
+
 MIB = CHUNK_BYTES
 OBJECT = b"o" * 16
 
@@ -161,7 +163,6 @@ def ends() -> Iterator[Ends]:
         end.close()
 
 
-@pytest.mark.slow
 def test_a_large_object_arrives_intact_and_the_source_is_unpinned(ends):
     source, puller = ends(2)
     source.store(OBJECT, 64 * MIB - 3)
@@ -172,7 +173,6 @@ def test_a_large_object_arrives_intact_and_the_source_is_unpinned(ends):
     settle([source, puller], lambda: not source.pins, "the pin to go")
 
 
-@pytest.mark.slow
 def test_small_objects_arrive_too(ends):
     source, puller = ends(2)
     sizes = {number.to_bytes(16, "big"): 1 + number * 40_000 for number in range(60)}
@@ -186,7 +186,6 @@ def test_small_objects_arrive_too(ends):
     settle([source, puller], lambda: not source.pins, "the pins to go")
 
 
-@pytest.mark.slow
 def test_several_sources_each_send_a_share(ends):
     one, two, puller = ends(3)
     one.store(OBJECT, 64 * MIB)
@@ -199,7 +198,6 @@ def test_several_sources_each_send_a_share(ends):
     assert min(shares) >= 4 * MIB
 
 
-@pytest.mark.slow
 def test_a_broadcast_is_a_pipeline(ends):
     """Each node pulls only from its predecessor, which forwards chunks before it has them all."""
     everyone = ends(4)
@@ -229,7 +227,6 @@ while True:
 """
 
 
-@pytest.mark.slow
 def test_a_pull_continues_from_another_source_if_one_is_killed(ends):
     other, puller = ends(2)
     nbytes = 128 * MIB
@@ -578,7 +575,6 @@ def test_transfers_continue_during_key_rotation(members):
         two.close()
 
 
-@pytest.mark.slow
 def test_the_transfer_port_has_the_limits_of_the_control_port(members, monkeypatch):
     monkeypatch.setattr(transfer_ports, "HELLO_TIMEOUT_S", 2.0)
     head = members[0]

@@ -7,7 +7,6 @@ import pytest
 import zray as ray
 
 
-@pytest.mark.quick
 def test_ids_work_as_objects_and_as_strings():
     @ray.remote
     class Tells:

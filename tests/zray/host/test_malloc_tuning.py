@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import resource, sys
 if sys.argv[1] == "keep":
@@ -29,7 +31,6 @@ for count in 20, 400:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     platform.libc_ver()[0] != "glibc", reason="only glibc adapts its mmap threshold"
 )

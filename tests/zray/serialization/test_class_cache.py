@@ -21,6 +21,8 @@ from zray.errors import SerializationError
 from zray.serialization import blob, class_cache, script_catalog, sources
 from zray.serialization.exception_pickler import dump_exception
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import dataclasses, enum, threading, typing
 
@@ -241,7 +243,6 @@ def test_the_code_of_a_class_is_sent_once(keeper: Keeper, program: dict[str, Any
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "expression", "expected"),
     [
@@ -263,7 +264,6 @@ def test_a_class_is_sent_with_everything_it_needs(
     assert read_elsewhere([data], keeper, expression) == f"[{expected}]\n"
 
 
-@pytest.mark.slow
 def test_a_changed_attribute_or_global_variable_is_seen(
     keeper: Keeper, program: dict[str, Any]
 ) -> None:
@@ -395,7 +395,6 @@ def test_a_readers_change_to_a_class_list_is_reset_for_the_next_value(
     assert read_elsewhere(data, keeper, added) == "[2, 2, 2]\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("items", [[1], np.ones(4)], ids=["list", "array"])
 def test_a_reader_loads_mutable_class_data_again_only_if_a_task_has_kept_it(
     keeper: Keeper, program: dict[str, Any], items: Any
@@ -475,7 +474,6 @@ def test_the_code_of_a_function_is_sent_once(keeper: Keeper, program: dict[str, 
     assert read_elsewhere(data[2:], keeper, "value(2)") == "[13]\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "expected"),
     [("count_up", 2), ("read_table", 1), ("counter()", 1), ("numbered", 1)],
@@ -488,7 +486,6 @@ def test_a_function_is_new_at_each_load(
     assert read_elsewhere(data, keeper, call) == f"[{expected}, {expected}]\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "expected"),
     [

@@ -16,7 +16,7 @@ from tests.zray.serialization.code_table import runtime_with
 from zray.serialization import blob, sources
 from zray.serialization.functions import export
 
-pytestmark = pytest.mark.no_retry
+pytestmark = [pytest.mark.no_retry, pytest.mark.slow]
 
 RECEIVER = """
 import pickle, sys, types
@@ -173,7 +173,6 @@ CASES: dict[str, tuple[str, ...]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_receiver_gets_what_cloudpickle_gives(code: dict[bytes, bytes], case: str) -> None:
     source, value, expression, *changes = CASES[case]
@@ -190,7 +189,6 @@ def test_the_receiver_gets_what_cloudpickle_gives(code: dict[bytes, bytes], case
     assert receive(ours + ours[:2], code) == receive(theirs + theirs[:2], code)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "value"),
     [
