@@ -24,7 +24,7 @@ END_S = 120
 pytestmark = [pytest.mark.timeout(2 * END_S), pytest.mark.slow]
 
 HEADER = """
-import json, os, pathlib, socket, subprocess, time
+import json, os, pathlib, shutil, socket, subprocess, time
 import pytest
 from tests.waiting import wait_until
 
@@ -32,6 +32,10 @@ def count(name):
     with open("build/runs", "a") as file:
         print(name, file=file)
     return pathlib.Path("build/runs").read_text().split().count(name)
+
+def crash(run_folder):
+    shutil.rmtree(run_folder)  # Its fixture will not.
+    os._exit(0)
 
 def flake(name):
     subprocess.run(["true"])
@@ -97,15 +101,17 @@ def project(tmp_path):
     return Project(tmp_path)
 
 
-@pytest.mark.parametrize(("body", "status"), [("pass", 0), ("flake('a')", 1), ("os._exit(0)", 1)])
+@pytest.mark.parametrize(
+    ("body", "status"), [("pass", 0), ("flake('a')", 1), ("crash(run_folder)", 1)]
+)
 def test_a_failure_in_one_process_fails_the_run_and_is_recorded_for_a_rerun(project, body, status):
     earlier = '{"tests/other/test_it.py::test_it": true, "not run": true}'
     cache = project.write(".pytest_cache/v/cache/lastfailed", earlier)
-    project.add("one", f"def test_it(): {body}")
+    project.add("one", f"def test_it(run_folder): {body}")
     project.add("other", "def test_it(): pass")
     output = project.run("fast", status=status)
     assert output.endswith(f"\n{2 - status} passed, {status} failed, 0 skipped\n")
-    assert ("crashed" in output) == ("_exit" in body)
+    assert ("crashed" in output) == ("crash" in body)
     assert "tests/other" not in output
     failed = ["tests/one/test_it.py::test_it"] * status
     assert list(json.loads(cache.read_text())) == ["not run", *failed]
@@ -257,7 +263,7 @@ def test_a_killed_run_of_all_stops_its_parts_and_keeps_the_failure_of_an_unfinis
 
 def test_a_crash_of_pytest_leaves_no_daemon(project):
     start = "subprocess.Popen(['sleep', '500'], start_new_session=True)"
-    project.add("one", f"def test_it(): count(str({start}.pid)); os._exit(0)")
+    project.add("one", f"def test_it(run_folder): count(str({start}.pid)); crash(run_folder)")
     project.run("fast", status=1)
     (pid,) = map(int, project.runs())
     wait_until(
