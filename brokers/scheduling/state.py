@@ -116,6 +116,8 @@ class SchedulerState:
     def take_idle(self, env: Environment) -> WorkerState | None:
         """Take an idle worker with this environment, or a fresh worker that has served no job
         yet."""
+        if self.is_stopping:  # Every worker is exiting, which would cost a restart or a retry.
+            return None
         pool = self.idle.get(env)
         if pool:
             return pool.pop()

@@ -709,3 +709,15 @@ def test_one_dispatch_takes_a_bounded_number_of_tasks(node: Node) -> None:
     runs = node.runs()
     assert max(high - low for _worker, _first, low, high in runs) == 2
     assert len(node.items(W1)) + node.scheduler.queues.task_count == 100
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_stopping_node_gives_its_exiting_workers_no_work(node: Node, is_stopping: bool) -> None:
+    node.start(W1, W2)
+    if is_stopping:
+        node.scheduler.stop_forking()
+    node.scheduler.request_worker(WorkerRequest(b"actor", {}, {}, ()))
+    node.submit(1, 1)
+    node.scheduler.schedule()
+    assert bool(node.scheduler.worker_requests) == is_stopping
+    assert bool(node.runs()) != is_stopping
