@@ -72,20 +72,20 @@ def execute(schedule: Schedule, folder: Path, progress: Progress | None) -> Iter
                 own = Path(tempfile.mkdtemp(dir=folder))
                 running.append(PartProcess(part, own, schedule.deadline_of(part)))
             if progress is not None:
-                unfinished = (certain(process.results()) for process in running)
+                unfinished = (certain(process.results) for process in running)
                 progress.save(schedule.results, *unfinished)
             if not running:
                 return
-            if (ended := next((each for each in running if each.has_ended()), None)) is None:
+            if (ended := next((each for each in running if each.poll()), None)) is None:
                 time.sleep(_POLL_S)
                 continue
             running.remove(ended)
-            schedule.on_ended(ended.part, ended.results(), is_complete=ended.is_complete())
+            schedule.on_ended(ended.part, ended.results, is_complete=ended.is_complete())
             yield ended
     finally:  # An error of the runner, such as a full disk, must leave no nodes behind.
         for process in running:
             process.interrupt()
-        while running := [process for process in running if not process.has_ended()]:
+        while running := [process for process in running if not process.poll()]:
             time.sleep(_POLL_S)
 
 
@@ -123,7 +123,7 @@ def run(given: argparse.Namespace, folder: Path) -> int:
 def print_part(process: PartProcess) -> None:
     """Print the output of a command, a retry, or a part that has not passed."""
     part = process.part
-    if process.status or part.is_retry or part.cases[0].is_command or not process.is_complete():
+    if part.is_retry or part.cases[0].is_command or not process.has_passed():
         title = f"a retry of {part.cases[0]}" if part.is_retry else part
         print(f"\n── {title}: status {process.status}\n{process.output()}")
 

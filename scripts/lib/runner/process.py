@@ -19,7 +19,7 @@ from pathlib import Path
 import psutil
 
 from scripts.lib.runner.plan import Case, Part
-from scripts.lib.runner.schedule import FAILED, PASSED, Result
+from scripts.lib.runner.schedule import PASSED, Result, status_of
 
 COLLECTED, SELECTION, RESULTS = "collected.json", "selection.json", "results.jsonl"
 _CPU_BOUND_TIMEOUT_S = 600
@@ -81,7 +81,11 @@ class PartProcess:
         self.part, self._folder = part, folder
         self._first = part.cases[0]
         self._began = time.monotonic()
-        self._before_interrupt: dict[Case, Result] | None = None
+        self._cases = {case.name: case for case in part.cases}
+        self._read_bytes = 0
+        self._is_interrupted = False
+        self.results: dict[Case, Result] = {}
+        """The results up to the last poll(), or up to the interrupt."""
         self.wall_s = 0.0
         self.cpu_s = 0.0
         """The CPU time of the process and of those that it has waited for."""
@@ -105,7 +109,7 @@ class PartProcess:
 
     def _prepare(self, deadline: float) -> list[str]:
         """Write the plugin's files, and return pytest's command line."""
-        selection = {"names": [case.name for case in self.part.cases], "deadline": deadline}
+        selection = {"names": list(self._cases), "deadline": deadline}
         (self._folder / SELECTION).write_text(json.dumps(selection))
         (self._folder / RESULTS).touch()
         options = ["--limits", self._first.limits] if self._first.limits else []
@@ -117,20 +121,22 @@ class PartProcess:
 
     def interrupt(self) -> None:
         """Send SIGINT. Later results do not count, because the signal itself can fail a test."""
-        if self._before_interrupt is None:
-            self._before_interrupt = self.results()
+        self._read_results()
+        self._is_interrupted = True
         # pytest stops its own nodes, but a shell script waits for its child.
         send = os.killpg if self._first.is_command else os.kill
         send(self._process.pid, signal.SIGINT)
 
-    def has_ended(self) -> bool:
-        """Return whether the process has ended, and if so record its costs."""
+    def poll(self) -> bool:
+        """Read the new results. Return whether the process has ended, and then record its costs."""
         before = _cpu_s_of_children()
-        if self._process.poll() is None:
+        is_running = self._process.poll() is None
+        self.wall_s = time.monotonic() - self._began
+        self._read_results()
+        if is_running:
             return False
         self.cpu_s = _cpu_s_of_children() - before
-        self.wall_s = time.monotonic() - self._began
-        if self.status or not self.is_complete():
+        if not self.has_passed():
             self._kill_orphans()
         return True
 
@@ -141,27 +147,29 @@ class PartProcess:
                 if process.environ().get(_PART_VARIABLE) == str(self._folder):
                     process.kill()
 
-    def results(self) -> dict[Case, Result]:
-        """Return the results so far."""
-        if self._before_interrupt is not None:
-            return self._before_interrupt
+    def _read_results(self) -> None:
+        if self._is_interrupted:
+            return
         if not self._first.is_command:
-            cases = {case.name: case for case in self.part.cases}
-            *lines, _unfinished = (self._folder / RESULTS).read_text().split("\n")
-            return {cases[name]: Result(**fields) for name, fields in map(json.loads, lines)}
-        if self._process.returncode is None:
-            return {}
-        if self._process.returncode == 0:
-            return {self._first: Result("passed", self.wall_s)}
-        may_retry = "no_retry" not in self._first.markers
-        return {self._first: Result("failed", self.wall_s, self.output(), may_retry)}
+            with open(self._folder / RESULTS, "rb") as file:
+                file.seek(self._read_bytes)
+                whole, newline, _unfinished = file.read().rpartition(b"\n")
+            self._read_bytes += len(whole + newline)
+            for name, fields in map(json.loads, whole.splitlines()):
+                self.results[self._cases[name]] = Result(**fields)
+        elif self._process.returncode == 0:
+            self.results[self._first] = Result("passed", self.wall_s)
+        elif self._process.returncode is not None:
+            may_retry = "no_retry" not in self._first.markers
+            self.results[self._first] = Result("failed", self.wall_s, self.output(), may_retry)
+
+    def has_passed(self) -> bool:
+        return self.status == PASSED and self.is_complete()
 
     def is_complete(self) -> bool:
         """Return whether each case has a result, and the results explain the exit status."""
-        results = self.results().values()
-        status = FAILED if any(each.outcome == "failed" for each in results) else PASSED
-        is_explained = self._first.is_command or self._process.returncode == status
-        return len(results) == len(self.part.cases) and is_explained
+        is_explained = self._first.is_command or self.status == status_of(self.results)
+        return len(self.results) == len(self.part.cases) and is_explained
 
     @property
     def status(self) -> int:

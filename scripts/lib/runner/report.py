@@ -35,7 +35,7 @@ def costs(ended: Sequence[PartProcess]) -> Iterator[str]:
     for folder, processes in [*sorted(by_folder.items()), ("total", ended)]:
         wall_s = sum(each.wall_s for each in processes)
         cpu_s = sum(each.cpu_s for each in processes)
-        starts = sum(result.node_starts for each in processes for result in each.results().values())
+        starts = sum(result.node_starts for each in processes for result in each.results.values())
         yield f"{folder:14}{wall_s:8.0f}{cpu_s:6.0f}{starts:7}"
 
 

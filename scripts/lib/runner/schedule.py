@@ -30,6 +30,10 @@ class Result(NamedTuple):
     node_starts: int = 0
 
 
+def status_of(results: Mapping[Case, Result]) -> int:
+    return FAILED if any(each.outcome == "failed" for each in results.values()) else PASSED
+
+
 def certain(results: Mapping[Case, Result]) -> dict[Case, Result]:
     """Return the results of an unfinished part that are final.
 
@@ -125,6 +129,4 @@ class Schedule:
 
     def status(self) -> int:
         """Return the exit status of the run, once no part runs and none can start."""
-        if self.is_interrupted:
-            return INTERRUPTED
-        return FAILED if any(each.outcome == "failed" for each in self.results.values()) else PASSED
+        return INTERRUPTED if self.is_interrupted else status_of(self.results)
