@@ -19,7 +19,7 @@ VARIABLES = {
     "RAY_OVERRIDE_RESOURCES": '{"CPU": 3, "disk": 1}',
 }
 SHIMS = """
-import importlib, importlib.util, ray, zray
+import importlib, importlib.util, time, ray, zray
 from zray.alias import shims
 
 assert not any(importlib.util.find_spec(f"ray.{name}") for name in ("tune", "data", "train"))
@@ -58,6 +58,8 @@ class Idle:
 
 actor = Idle.remote()
 ray.get(actor.ping.remote())
+while not ray.state.actors(actor_state_name="ALIVE"):  # The reply can overtake the state.
+    time.sleep(0.01)
 context = ray.get_runtime_context()
 ((actor_id, row),) = ray.state.actors(job_id=context.worker.current_job_id).items()
 assert row["State"] == "ALIVE" and row["Address"]["NodeID"] == context.get_node_id()
