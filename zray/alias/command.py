@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import shutil
 import sys
@@ -219,25 +218,17 @@ def _health_check(options: Namespace) -> None:
 
 
 def shell_command(words: list[str]) -> str:
-    """Join the words of an entrypoint. A single word is a whole command.
-
-    Ray 2.61 quotes every word. Scripts for its earlier releases, which quote only words with
-    spaces, rely on operators and variables that reach the job's shell, so those stay unquoted.
-    """
+    """Quote each word of an entrypoint, as Ray 2.61 does. A single word is a whole command."""
     if len(words) == 1:
         return words[0]
-    return " ".join(
-        word if _is_shell_syntax(word, is_last=at == len(words)) else shlex.quote(word)
-        for at, word in enumerate(words, 1)
-    )
-
-
-def _is_shell_syntax(word: str, *, is_last: bool) -> bool:
-    if re.fullmatch(r"&&|\|\|?|;|<|[12&]?>>?", word):
-        return not is_last  # The last word of `find -exec` or `cut -d` is an argument.
-    variable = r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})"
-    rest = re.sub(rf"(^|(?<=[=/:,])){variable}", "x", word)
-    return (rest != word and shlex.quote(rest) == rest) or word in ("2>&1", "1>&2", ">&2")
+    # A script for an earlier Ray would otherwise succeed without running its second command.
+    if operators := [word for word in words[1:-1] if word in ("&&", "||")]:
+        raise errors.OptionError(
+            f"`ray job submit` quotes every word, so {operators[0]} would not reach the shell."
+            " Pass the whole command as one word, such as -- 'python a.py && python b.py'",
+            option="entrypoint",
+        )
+    return shlex.join(words)
 
 
 def _submit(options: Namespace) -> int:

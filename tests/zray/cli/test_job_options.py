@@ -92,14 +92,20 @@ def test_a_variable_is_not_copied_if_expansion_would_change_it(monkeypatch):
     ("words", "output"),
     [
         (["echo a && echo $OUT"], "a\n/out\n"),
-        (["echo", "a", "&&", "echo", "b", "2>&1", "|", "cat"], "a\nb\n"),
-        (["echo", "$OUT/x", "--to=${OUT}"], "/out/x --to=/out\n"),
+        (["echo", "a", ">", "b", "2>&1", "|", "cat"], "a > b 2>&1 | cat\n"),
+        (["echo", "$OUT/x", "--to=${OUT}"], "$OUT/x --to=${OUT}\n"),
         (
             ["echo", "f('x')", "a$OUT", "${a.b}", "$OUT  b", "*", ";"],
             "f('x') a$OUT ${a.b} $OUT  b * ;\n",
         ),
     ],
 )
-def test_only_operators_and_variables_reach_the_shell_of_a_job(words, output) -> None:
+def test_the_shell_of_a_job_interprets_only_a_single_word(words, output) -> None:
     command = ["/bin/sh", "-c", shell_command(words)]
     assert subprocess.check_output(command, env={"OUT": "/out"}, text=True) == output
+
+
+@pytest.mark.parametrize("operator", ["&&", "||"])
+def test_a_list_of_commands_in_several_words_is_refused(operator) -> None:
+    with pytest.raises(ValueError, match="whole command as one word"):
+        shell_command(["python", "a.py", operator, "python", "b.py"])
