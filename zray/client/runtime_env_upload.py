@@ -32,7 +32,7 @@ from zray.protocol.runtime_env import (
     parse_files_name,
 )
 from zray.refs import ObjectRef, restore
-from zray.serialization import functions
+from zray.serialization import closure_tasks, functions
 
 _OBJECT_BYTES = knobs.tunes(16 << 20)
 """The size of an archive's parts in the object store."""
@@ -121,9 +121,26 @@ def upload_for_pickle(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> di
             runtime.functions.pin([_list_id(name)])
         return carried_archive(parse_files_name(name)[0], refs) if refs else name
 
-    uploaded = upload(runtime, runtime_env)
-    runtime.functions.pin(ids_in_text(uploaded.get(HOOK) or ""))
-    return _map_archives(uploaded, carry)
+    hook = runtime_env.get(HOOK)
+    others = {name: part for name, part in runtime_env.items() if name != HOOK}
+    carried = _map_archives(upload(runtime, others), carry)
+    return carried if hook is None else {**carried, HOOK: _carried_hook(runtime, hook)}
+
+
+def _carried_hook(runtime: CoreWorker, hook: Any) -> Any:
+    """Return a hook that contains its own pickle, because a value may outlive its sender's job.
+
+    Only the workers of the runtime_env load that pickle: others may lack its modules.
+    """
+    if isinstance(hook, str):
+        if "." in hook:
+            return hook
+        data = runtime.functions.fetch(bytes.fromhex(hook))
+    elif isinstance(hook, partial) and hook.func is closure_tasks.call:
+        return hook
+    else:
+        data = _pickle_hook(hook)
+    return partial(closure_tasks.call, HOOK, data)
 
 
 def _upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
@@ -142,22 +159,21 @@ def _upload(runtime: CoreWorker, runtime_env: Mapping[str, Any]) -> dict[str, An
         if installer in result:
             result[installer] = resolve_requirements(runtime, result[installer], excludes)
     if callable(result.get(HOOK)):
-        result[HOOK] = _upload_hook(runtime, result[HOOK])
+        # Unlike an import path, a hash has no dot.
+        result[HOOK] = _put_code(runtime, _pickle_hook(result[HOOK])).hex()
     return result
 
 
-def _upload_hook(runtime: CoreWorker, hook: Any) -> str:
-    """Export the setup hook to the GCS, and return its hash, which cannot be a module's name."""
+def _pickle_hook(hook: Any) -> bytes:
     try:
-        function_id, data, refs = functions.export(hook)
+        _function_id, data, refs = functions.export(hook)
     except SerializationError as error:
         raise _setup_error(f"{HOOK} can't be sent to workers: {error}") from error
     if refs:
         raise _setup_error(
             f"{HOOK} has refs in it, which may be freed before a worker starts: get() them"
         )
-    runtime.functions.store(function_id, data)
-    return function_id.hex()
+    return data
 
 
 def resolve_requirements(

@@ -375,3 +375,31 @@ def test_a_journaled_service_forgets_the_classes_of_ended_jobs(directories):
     wait_until(has_forgotten, 40)
     os.kill(zray.get(echo.pid.remote()), signal.SIGKILL)
     assert zray.get(echo.describe.remote(), timeout=30) == "c149"
+
+
+REGISTER = """
+import os, sys, zray
+
+def mark():
+    os.environ["MARK"] = "by the hook"
+
+zray.init(address=sys.argv[1], namespace="shared")
+read = zray.remote(runtime_env={"worker_process_setup_hook": mark})(lambda: os.environ["MARK"])
+zray.get(zray.get_actor("registry").add.remote(read))
+"""
+
+
+def test_a_remote_function_in_a_value_keeps_its_setup_hook(directories):
+    @zray.remote(num_cpus=0, name="registry")
+    class Registry:
+        def add(self, function):
+            self.function = function
+
+        def run(self):
+            return zray.get(self.function.remote()), self.function
+
+    registry = Registry.remote()
+    run(REGISTER, directories[1])
+    await_collection(directories[1])
+    result, function = zray.get(registry.run.remote(), timeout=30)
+    assert result == zray.get(function.remote(), timeout=30) == "by the hook"
