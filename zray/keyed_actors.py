@@ -106,14 +106,14 @@ class KeyedActors:
         }
         if runtime.connection.role == "driver":
             found = [s for s in self._shards if owner_of(s._actor_id) != runtime.connection.process]
-            replies = map(wait_for_shard, [s._system_method(SHARD_CODE).remote() for s in found])
+            replies = map(wait_for_shard, [_ask(s, SHARD_CODE) for s in found])
             for module, fingerprint in {pair for reply in replies for pair in reply.items()}:
                 is_relevant = module != SCRIPT or cls.__module__ == SCRIPT
                 own = source_of(module) if is_relevant else None
                 if own is not None and own.fingerprint != fingerprint:
                     changes.add(f"another version of {own.path}")
             if not changes and cls.__module__ == SCRIPT and source_of(SCRIPT) is None:
-                running = wait_for_shard(self._shards[0]._system_method("code_checksums").remote())
+                running = wait_for_shard(_ask(self._shards[0], "code_checksums"))
                 if not code_checksums(cls) <= running:
                     changes.add(f"another version of {cls.__name__}")
         if self._interleave is not None and (setting := self._ask_interleave()) != self._interleave:
@@ -126,7 +126,7 @@ class KeyedActors:
             )
 
     def _ask_interleave(self) -> Any:
-        return wait_for_shard(self._shards[0]._system_method("interleave_option").remote())
+        return wait_for_shard(_ask(self._shards[0], "interleave_option"))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._name, self._shards = state["_name"], state["_shards"]
@@ -145,7 +145,7 @@ class KeyedActors:
 
     def keys(self) -> list[Key]:
         """Return the keys that have an instance, in no particular order."""
-        refs = [shard._system_method("keys").remote() for shard in self._shards]
+        refs = [_ask(shard, "keys") for shard in self._shards]
         per_shard = refs[0].client.getter.get_many(refs, None)
         return [unpack_key(packed) for keys in per_shard for packed in keys]
 
@@ -219,7 +219,13 @@ def find_keyed(
 
 
 def _ask_count(shard: ActorHandle) -> Any:
-    return shard._system_method("shard_count").remote()
+    return _ask(shard, "shard_count")
+
+
+def _ask(shard: ActorHandle, method: str) -> Any:
+    """Call a method of a shard itself. A key that waits for it does not block its own shard."""
+    shard._route.is_shard = True
+    return shard._system_method(method).remote()
 
 
 def _class_of(shard: ActorHandle) -> str:

@@ -17,7 +17,7 @@ from zray.serialization.routing_keys import unpack_key
 from zray.serialization.start_hook import run_start_hook
 
 from ..methods.mailbox import Mailbox
-from .database import slot_of, state_in, state_row
+from .database import GENERATORS, slot_of, state_in, state_row
 from .timers import KeyTimer
 from .turn import ActiveKey, Turn
 
@@ -117,6 +117,8 @@ class Activations:
             key.hook_timers += [
                 n for n in numbers if (each := live.get(n)) and each.owner is key.info
             ]
+        if row is not None:  # After the hook, whose seed would start the sequence again.
+            self._executor.random.load(turn)
         self._executor.runner.on_loaded(turn)
         return key.value
 
@@ -174,6 +176,8 @@ class Activations:
             self._store.anchor.key_count = (self._store.anchor.key_count or 0) - 1
             self._store.put(key.slot, None)
             self._store.refs.store(key.slot, {})
+            if self._store.read(GENERATORS + key.slot) is not None:
+                self._store.put(GENERATORS + key.slot, None)
             self._executor.timers.delete_all(key)
 
     @calls_user_code

@@ -7,6 +7,7 @@ exclusive:
 - A wait for a task or an ordinary actor blocks the shard's thread.
 - A wait for a key lets only those keys run that some key is waiting for. Otherwise two unrelated
   calls between two shards would deadlock.
+- A wait for a shard itself, as in get_actor(), lets the own shard answer such questions too.
 
 Once exclusive waits have held up other keys for some time, the shard is *opened*: all keys
 interleave until the last of those waits ends. The option `interleave` is True to keep the shard
@@ -53,13 +54,16 @@ class Interleaving(Generic[T]):
     def is_exclusive(self) -> bool:
         return bool(self.waits) and self._opened_by is None
 
-    def begin(self, turn: T, own_keys: Collection[bytes], *, is_for_key: bool) -> Mode:
+    def begin(
+        self, turn: T, own_keys: Collection[bytes], *, is_for_key: bool, is_for_shard: bool = False
+    ) -> Mode:
         """Start a plain wait. Unless it is OPEN, end() must follow."""
         if self.option or self._opened_by is not None or turn in self.waits:
             return Mode.OPEN
         self.waits[turn] = own_keys
         self._awaited.update(own_keys)
-        return Mode.EXCLUSIVE if is_for_key and self.option is None else Mode.BLOCKING
+        needs_thread = is_for_shard or (is_for_key and self.option is None)
+        return Mode.EXCLUSIVE if needs_thread else Mode.BLOCKING
 
     def end(self, turn: T) -> None:
         for key in self.waits.pop(turn):

@@ -88,7 +88,7 @@ class ShardExecutor:
         self.open_calls.recover_attempts(self.parts.attempts.earlier)
         if self.parts.attempts.earlier:
             rng_state.reseed_rngs()  # A repeated turn may draw the checkpoint's numbers.
-        self.random = KeyRandom(self.hooks.running_attempts)
+        self.random = KeyRandom(store, self.hooks.running_attempts)
         self.turns: dict[Turn, None] = {}
         self.is_running = False
         self.ready: OrderedDict[ActiveKey, None] = OrderedDict()
@@ -195,7 +195,9 @@ class ShardExecutor:
 
     def may_run(self, key: ActiveKey, turn: Turn | None) -> bool:
         interleaving = self.waits.interleaving
-        if not interleaving.waits or key.last_awaited in self.open_calls.unfinished:
+        if not interleaving.waits:
+            return True
+        if interleaving.option is None and key.last_awaited in self.open_calls.unfinished:
             return True
         return interleaving.may_run(turn, key.packed)
 

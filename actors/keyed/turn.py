@@ -50,6 +50,7 @@ class Generators(NamedTuple):
     state: bytes
     libraries: int
     """The number of libraries that it covers."""
+    has_cached_gaussian: bool
 
 
 class Activation:
@@ -57,6 +58,9 @@ class Activation:
 
     generators: Generators | None = None
     """None until the key uses the global random generators."""
+    is_seeded = False
+    """Whether the key may have seeded them, so that they are stored with its state."""
+    stored_generators: Generators | None = None
     tasks: dict[Task[Any], bool] | None = None
     """Its asyncio tasks, each with whether a call has started it, and not __zray_start__."""
     is_undone = False

@@ -345,6 +345,7 @@ class TurnRunner:
             if effects is not None and effects.timers:
                 executor.timers.commit(key, effects.timers)
             executor.activations.save(key, encoded)
+            executor.random.save(turn)
             if turn.end is None:
                 return
         else:

@@ -87,8 +87,10 @@ class TurnWaits:
         with self._runtime.lock:
             ref_keys = self._session.resolver.with_dependencies(ref_keys)
             own = {key for _number, key in self._calls_to_keys(turn, ref_keys)}
-            is_for_key = bool(own) or any(map(self._is_call_to_key, ref_keys))
-            mode = self.interleaving.begin(turn, own, is_for_key=is_for_key)
+            called = {*self._called_in_shards(ref_keys)}
+            mode = self.interleaving.begin(
+                turn, own, is_for_key=bool(own or called), is_for_shard=None in called
+            )
         if mode is Mode.OPEN:
             return mode
         self._executor.hurry(own)
@@ -101,10 +103,14 @@ class TurnWaits:
                 return Mode.EXCLUSIVE
         return mode
 
-    def _is_call_to_key(self, ref_key: RefKey) -> bool:
-        number = task_number_of(ref_key) if type(ref_key) is int else 0
-        route = self._session.actors.by_number.get(number)
-        return route is not None and key_of(route.pending[number].method) is not None
+    def _called_in_shards(self, ref_keys: Collection[RefKey]) -> Iterator[bytes | None]:
+        """Yield the key of each unfinished call to a shard, or None if the shard itself answers."""
+        for each in ref_keys:
+            number = task_number_of(each) if type(each) is int else 0
+            if (route := self._session.actors.by_number.get(number)) is not None:
+                key = key_of(route.pending[number].method)
+                if key is not None or route.is_shard:
+                    yield key
 
     def _block(
         self,

@@ -46,7 +46,9 @@ class CallLog:
         archive: ObjectArchive,
         *,
         is_replayed: bool,
+        is_shared: bool = False,
     ) -> None:
+        self._is_shared = is_shared
         self.journal = journal
         self.commits = commits
         self._replies = replies
@@ -82,6 +84,9 @@ class CallLog:
             data = _pack((self.commits.completed + 1, rows, self.commits.take_digests()))
             self.nbytes += len(data)
             self.journal.append(journal_reader.CALLS, data)
+            if self._is_shared:
+                mark = self.commits.completed + 1, journal_reader.JournaledCall.KEEPS_GAUSSIAN, None
+                self.journal.append(journal_reader.INTERACTION, _pack(mark))
         else:
             self.unlogged.append(call)
         tracker = self.interactions  # Inlines tracker.reset().

@@ -98,6 +98,7 @@ class Components:
             interactions,
             archive,
             is_replayed=is_replayed,
+            is_shared=switcher is not None,
         )
         self.deduplicator = deduplicator = Deduplicator(context, instance, log)
         instance.mailbox.is_repeat = deduplicator.is_repeat
@@ -120,7 +121,7 @@ class Components:
             outgoing,
             self.timers,
             is_actor_thread=is_actor_thread,
-            after_wait=self.rng_state.drop_cached_gaussian if self.rng_state else lambda: None,
+            after_wait=self.rng_state.on_call_or_wait if self.rng_state else lambda: None,
         )
         self.executor = JournaledExecutor(context, instance, exits, self)
 

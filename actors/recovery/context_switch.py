@@ -116,7 +116,6 @@ class ContextSwitcher:
         previous = self._active
         assert actor.rng_state is not None
         if previous is actor:
-            actor.rng_state.drop_cached_gaussian()
             return True
         if previous is not None and previous.rng_state is not None:
             previous.rng_state.save()

@@ -15,8 +15,9 @@ from typing import Any, cast
 NUMPY_RNG_MODULE = "numpy.random.mtrand"
 """This module is imported, and seeds itself, when numpy's global RNG is first used."""
 TORCH_RNG_MODULE = "torch.random"
-_MT19937_BYTES = 4 * 625
-"""The 624 words of a Mersenne Twister, and its position."""
+_MT19937_WORDS = 624
+_MT19937_BYTES = 4 * (_MT19937_WORDS + 1)
+"""The words of a Mersenne Twister, and its position."""
 
 
 def seed_rngs(seed: int) -> None:
@@ -82,16 +83,57 @@ def load_rng_state(packed: bytes) -> None:
             torch.cuda.set_rng_state_all(devices)
 
 
+def has_cached_gaussian(packed: bytes) -> bool:
+    """Return whether `random` or numpy has kept the second number of a Gaussian pair."""
+    (_version, _twister, cached), numpy_state, *_added = pickle.loads(packed)
+    return cached is not None or bool(numpy_state and numpy_state["has_gauss"])
+
+
+def is_continuation(earlier: bytes, later: bytes) -> bool:
+    """Return True only if draws alone lead from one state to the other, so nothing was seeded."""
+    (_, words, _), numpy_state, torch_states = pickle.loads(with_first_numpy_state(earlier))
+    (_, later_words, _), later_numpy, later_torch = pickle.loads(later)
+    if torch_states != later_torch and _torch_seed(torch_states) != _torch_seed(later_torch):
+        return False
+    if later_numpy is not None:
+        keys = [each and each["state"].get("key") for each in (numpy_state, later_numpy)]
+        if any(each is None or len(each) != _MT19937_WORDS for each in keys):
+            return False
+        if not _is_same_or_next_block(*(tuple(each.tolist()) for each in keys)):
+            return False
+    return _is_same_or_next_block(words[:_MT19937_WORDS], later_words[:_MT19937_WORDS])
+
+
+def _is_same_or_next_block(words: tuple[int, ...], later: tuple[int, ...]) -> bool:
+    """Compare two states of a Mersenne Twister, which renews its words when it has used all."""
+    if words == later:
+        return True
+    twister = random.Random(0)
+    twister.setstate((twister.VERSION, (*words, _MT19937_WORDS), None))
+    twister.random()
+    return bool(twister.getstate()[1][:_MT19937_WORDS] == later)
+
+
+def _torch_seed(states: list[bytes]) -> object:
+    """Return the seed of torch's only generator, or else an object that equals no other."""
+    if len(states) != 1:
+        return object()
+    torch: Any = modules["torch"]
+    state = torch.frombuffer(bytearray(states[0]), dtype=torch.uint8)
+    return torch.Generator().set_state(state).initial_seed()
+
+
 def count_libraries() -> int:
     """Return the number of imported libraries with a generator."""
     return (NUMPY_RNG_MODULE in modules) + (TORCH_RNG_MODULE in modules)
 
 
 class RngWatch:
-    """Notices any use of the generators, cheaply enough to ask after each call.
+    """Notices that a generator has advanced, cheaply enough to ask after each call.
 
     getstate() takes a quarter of the time of a quick call. So this class compares the memory in
-    which `random` and numpy keep their states, and only reads it.
+    which `random` and numpy keep their states, and only reads it. A cached Gaussian number lies
+    outside that memory.
     """
 
     def __init__(self) -> None:
@@ -157,35 +199,40 @@ class RngState:
     imported their functions.
     """
 
-    __slots__ = ("_bit_generator", "_set_bit_generator", "_state", "_torch_state")
-
     def __init__(self) -> None:
         import numpy.random
 
-        self._set_bit_generator = vars(numpy.random)["set_bit_generator"]
-        self._bit_generator = numpy.random.MT19937()
+        self._numpy: Any = numpy.random
+        self._bit_generator: Any = numpy.random.MT19937()
+        self._numpy_state: Any = None
+        """The whole state of numpy if it has a cached Gaussian number, which a switch drops."""
         self._state = random.Random().getstate()
         self._torch_state: Any = None
+        self.drops_gaussian = False
+        """Whether a call of release 0.4 or earlier is being replayed."""
 
     def save(self) -> None:
         """Save the global state, before another actor uses it."""
         self._state = random.getstate()
+        self._bit_generator = self._numpy.get_bit_generator()
+        numpy_state = self._numpy.get_state(legacy=False)
+        self._numpy_state = numpy_state if numpy_state["has_gauss"] else None
         if TORCH_RNG_MODULE in modules:
             self._torch_state = modules[TORCH_RNG_MODULE].get_rng_state()
 
     def install(self) -> None:
         """Install this state as the global one."""
         random.setstate(self._state)
-        self.drop_cached_gaussian()
+        self._numpy.set_bit_generator(self._bit_generator)
+        if self._numpy_state is not None:
+            self._numpy.set_state(self._numpy_state)
         if self._torch_state is not None:
             modules[TORCH_RNG_MODULE].set_rng_state(self._torch_state)
         elif TORCH_RNG_MODULE in modules:
             # Otherwise this actor would repeat the numbers of the previous one.
             modules[TORCH_RNG_MODULE].default_generator.seed()
 
-    def drop_cached_gaussian(self) -> None:
-        """Make numpy drop the cached second value of a Gaussian pair, which cannot be saved.
-
-        A switch drops it anyway, and a replay has no switches, so this is done before every call.
-        """
-        self._set_bit_generator(self._bit_generator)
+    def on_call_or_wait(self) -> None:
+        """Drop numpy's cached Gaussian number where the release that ran the call has done so."""
+        if self.drops_gaussian:
+            self._numpy.set_bit_generator(self._bit_generator)

@@ -430,3 +430,30 @@ def test_a_waiting_call_that_keeps_killing_its_shard_fails_alone(make):
         zray.get(calls.pop(2), timeout=100)
     gate.open.remote()
     assert get(calls) == [None] * 4
+
+
+@either_class
+@pytest.mark.parametrize("interleave", [None, False])
+def test_a_key_may_look_up_and_list_keys_without_holding_up_its_shard(make, cls, interleave, capfd):
+    def look_up(self, name):
+        return self.key in zray.get_actor(name).keys()  # noqa: SIM118
+
+    both = [make(cls, shards=2, interleave=interleave) for _ in range(2)]
+    get([keys[key].pid.remote() for keys in both for key in range(6)])
+    calls = [
+        keys[key].run.remote(look_up, name)
+        for name in ("k0", "k1")
+        for keys in both
+        for key in range(6)
+    ]
+    assert all(get(calls))
+    assert "held up" not in capfd.readouterr().err
+
+
+def test_a_deleted_key_leaves_no_seed_for_its_successor(make):
+    keys = make()
+    get(keys["a"].run.remote(lambda _self: random.seed(7)))
+    keys.delete("a")
+    get(keys["a"].pid.remote())
+    zray.upgrade(keys, Key)
+    assert get(keys["a"].run.remote(lambda _self: random.random())) != random.Random(7).random()

@@ -315,7 +315,7 @@ DURABLE = (
     Fault(
         "commits: keys share their random generators",
         "actors/keyed/key_random.py",
-        "if self._watch.has_changed():",
+        "if (now := self._read()) != before:",
         "if False:",
         _PLAIN + "own_random_numbers",
     ),

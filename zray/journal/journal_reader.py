@@ -80,7 +80,19 @@ class Fencing(NamedTuple):
 class JournaledCall:
     """One attempt of a call in the journal."""
 
-    __slots__ = ("digest", "has_sent", "interactions", "is_cancelled", "row", "values")
+    __slots__ = (
+        "digest",
+        "has_sent",
+        "interactions",
+        "is_cancelled",
+        "keeps_gaussian",
+        "row",
+        "values",
+    )
+
+    KEEPS_GAUSSIAN = "keeps gaussian"
+    """The label of an INTERACTION after each CALLS of a shared actor. Up to release 0.4, which
+    ignores it, such an actor lost numpy's cached Gaussian number at each call and each wait."""
 
     def __init__(self, row: list[Any]) -> None:
         self.row = row
@@ -90,6 +102,7 @@ class JournaledCall:
         self.digest: int | None = None
         """The checksum of the outcome, or None if the incarnation ended before it was written."""
         self.is_cancelled = False
+        self.keeps_gaussian = False
         self.has_sent = False
         """Whether the call may have called a journaled actor."""
 
@@ -213,6 +226,10 @@ class JournalContents:
 
     def _read_interaction(self, fields: list[Any]) -> None:
         number, label, result = fields
+        if label == JournaledCall.KEEPS_GAUSSIAN:
+            for call in self.calls[number - self.first :]:
+                call.keeps_gaussian = True
+            return
         self.calls[number - self.first].interactions.append((label, result))
 
     def _read_sending(self, fields: list[Any]) -> None:

@@ -128,6 +128,7 @@ class ActorRoute:
         "incarnation",
         "is_journaled",
         "is_served",
+        "is_shard",
         "is_stored",
         "keepalive",
         "key_calls",
@@ -161,6 +162,8 @@ class ActorRoute:
         """The name under which a handle was created or looked up."""
         self.is_served = False
         """Calls follow the name after a death: the actor is served, or is of an earlier run."""
+        self.is_shard = False
+        """Set before a call to a shard of KeyedActors that names no key."""
         self.is_stored = False
         """A stored value has a handle of this named actor, which may since have been revived."""
         self.successor: ActorRoute | None = None

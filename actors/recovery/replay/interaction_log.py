@@ -57,7 +57,7 @@ class InteractionLog:
 
     Args:
         is_actor_thread: returns whether the caller is the thread that runs the actor's calls.
-        after_wait: undoes what a wait may have done to the RNG state in a shared worker.
+        after_wait: RngState.on_call_or_wait() of a shared actor.
     """
 
     def __init__(

@@ -111,6 +111,8 @@ class Replayer:
                 commits.finish_replay()
         parts.recorder.answered = set()
         parts.recorder.load(None)
+        if parts.rng_state is not None:
+            parts.rng_state.drops_gaussian = False
 
     def _replay_call(
         self, executor: CallExecutor, instance: Instance, logged: JournaledCall, sequence: int
@@ -132,7 +134,8 @@ class Replayer:
         parts.recorder.pin_earlier(logged)
         parts.recorder.load(logged)
         if parts.rng_state is not None:
-            parts.rng_state.drop_cached_gaussian()
+            parts.rng_state.drops_gaussian = not logged.keeps_gaussian
+            parts.rng_state.on_call_or_wait()
         executor.execute(instance, call, instance.running)
         parts.log.pins.retain_created()
         deduplicator.record_replayed(call, self._last_result, sequence)

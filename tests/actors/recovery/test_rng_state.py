@@ -3,13 +3,14 @@
 import random
 
 import numpy as np
+import pytest
 
-from zray.actors.recovery.rng_state import RngState
+from zray.actors.recovery.rng_state import RngState, dump_rng_state, is_continuation, reseed_rngs
 
 
 def draws():
     """Draw one number of each kind, including a Gaussian, which caches a second value."""
-    return random.random(), random.gauss(0, 1), random.choice(range(1000)), np.random.rand()
+    return random.random(), random.gauss(0, 1), random.choice(range(1000)), np.random.randn()
 
 
 def test_each_actor_continues_its_own_random_streams():
@@ -31,20 +32,24 @@ def test_each_actor_continues_its_own_random_streams():
     assert found == {one: expected, other: expected}
 
 
-def test_the_cached_gaussian_of_numpy_is_discarded_with_each_call():
-    chance = RngState()
-    chance.install()
-    first = []
-    for others_run in (False, True):
-        np.random.seed(5)
-        drawn = []
-        for _ in range(3):
-            chance.drop_cached_gaussian()
-            drawn.append(np.random.randn())
-            if others_run:
-                chance.save()
-                RngState().install()
-                np.random.randn()
-                chance.install()
-        first.append(drawn)
-    assert first[0] == first[1]
+def test_the_replay_of_an_earlier_release_drops_the_cached_gaussian():
+    state = RngState()
+    state.install()
+    state.drops_gaussian = True
+    np.random.seed(5)
+    drawn = []
+    for _ in range(3):
+        state.on_call_or_wait()
+        drawn.append(np.random.randn())
+    assert drawn == np.random.RandomState(5).randn(6)[::2].tolist()
+
+
+@pytest.mark.parametrize("library", [random, np.random], ids=["random", "numpy"])
+def test_draws_are_a_continuation_and_a_seed_is_not(library):
+    reseed_rngs()
+    for _ in range(700):
+        earlier = dump_rng_state()
+        library.random()
+        assert is_continuation(earlier, dump_rng_state())
+    library.seed(1)
+    assert not is_continuation(earlier, dump_rng_state())
