@@ -22,6 +22,7 @@ from zray.client import code_holders, debug_state, global_state
 from zray.client.core_worker import CoreWorker
 from zray.client.hooks import Worker
 from zray.client.task_context import Execution
+from zray.host.boot_clock import boot_time
 from zray.interrupts.atomic import called, run_all
 from zray.net.retry import retry_on_resource_error, start_thread
 from zray.protocol import knobs, messages
@@ -488,7 +489,7 @@ class WorkerLoop(Worker):
                 self.actors.dead_callers.watch(message.client, owner_in(message.spec.env_vars))
             self._on_run(sender, message, payloads)
         elif isinstance(message, messages.StartActor):
-            now = time.monotonic()
+            now = boot_time()
             self._enqueue([structs.replace(each, received_at=now) for each in message.actors])
         elif isinstance(message, messages.Consumed):
             self.context.outbound.consumed(
@@ -501,9 +502,18 @@ class WorkerLoop(Worker):
         elif isinstance(message, messages.ConsumerDied):
             self.context.outbound.consumed(message.consumer, message.number, -1, has_died=True)
         elif isinstance(message, messages.Gone):
-            for key in [(client, no) for client, no in self.classes if client in message.ids]:
-                del self.classes[key]  # The node sends the spec with each task of a dead client.
-            self.actors.dead_callers.on_gone(message)
+            self._on_gone(message)
+
+    def _on_gone(self, message: messages.Gone) -> None:
+        functions = self.tasks.functions
+        if message.dropped is not None:
+            self.context.call_soon(partial(functions.on_dropped, message.dropped))
+            return
+        if keys := [(client, no) for client, no in self.classes if client in message.ids]:
+            self.context.call_soon(partial(functions.on_owners_gone, set(message.ids)))
+        for key in keys:
+            del self.classes[key]  # The node sends the spec with each task of a dead client.
+        self.actors.dead_callers.on_gone(message)
 
     def _accept_transfer(self, transferred: list[list[bytes]]) -> None:
         """Accept transferred references. Only serve()'s own loop can use them; others drop them."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zray import errors
 from zray.client.call_timers import Timer
+from zray.host.boot_clock import RESUME_CHECK_S
 from zray.protocol import knobs, outcome
 from zray.protocol.ids import number_of
 from zray.protocol.method_names import IF_EXISTS, key_of, with_options
@@ -248,7 +249,8 @@ class KeyTimers:
         )
 
     def _wake_at(self, due: float) -> None:
-        self._hub.at(self._clock.to_monotonic(due), self._fire_due)
+        at = min(self._clock.to_monotonic(due), time.monotonic() + RESUME_CHECK_S)
+        self._hub.at(at, self._fire_due)
 
     def _fire_due(self) -> None:
         if (

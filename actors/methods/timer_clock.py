@@ -1,10 +1,11 @@
 """The clock of an actor's stored timers, which neither a step nor a skew of the wall clock moves.
 
-The clock begins at the time of day and advances with the monotonic clock. Its *mark* is stored with
-the due times, and sets the clock of a later incarnation in one of two ways:
+The clock begins at the time of day and advances with the boot clock, which counts a suspend. Its
+*mark* is stored with the due times, and sets the clock of a later incarnation in one of two
+ways:
 
 - In the same life of the actor, its age gives the time that has passed. The owner node measures the
-  age with its monotonic clock, and its successor goes on with that.
+  age with its boot clock, and its successor goes on with that.
 - After a revival only the wall clock can tell. The clock never goes back behind the mark, so a
   slower machine stalls no timer.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import time
 
+from zray.host.boot_clock import boot_time, suspended_s
 from zray.journal.checkpoints import ClockMark
 
 _AGREEMENT_S = 2.0
@@ -24,7 +26,7 @@ class TimerClock:
 
     Args:
         epoch: identifies the actor's life, from its creation or revival. None if it is unknown.
-        born_at: the beginning of that life on this process's monotonic clock.
+        born_at: the beginning of that life on this machine's boot clock.
     """
 
     def __init__(self, epoch: float | None, born_at: float) -> None:
@@ -34,15 +36,16 @@ class TimerClock:
         """Whether any due time refers to this clock."""
 
     def now(self) -> float:
-        return self.from_monotonic(time.monotonic())
+        self.is_used = True
+        return boot_time() + self._offset
 
     def from_monotonic(self, monotonic: float) -> float:
         self.is_used = True
-        return monotonic + self._offset
+        return monotonic + suspended_s() + self._offset
 
     def to_monotonic(self, reading: float) -> float:
         self.is_used = True
-        return reading - self._offset
+        return reading - self._offset - suspended_s()
 
     def mark(self) -> ClockMark:
         now = self.now()
@@ -64,4 +67,4 @@ class TimerClock:
 
 def _wall_offset() -> float:
     wall_time = time.time()  # First, so that a pause here makes no timer early.
-    return wall_time - time.monotonic()
+    return wall_time - boot_time()

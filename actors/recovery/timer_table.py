@@ -86,6 +86,7 @@ def pending_timers(checkpoint: Checkpoint, calls: Iterable[JournaledCall]) -> li
 
 class _JournaledTimer(Timer):
     __slots__ = ("due", "id", "inputs", "key", "next_due", "payload", "request", "table", "watched")
+    counts_suspend = True
 
     def __init__(self, table: TimerTable, period_s: float | None, due: float) -> None:
         super().__init__(table.own_route(), "", period_s)

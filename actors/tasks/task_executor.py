@@ -24,6 +24,7 @@ from zray.protocol import knobs, messages, outcome
 from zray.protocol.ids import node_of
 from zray.protocol.limits import INLINE_BYTES_MAX, LEASED_TASK_US, RESULT_DELAY_MAX_US
 from zray.protocol.packing import packer
+from zray.protocol.rows import FunctionUse
 from zray.serialization import blob
 from zray.serialization.blob import PLAIN
 from zray.serialization.exceptions import encode_exception
@@ -34,7 +35,7 @@ from .. import current_task
 from ..process.worker_process import WorkerProcess
 from ..result_batcher import failed_items
 from ..telemetry.events import TASK
-from ..work_queue import TaskRange
+from ..work_queue import LoadedTaskClass, TaskRange
 from .blocked_detection import BlockedNotifier
 from .cancellation import TaskInterrupter, invoke_each
 from .claimed_range import ClaimedRange
@@ -77,7 +78,9 @@ class TaskExecutor:
         refer to stay alive as long. Another batch with equal items cannot reuse them, because a
         task may have mutated them."""
         self.invoker = TaskInvoker(context)
-        self._functions = LoadedFunctions()
+        self.functions = LoadedFunctions()
+        self._bound: LoadedTaskClass | None = None
+        """The only task class that has its function, so that no other keeps one loaded."""
         self._current: ClaimedRange | None = None
         self._singles = 0
         self._pack = packer()
@@ -239,19 +242,7 @@ class TaskExecutor:
             task_class = work.task_class
             self.context.expose_resources(task_class.resources, work.gpus)
             if task_class.function is None:
-                loaded_bytes = self.context.loaded_bytes
-                try:
-                    function = self.context.load_code(task_class.function_id)
-                    if isinstance(task_class.retry_types, bytes):
-                        task_class.retry_types = pickle.loads(task_class.retry_types)
-                finally:
-                    # Includes the job's directory, which is set only once.
-                    self.process_state.commit()
-                self._functions.add(task_class, self.context.loaded_bytes - loaded_bytes)
-                task_class.function = function
-                self.context.usage.code_loaded()
-            else:
-                self._functions.move_to_end(task_class)
+                self._bind(task_class, work.client)
             if work.mode == MODE_MAP:
                 batch_id = (work.client, work.first)
                 cached_map, items = self._items
@@ -264,6 +255,29 @@ class TaskExecutor:
             return cast("list[Any]", calls)
         except BaseException as error:  # The caller gets any error.
             return error
+
+    def _bind(self, task_class: LoadedTaskClass, owner: bytes) -> None:
+        """Give a task class its function, and load that if necessary."""
+        context, functions, function_id = self.context, self.functions, task_class.function_id
+        is_new = function_id not in functions
+        if is_new or isinstance(task_class.retry_types, bytes):
+            loaded_bytes = context.loaded_bytes
+            try:
+                function = context.load_code(function_id)
+                if isinstance(task_class.retry_types, bytes):
+                    task_class.retry_types = pickle.loads(task_class.retry_types)
+            finally:
+                # Includes the job's directory, which is set only once.
+                self.process_state.commit()
+            context.usage.code_loaded()
+            if is_new:
+                if uses := functions.take_question():
+                    context.runtime.sender.notify(messages.FindGone([], uses))
+                functions.add(function_id, function, context.loaded_bytes - loaded_bytes)
+        if self._bound is not None:
+            self._bound.function = None
+        self._bound = task_class
+        task_class.function = functions.use(FunctionUse(function_id, owner, task_class.number))
 
     def _load_items(self, work: TaskRange) -> Sequence[Any]:
         """Return a tuple of items that can run in bulk, or a list of their packed arguments."""

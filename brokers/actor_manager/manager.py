@@ -244,7 +244,7 @@ class Actor:
         """The worker that the actor has last been detached from."""
         self.incarnation = 0
         self.born_at = 0.0
-        """The time of its creation or revival, on this node's monotonic clock."""
+        """The time of its creation or revival, on this node's boot clock."""
         self.epoch = 0.0
         """`born_at` on its first owner node, which tells its lives apart."""
         self.is_moving = False
@@ -377,6 +377,7 @@ class ActorManager:
         shared_workers_max: the number of shared workers for each kind of actor.
         is_referenced: returns whether any handle to an actor exists now.
         clock: returns the time of the event that is being handled.
+        boot_clock: measures the age of an actor, and counts a suspend.
     """
 
     def __init__(
@@ -385,10 +386,11 @@ class ActorManager:
         shared_workers_max: int,
         is_referenced: Callable[[ActorId], bool] = lambda _actor: False,
         clock: Callable[[], float] = lambda: 0.0,
+        boot_clock: Callable[[], float] = lambda: 0.0,
         untried_node: Callable[[NodeConstraints, dict[str, int]], NodeId | None] = lambda *_: None,
         is_node_available: Callable[[NodeId], bool] = lambda _node: True,
     ) -> None:
-        self.clock = clock
+        self.clock, self._boot_clock = clock, boot_clock
         self._backoffs: list[tuple[float, ActorId]] = []
         """A heap of the actors that wait for their `restart_at`. Some may have died."""
         self._is_referenced = is_referenced
@@ -443,7 +445,7 @@ class ActorManager:
         spec = self._intern_spec(class_id, spec)
         actor = Actor(actor_id, owner, class_id, spec, arguments, lifecycle)
         actor.journal_node, actor.has_replica = journal_node, may_move
-        actor.epoch = actor.born_at = self.clock()
+        actor.epoch = actor.born_at = self._boot_clock()
         self._add(actor)
         self.commands.append(RecordActorState(actor_id))
         if arguments is not None:

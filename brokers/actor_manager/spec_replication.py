@@ -45,7 +45,7 @@ class SpecReplication:
     Args:
         job_of: returns the details of a job, given its id in hex.
         pid_of: returns the pid of a local or remote worker.
-        clock: returns the time of the event that is being handled.
+        clock: the boot clock, which measures the age of an actor.
     """
 
     def __init__(

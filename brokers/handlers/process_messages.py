@@ -45,6 +45,7 @@ def _submit(node: Node, process: Process, payloads: list[bytes], message: messag
 def _release_task_specs(
     node: Node, process: Process, _: list[bytes], message: messages.ReleaseTaskSpecs
 ) -> None:
+    node.scheduler.dropped.update((process.process_id, each) for each in message.class_numbers)
     release = partial(node.scheduler.release, process.process_id, message.class_numbers)
     node.loop.call_at(node.loop.now + _LATE_REPORTS_S, release)
 

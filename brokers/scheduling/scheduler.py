@@ -126,6 +126,8 @@ class Scheduler:
         self.resources = resources
         self.commands = state.commands
         self.classes = state.classes
+        self.dropped: set[tuple[bytes, int]] = set()
+        """The classes that their clients have dropped, until release() removes them."""
         self.queues = state.queues
         self.worker_requests = state.worker_requests
         self.workers = state.workers
@@ -204,6 +206,7 @@ class Scheduler:
     def release(self, client: bytes, numbers: list[int]) -> None:
         """Handle RELEASE_TASK_SPECS. The lineage keeps the classes that it needs."""
         for number in numbers:
+            self.dropped.discard((client, number))
             if (task_class := self.classes.pop((client, number), None)) is not None:
                 self.auto_resources.class_released(task_class)
                 self.durations.means.pop(task_class.key, None)

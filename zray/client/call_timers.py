@@ -17,10 +17,11 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from zray import errors
 from zray.client import placeholders
+from zray.host.boot_clock import RESUME_CHECK_S, suspended_s
 from zray.protocol import knobs, outcome
 from zray.protocol.cancelled import task_cancelled
 from zray.protocol.ids import TASK_NUMBER_MAX
@@ -37,6 +38,8 @@ _FIRED_PER_RUN = knobs.tunes(256, tiny=1)
 _FULL_RETRY_S = 0.05
 """The pause before a timer tries again if its target has max_pending_calls calls."""
 _STALE_MIN = 1024
+_SUSPEND_MIN_S = 0.5
+"""A smaller difference between two readings of the clocks may be noise."""
 
 
 class TimerRow(NamedTuple):
@@ -56,6 +59,8 @@ class Timer(ABC):
         *("due_at", "method_name", "owner", "period_s", "ref", "result", "route", "tick"),
         "trigger",
     )
+
+    counts_suspend: ClassVar[bool] = False
 
     def __init__(self, route: ActorRoute, method_name: str, period_s: float | None) -> None:
         self.route, self.method_name, self.period_s = route, method_name, period_s
@@ -97,6 +102,8 @@ class CallTimers:
         """Work that the thread which reads messages leaves to the next run."""
         self._firing = threading.RLock()
         """Held while a timer fires or is cancelled, so that no call follows its cancellation."""
+        self._suspended_s: float | None = None
+        """The time of suspend that the due times include, once any timer counts that."""
         self._has_death = False
         self._has_outcomes = False
         """Whether the next run must wake the threads that wait for placeholders."""
@@ -125,6 +132,8 @@ class CallTimers:
     def schedule(self, timer: Timer, at: float) -> None:
         """Have a timer fire at this time.monotonic()."""
         with self._lock:
+            if timer.counts_suspend:
+                self._count_suspend()
             timer.due_at = at
             heappush(self._heap, (at, timer.number))
             if self._heap[0] == (at, timer.number):
@@ -132,6 +141,19 @@ class CallTimers:
             if len(self._heap) > 2 * len(self.timers) + _STALE_MIN:
                 self._heap[:] = [entry for entry in self._heap if self._timer_of(*entry)]
                 heapify(self._heap)
+
+    def _count_suspend(self) -> None:
+        """Bring timers forward if the machine has resumed, and check again soon."""
+        total_s = suspended_s()
+        if self._suspended_s is None:
+            self._suspended_s = total_s
+        elif (slept_s := total_s - self._suspended_s) > _SUSPEND_MIN_S:
+            self._suspended_s = total_s
+            for timer in self.timers.values():
+                if timer.counts_suspend and timer.due_at < inf:
+                    timer.due_at -= slept_s
+                    heappush(self._heap, (timer.due_at, timer.number))
+        self._client.timers.set_alarm(self._run, time.monotonic() + RESUME_CHECK_S)
 
     def schedule_on(self, timer: Timer, trigger: ObjectRef[Any]) -> None:
         """Have a timer fire when a reference is ready."""
@@ -227,6 +249,9 @@ class CallTimers:
 
     def _run(self) -> None:
         heap, actions, now = self._heap, self._actions, time.monotonic()
+        if self._suspended_s is not None and self.timers:
+            with self._lock:
+                self._count_suspend()
         # A tick whose reply is unread would count as unfinished.
         self._client.receiver.read_in_background(_FIRED_PER_RUN)
         for _ in range(min(len(actions), _FIRED_PER_RUN)):

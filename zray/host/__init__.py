@@ -2,6 +2,7 @@
 
 archives.py           Packs directories and modules into reproducible zip files.
 backup_file.py        The file format of a GCS backup.
+boot_clock.py         A monotonic clock that also runs during a suspend.
 descendants.py        Traces processes to the worker that has started them.
 fsync.py              Makes directory entries durable.
 gitignore.py          Matches paths against gitignore patterns.

@@ -5,6 +5,7 @@ The node's handlers are in brokers/handlers/process_rpc.py and process_messages.
 zray/session/session.py, and a worker's in actors/worker_loop.py.
 """
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated, Any, ClassVar
 
@@ -37,6 +38,7 @@ from .rows import (
     Batch,
     CallsToKeep,
     ErrorRow,
+    FunctionUse,
     MethodCall,
     Probe,
     Report,
@@ -244,10 +246,14 @@ class ConsumerDied(ToWorker, tag=27):
 
 
 class Gone(ToWorker, tag=227):
-    """The reply to FIND_GONE: those of its ids that will never call again."""
+    """The reply to FIND_GONE: those of its ids that will never call again.
+
+    If the question had functions, dropped lists those that their owners can no longer call.
+    """
 
     sender = "node"
     ids: list[CallerId]
+    dropped: list[FunctionUse] | None = None
 
 
 # -- messages for a client -------------------------------------------------------------------------
@@ -834,10 +840,11 @@ class Journaled(Rpc, tag=69):
 
 
 class FindGone(Rpc, tag=226):
-    """Asks which of these processes and actors are gone for good. The reply is GONE."""
+    """Asks which of these processes and actors, or else functions, are gone. The reply is GONE."""
 
     sender = "worker"
     ids: list[CallerId]
+    functions: Sequence[FunctionUse] = ()
 
 
 class CallsAnswered(Rpc, tag=231):

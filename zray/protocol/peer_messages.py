@@ -8,7 +8,7 @@ A message names the roles that may send it and the ids that it may contain, and
 brokers/peers/validation.py enforces both. Its handler is registered with Members.on().
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import Meta, Struct, field
@@ -36,7 +36,7 @@ from .journal_records import Holder
 from .link_packets import Lane
 from .purposes import Purpose
 from .roles import Role
-from .rows import ActorAge, ActorStatus, CallsToKeep, MethodCall
+from .rows import ActorAge, ActorStatus, CallsToKeep, FunctionUse, MethodCall
 from .specs import check_actor_spec
 from .version import HANDSHAKE_VERSION, Release, own_release
 
@@ -567,12 +567,17 @@ class FindHeld(Request, tag=228, kw_only=True):
 
     senders = _ALL
     ids: list[CallerId]
+    functions: Sequence[FunctionUse] = ()
 
 
 class Held(Reply, tag=229, kw_only=True):
-    """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps."""
+    """The reply to FIND_HELD: the ids that are alive, or whose calls the sender keeps.
+
+    dropped has those of the functions that their owners can no longer call.
+    """
 
     ids: list[CallerId]
+    dropped: Sequence[FunctionUse] = ()
 
 
 class RenewActorLease(PeerMessage, tag=153):

@@ -8,7 +8,16 @@ from msgspec import Meta, field
 from .codec import Row
 from .deadlines import Deadline
 from .end_reasons import EndReason
-from .fields import ActorId, Count, CountOrMinusOne, ObjectId, ProcessId, Seconds, TaskNumber
+from .fields import (
+    ActorId,
+    CodeId,
+    Count,
+    CountOrMinusOne,
+    ObjectId,
+    ProcessId,
+    Seconds,
+    TaskNumber,
+)
 from .limits import (
     ERROR_KINDS_MAX,
     ERROR_MESSAGE_CHARACTERS_MAX,
@@ -21,6 +30,14 @@ from .limits import (
 from .specs import ActorSpec, Lifecycle
 
 # -- tasks -----------------------------------------------------------------------------------------
+
+
+class FunctionUse(Row):
+    """A function that a worker has loaded, and the task class under which an owner has sent it."""
+
+    function_id: CodeId
+    owner: ProcessId
+    class_no: Count
 
 
 def check_range(low: int, high: int) -> None:
@@ -167,7 +184,7 @@ class ActorAge(Row):
 class ActorStart(Row):
     """An incarnation to start. owner is the [id, endpoint] of the actor's creator.
 
-    The worker sets received_at, the time of the age on its own monotonic clock.
+    The worker sets received_at, the time of the age on its own boot clock.
     """
 
     actor: ActorId

@@ -25,7 +25,7 @@ def reduce_member(member: Enum) -> Any:
     if getattr(cls.__reduce_ex__, "__module__", None) != "enum" or cls in copyreg.dispatch_table:
         return None
     if not isinstance(member, Flag):
-        return (load, (cls, member._name_)) if member._name_ in cls._member_map_ else None
+        return (load, (cls, member._name_)) if member._name_ in cls.__members__ else None
     # A by-value class gets its aliases and combinations only after its single flags.
     flags = [each for each in type(member) if each in member]
     is_complete = flags and reduce(operator.or_, flags) == member
@@ -34,7 +34,7 @@ def reduce_member(member: Enum) -> Any:
 
 def load(cls: Any, name: str, *more_flags: str) -> Any:
     """Return a member by its name or an alias. Stored pickles name this function."""
-    member = cls._member_map_.get(name)
+    member = cls.__members__.get(name)
     if member is None and type(member := getattr(cls, name, None)) is not cls:
         raise bindings.missing_name(name, f"enum {cls.__name__}")
     return member | load(cls, *more_flags) if more_flags else member

@@ -8,14 +8,17 @@ import pytest
 
 from zray.actors.methods import timer_clock
 from zray.actors.methods.timer_clock import TimerClock
+from zray.host import boot_clock
 
 EPOCH = 7.0
 
 
 @pytest.fixture
 def host(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    host = SimpleNamespace(wall=10_000.0, uptime=50.0)
-    clocks = SimpleNamespace(time=lambda: host.wall, monotonic=lambda: host.uptime)
+    host = SimpleNamespace(wall=10_000.0, uptime=50.0, asleep=0.0)
+    clocks = SimpleNamespace(time=lambda: host.wall, monotonic=lambda: host.uptime - host.asleep)
+    clocks.CLOCK_BOOTTIME, clocks.clock_gettime = 7, lambda _clock: host.uptime
+    monkeypatch.setattr(boot_clock, "time", clocks)
     monkeypatch.setattr(timer_clock, "time", clocks)
     return host
 

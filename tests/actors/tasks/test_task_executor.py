@@ -44,7 +44,6 @@ def run_twenty(runner: TaskExecutor, mode: int, function: Callable[[int], object
     work_class = task_class()
     work_class.runs_once = False
     work_class.function = function
-    runner._functions.add(work_class, 0)
     if mode == MODE_MAP:
         payload = blob.to_bytes(blob.encode(tuple(range(20))))
     else:
@@ -143,7 +142,6 @@ def test_arguments_of_stolen_tasks_are_released() -> None:
     work_class = task_class()
     work_class.runs_once = False
     work_class.function = take
-    runner._functions.add(work_class, 0)
     identities = ids(8)
     payload = msgpack.packb([stored_call(each, PLACE) for each in identities])
     runner.run(TaskRange(CALLER, work_class, 1, 8, 0, 8, 0, payload, [], direct=False))

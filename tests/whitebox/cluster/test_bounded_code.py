@@ -31,12 +31,14 @@ def one_worker(own_nodes, no_leaks):
 
 @pytest.mark.reaches("actors.tasks.loaded_functions._FUNCTION_BYTES_MAX", 100_000)
 @pytest.mark.reaches("protocol.known_classes.KNOWN_CLASSES_MAX", 4)
-def test_a_worker_unloads_old_closures_and_loads_them_again(one_worker):
-    functions = [make_function(20_000) for _ in range(60)]
-    for function, expected in functions * 2:
+def test_a_worker_unloads_the_closures_that_their_owner_has_dropped(one_worker):
+    kept = [make_function(20_000) for _ in range(30)]
+    assert zray.get([function.remote() for function, _ in kept]) == [e for _, e in kept]
+    assert zray.get(count_closures.remote()) == 30
+    for _ in range(200):
+        function, expected = make_function(20_000)
         assert zray.get(function.remote()) == expected
-    assert zray.get([function.remote() for function, _ in functions]) == [e for _, e in functions]
-    assert zray.get(count_closures.remote()) <= 20
+    assert zray.get(count_closures.remote()) <= 100
 
 
 @pytest.mark.reaches("actors.tasks.loaded_functions._FUNCTIONS_MAX", 8)
