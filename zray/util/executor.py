@@ -7,6 +7,7 @@ cancelled until its call has been submitted.
 from __future__ import annotations
 
 import concurrent.futures
+import os
 import threading
 import time
 from collections import deque
@@ -25,7 +26,9 @@ from zray.protocol import knobs
 from zray.protocol.units import RESOURCE_UNITS
 from zray.refs import ObjectRef
 from zray.remote_function import RemoteFunction
+from zray.serialization.closure_tasks import transient
 from zray.state import cluster_resources
+from zray.util.worker_globals import WorkerGlobals
 
 if TYPE_CHECKING:
     from zray.client.core_worker import CoreWorker
@@ -148,6 +151,24 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         raise _ExitError(*exited.args) from exited
 
 
+def _new_task_function() -> Callable[..., Any]:
+    """Return the remote function of one executor. Each worker's copy of it has the globals."""
+
+    # This function travels by value, so that a worker of release 0.4 can run it too.
+    def call(_token: str, kept: WorkerGlobals, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not hasattr(kept, "calling"):
+            return _call(function, *args, **kwargs)
+        is_chunk = type(function) is partial and function.func is _call_each
+        with kept.calling(function.args[0] if is_chunk else function, (args, kwargs)) as own:
+            if is_chunk:
+                return _call(_call_each, own, *function.args[1:], *args)
+            return _call(own, *args, **kwargs)
+
+    bound = transient(call, os.urandom(8).hex(), WorkerGlobals())
+    bound.__name__ = _call.__name__
+    return bound
+
+
 def _call_each(function: Callable[..., Any], width: int, /, *args: Any) -> list[Any]:
     """Call a function with `width` arguments at a time. Refs in a nested list would not resolve."""
     return [function(*args[start : start + width]) for start in range(0, len(args), width)]
@@ -184,7 +205,7 @@ class Executor(concurrent.futures.Executor):
         options = TaskOptions.parse(task_options)
         self._is_named = options.name is not None
         self._request = options.resource_request()
-        self._task = RemoteFunction(_call, options)
+        self._task = RemoteFunction(_new_task_function(), options)
         self._by_name: dict[str, RemoteFunction] = {}
         self._client: CoreWorker = global_state.runtime()
         self._limit = max_workers

@@ -47,16 +47,15 @@ class _PoolWorker:
     def __init__(self, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...]) -> None:
         self._globals = WorkerGlobals()
         if initializer is not None:
-            with self._globals.initializing(initializer):
-                initializer(*initargs)
+            self._globals.initialize(initializer, initargs)
 
     def run(self, function: Callable[..., Any], calls: list[Call]) -> list[Any]:
         """Return each call's result or error. A failure does not affect the other calls."""
         results: list[Any] = []
-        with self._globals.running(function):
+        with self._globals.calling(function, calls) as own_function:
             for args, kwargs in calls:
                 try:
-                    results.append(function(*args, **kwargs))
+                    results.append(own_function(*args, **kwargs))
                 except Exception as error:
                     name = getattr(function, "__qualname__", repr(function))
                     results.append(_Failed(encode_exception(error, where=name, pid=os.getpid())))

@@ -1,81 +1,241 @@
-"""Keeps the global state of a Pool's worker from one chunk to the next.
+"""Keeps the global state of a worker of a Pool or an Executor from one call to the next.
 
-A function of the script travels by value, and brings the driver's globals each time. In the
-standard library a process keeps its own. The worker therefore records what its code has changed,
-and applies that to each function that arrives. All other globals stay the driver's present ones.
+In the standard library a process has one copy of the script. Here a function of the script travels
+by value, so each call brings a new copy of the globals and class attributes that it can reach. Two
+rules bridge that:
+
+1. A function whose new copy equals its previous one runs in the previous one.
+2. A variable that the worker has changed replaces the one in any other copy.
+
+All other variables are the driver's present ones. A change is a difference between two pickles.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from functools import partial
-from types import ModuleType
-from typing import Any
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
 
-from zray.serialization.reducers import dump_by_value
+import xxhash
+
+from zray.serialization import contained_refs, main_module
+from zray.serialization.reducers import by_value_pickler
 from zray.serialization.snapshots import is_by_reference
 
-_MISSING = object()
+_ATOMS = frozenset((int, bool, str, bytes, type(None), ModuleType))
+_CODE = (FunctionType, classmethod, staticmethod, property)
+_ByValuePickler: Any = by_value_pickler()
+_Name = tuple[str | type, str]
+"""The name of a module or a class itself, and the name of a variable in it."""
+
+
+class _Scope(NamedTuple):
+    """The globals of some functions, or the attributes of a class."""
+
+    owner: str | type
+    variables: Any
+
+    def assign(self, name: str, value: Any) -> None:
+        if not isinstance(self.owner, type):
+            self.variables[name] = value
+        elif self.variables.get(name, self) is not value:
+            type.__setattr__(self.owner, name, value)
+
+
+class _Change(NamedTuple):
+    """A variable that the worker has changed."""
+
+    value: Any
+    origin: Any = None
+    """The driver's digest from before a call changed it in place. None if the change is final."""
+
+
+class _Scanner(_ByValuePickler):  # type: ignore[misc]
+    """Computes the digests of values, and lists the scopes of the by-value code in them."""
+
+    def __init__(self, *, reads_buffers: bool = True) -> None:
+        self._hash = state = xxhash.xxh3_128()
+        super().__init__(
+            SimpleNamespace(write=state.update),
+            protocol=5,
+            buffer_callback=lambda each: state.update(each.raw() if reads_buffers else b""),
+        )
+        self.scopes: dict[int, _Scope] = {}
+        self.objects: dict[int, Any] = {}
+        """The functions and instances so far."""
+        self._definitions: list[Any] = []
+
+    def digest(self, value: Any) -> Any:
+        """Return a value that is equal for equal copies. It does not cover their scopes."""
+        if type(value) in _ATOMS:
+            return type(value), value
+        self.memo, self._definitions = dict[int, Any](), []
+        self._hash.reset()
+        refs = contained_refs.start()
+        try:
+            self.dump(value)
+        except Exception:  # Such as an object that has opened a connection since its arrival.
+            return "cannot be pickled"
+        finally:
+            contained_refs.stop(refs)
+        return self._hash.digest(), self._definitions
+
+    def reducer_override(self, value: Any) -> Any:
+        if not isinstance(value, FunctionType | type):
+            self.objects[id(value)] = value
+        elif not is_by_reference(value):
+            return self._reduce_definition(value)
+        elif value is tuple or isinstance(value, FunctionType):
+            return NotImplemented
+        return super().reducer_override(value)
+
+    def _reduce_definition(self, value: FunctionType | type) -> tuple[Any, ...]:
+        if isinstance(value, type):
+            self._definitions.append(value)
+            self.scopes[id(value)] = _Scope(value, vars(value))
+            return tuple, ()
+        self._definitions.append(value.__code__)
+        name = (namespace := value.__globals__).get("__name__", "")
+        if getattr(sys.modules.get(name), "__dict__", None) is not namespace:
+            self.scopes[id(namespace)] = _Scope(name, namespace)
+        state = value.__closure__, value.__defaults__, value.__kwdefaults__, value.__dict__
+        return tuple, (), state
+
+
+class _Copy:
+    """A function as one call has brought it, with all variables that the call can reach."""
+
+    def __init__(self, function: Any, arguments: Any, last: _Copy | None) -> None:
+        self.function = function
+        outer, scanner = _Scanner(reads_buffers=False), _Scanner()
+        if main_module.received:  # Otherwise no code of the script is here.
+            outer.digest(arguments)
+        self.is_top_level = type(function) is FunctionType and "<" not in function.__qualname__
+        self.digest = (scanner if self.is_top_level else outer).digest(function)
+        reached = scanner.scopes | outer.scopes
+        self.scopes: list[_Scope] = []
+        self.values: dict[_Name, Any] = {}
+        self.digests: dict[_Name, Any] = {}
+        self._reaches: dict[_Name, dict[int, _Scope]] = {}
+        while found := [*reached.values()][len(self.scopes) :]:
+            self.scopes += found
+            for owner, variables in found:
+                for variable, value in _own_variables(variables).items():
+                    self.values[name := (owner, variable)] = value
+                    # An unchanged class arrives with the same objects (class_cache.py).
+                    if last is not None and last.values.get(name, self) is value:
+                        self.digests[name], scanner.scopes = last.digests[name], last._reaches[name]
+                    else:
+                        scanner.scopes = {}
+                        self.digests[name] = scanner.digest(value)
+                    self._reaches[name] = scanner.scopes
+                    reached |= scanner.scopes
+        self.is_separate = all(
+            isinstance(each.owner, type) for each in outer.scopes.values()
+        ) and outer.objects.keys().isdisjoint(map(id, self.values.values()))
+        """Whether the arguments share no globals with the function, so any copy may get them."""
+
+    def may_replace(self, later: _Copy) -> bool:
+        return later.is_separate and (self.digest, self.digests) == (later.digest, later.digests)
+
+    def install_classes(self) -> None:
+        """Undo the arrival of later copies, which have the same class objects."""
+        for (owner, name), value in self.values.items():
+            if isinstance(owner, type):
+                _Scope(owner, vars(owner)).assign(name, value)
 
 
 class WorkerGlobals:
     """The changes that one worker has made to globals and to the attributes of classes."""
 
     def __init__(self) -> None:
-        self._variables: dict[str, dict[str, Any]] = {}
-        """By module name."""
-        self._attributes: list[tuple[type, str, Any]] = []
+        self._changes: dict[_Name, _Change] = {}
+        self._copies: dict[str, _Copy] = {}
+        self._last: _Copy | None = None
+        """The copy that has run last. Its changes in place are not in `_changes` yet."""
+        self._warned: set[_Name] = set()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return WorkerGlobals, ()
+
+    def initialize(self, initializer: Any, arguments: tuple[Any, ...]) -> None:
+        """Call an initializer, all of whose changes are final."""
+        with self.calling(initializer, arguments) as function:
+            function(*arguments)
+        self._switch_to(None)
+        self._changes = {name: _Change(each.value) for name, each in self._changes.items()}
 
     @contextlib.contextmanager
-    def initializing(self, initializer: Any) -> Generator[None]:
-        """Also record changes in place, which is too expensive to do for each chunk."""
-        values = {**_own_globals(initializer)}
-        values.pop("__builtins__", None)
-        classes = [v for v in values.values() if isinstance(v, type) and not is_by_reference(v)]
-        attributes = [{**vars(cls)} for cls in classes]
-        digests = {name: _digest(value) for name, value in values.items()}
-        with self.running(initializer):
-            yield
-        variables = self._variables.setdefault(values.get("__name__", ""), {})
-        for name, value in values.items():
-            if _digest(value) != digests[name]:
-                variables.setdefault(name, value)
-        for cls, before in zip(classes, attributes, strict=True):
-            self._attributes += [(cls, *pair) for pair in _changes(before, vars(cls)).items()]
+    def calling(self, function: Any, arguments: Any) -> Generator[Any]:
+        """Yield the function to call with these arguments, in which the changes so far hold."""
+        if type(function) is partial:
+            bound = function.args, function.keywords
+            with self.calling(function.func, (bound, arguments)) as inner:
+                yield partial(inner, *function.args, **function.keywords)
+            return
+        copy = self._select(_Copy(function, arguments, self._last))
+        for scope in copy.scopes:
+            for (owner, name), change in self._changes.items():
+                if owner == scope.owner:
+                    scope.assign(name, change.value)
+        before = [{**each.variables} for each in copy.scopes]
+        try:
+            yield copy.function
+        finally:
+            for (owner, variables), earlier in zip(copy.scopes, before, strict=True):
+                for name, value in _own_variables(variables).items():
+                    if earlier.get(name, self) is not value:
+                        self._changes[owner, name] = _Change(value)
 
-    @contextlib.contextmanager
-    def running(self, function: Any) -> Generator[None]:
-        """Apply the changes so far, and record the globals that the function assigns."""
-        namespace = _own_globals(function)
-        variables = self._variables.setdefault(namespace.get("__name__", ""), {})
-        namespace.update(variables)
-        for cls, name, value in self._attributes:
-            setattr(cls, name, value)
-        before = {**namespace}
-        yield
-        variables.update(_changes(before, namespace))
+    def _select(self, copy: _Copy) -> _Copy:
+        name = copy.function.__qualname__ if copy.is_top_level else ""
+        if (previous := self._copies.get(name)) and previous.may_replace(copy):
+            copy = previous
+            copy.install_classes()
+        if copy is not self._last:
+            self._switch_to(copy)
+            self._resolve_conflicts(copy)
+        if name:
+            self._copies[name] = copy
+        return copy
+
+    def _switch_to(self, copy: _Copy | None) -> None:
+        """Find what the calls in the last copy have changed in place."""
+        last, self._last, scanner = self._last, copy, _Scanner()
+        if last is None:
+            return
+        for name, value in last.values.items():
+            # A function stays with its copy, because it is tied to that copy's globals.
+            if name in self._changes or isinstance(value, _CODE):
+                continue
+            if scanner.digest(value) != last.digests[name]:
+                self._changes[name] = _Change(value, last.digests[name])
+
+    def _resolve_conflicts(self, copy: _Copy) -> None:
+        """Give up each change in place to a variable that the driver has changed too."""
+        for name in self._changes.keys() & copy.digests.keys():
+            value, origin = self._changes[name]
+            if origin in (None, copy.digests[name]) or value is copy.values[name]:
+                continue
+            del self._changes[name]
+            self._copies.clear()
+            if name not in self._warned:
+                self._warned.add(name)
+                print(
+                    f"zray: the driver and a worker have both changed the global {name[1]!r}, and"
+                    " the worker now continues with the driver's value. Pass that value as an"
+                    " argument, or let the worker assign a global of its own",
+                    file=sys.stderr,
+                )
 
 
-def _own_globals(function: Any) -> dict[str, Any]:
-    """Return the globals that have come with a function or method. A module keeps its own."""
-    while isinstance(function, partial):
-        function = function.func
-    namespace: dict[str, Any] = getattr(getattr(function, "__func__", function), "__globals__", {})
-    module = sys.modules.get(namespace.get("__name__", ""))
-    return {} if module is not None and vars(module) is namespace else namespace
-
-
-def _changes(before: dict[str, Any], after: Any) -> dict[str, Any]:
-    return {name: value for name, value in after.items() if before.get(name, _MISSING) is not value}
-
-
-def _digest(value: Any) -> bytes | None:
-    if isinstance(value, type | ModuleType) or hasattr(value, "__code__"):
-        return b""
-    try:
-        return hashlib.blake2b(dump_by_value(value)).digest()
-    except Exception:  # It has arrived in a pickle, so the initializer has changed it.
-        return None
+def _own_variables(variables: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the data that Python keeps for a module or a class."""
+    return {
+        name: value
+        for name, value in [*variables.items()]
+        if not name.endswith("__") or isinstance(value, _CODE)
+    }

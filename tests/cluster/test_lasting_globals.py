@@ -1,0 +1,162 @@
+"""Globals last in a worker: those of a remote function, of a Pool and of an Executor."""
+
+import gc
+import os
+import random
+
+import pytest
+
+import zray
+from tests.leases import DEFAULT_LEASE_S
+from zray.testing import Cluster
+
+LOCAL = {"ZRAY_ADDRESS": "local"}
+START = """
+import collections, concurrent.futures, dataclasses, enum, functools, multiprocessing, sys
+import threading
+import numpy as np, zray, zray.util.executor, zray.util.multiprocessing
+
+FORK = multiprocessing.get_context("fork")
+STANDARD, OURS = {
+    "Pool": (FORK.Pool, zray.util.multiprocessing.Pool),
+    "Executor": (
+        functools.partial(concurrent.futures.ProcessPoolExecutor, mp_context=FORK),
+        zray.util.executor.Executor,
+    ),
+}[sys.argv[1]]
+"""
+STATEFUL = """
+rng, SEEN, TABLE = np.random.default_rng(1), collections.defaultdict(lambda: 0), np.zeros(100_000)
+CALLS, CLIENTS, MISSING = 0, {}, object()
+
+class Colour(enum.Enum):
+    RED = 1
+
+@dataclasses.dataclass
+class Walker:
+    scale: float
+    colour: Colour = Colour.RED
+    steps, history = 0, []
+
+    def step(self, _item=None):
+        Walker.steps += 1
+        self.history.append(1)
+        return self.scale * rng.random(), self.steps, len(self.history), self.colour is Colour.RED
+
+@functools.cache
+def fib(n):
+    global CALLS
+    CALLS += 1
+    return n if n < 2 else fib(n - 1) + fib(n - 2)
+
+def uniform(_item, scale=MISSING):
+    return rng.random() * (1 if scale is MISSING else scale)
+
+def normal(item):
+    SEEN[item % 2] += 1
+    TABLE[item] += 1
+    return rng.normal(), dict(SEEN), TABLE.sum()
+
+def cached(item, earlier=[]):
+    earlier.append(item)
+    return fib(10 + item), CALLS, len(earlier)
+
+def connect(_item):
+    was_open = bool(CLIENTS)
+    CLIENTS.setdefault("lock", threading.Lock())
+    return was_open
+
+def walk(walker):
+    return walker.step(), walker
+
+FUNCTIONS = uniform, normal, cached, connect, functools.partial(uniform, scale=5), Walker(2).step
+for new_pool in STANDARD, OURS, OURS:
+    if new_pool is OURS:
+        zray.init(num_cpus=1, ignore_reinit_error=True)
+    with new_pool(1) as pool:
+        print([
+            [[*pool.map(each, range(4), chunksize=size)] for each in FUNCTIONS]
+            + [*pool.map(walk, [Walker(3)] * 3, chunksize=size)]
+            for size in (1, 2)
+        ])
+"""
+EDITED = """
+SETTINGS, LOG, STOP = {"scale": 1}, [], object()
+
+@functools.cache
+def scaled(item):
+    return item * SETTINGS["scale"]
+
+def work(item):
+    LOG.append(item)
+    return item is STOP or (scaled(item), len(LOG))
+
+zray.init(num_cpus=1)
+with OURS(1) as pool:
+    assert [*pool.map(work, [2, 2], chunksize=1)] == [(2, 1), (2, 2)]
+    SETTINGS["scale"] = 10
+    assert [*pool.map(work, [2, STOP, 2], chunksize=1)] == [(20, 3), True, (20, 5)]
+    LOG.append("driver")
+    assert [*pool.map(work, [2, 2], chunksize=1)] == [(20, 2), (20, 3)]
+"""
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_worker_has_the_state_that_it_has_in_the_standard_library(place, kind):
+    out, err = place.launch(START + STATEFUL, kind, env=LOCAL).communicate(timeout=90)
+    assert not err
+    standard, first, second = out.splitlines()
+    assert first == second == standard
+
+
+@pytest.mark.parametrize("kind", ["Pool", "Executor"])
+def test_a_worker_gets_the_changes_of_the_driver_and_warns_of_a_conflict(place, kind):
+    driver = place.launch(START + EDITED, kind, env=LOCAL)
+    _out, err = driver.communicate(timeout=90)
+    assert driver.returncode == 0, err
+    (warning,) = err.splitlines()
+    assert "both changed the global 'LOG'" in warning
+
+
+@pytest.fixture(params=["own node", "other node"])
+def one_worker(request, own_nodes):
+    if request.param == "own node":
+        with zray.init("local", num_cpus=1):
+            yield
+        return
+    with Cluster(lease_s=DEFAULT_LEASE_S) as cluster:
+        head, _other = cluster.add_node(num_cpus=0), cluster.add_node(num_cpus=1)
+        with zray.init(head.directory):
+            yield
+
+
+def counter(size):
+    calls = [os.urandom(size)]
+    return zray.remote(lambda: calls.append(0) or len(calls) - 1)
+
+
+@zray.remote
+def count_counters():
+    gc.collect()
+    functions = (each for each in gc.get_objects() if type(each) is type(counter))
+    return sum(each.__qualname__ == "counter.<locals>.<lambda>" for each in functions)
+
+
+@pytest.mark.parametrize(("size", "count"), [(400_000, 120), (8, 4000)], ids=["large", "small"])
+def test_a_function_keeps_its_state_until_its_owner_drops_it(one_worker, size, count):
+    kept = [counter(size) for _ in range(20)]
+    for calls in (1, 2):
+        assert zray.get([each.remote() for each in kept]) == [calls] * 20
+        assert {zray.get(counter(size).remote()) for _ in range(count)} == {1}
+    assert 20 <= zray.get(count_counters.remote()) < count
+
+
+def test_a_function_that_is_made_remote_for_each_call_keeps_its_state(one_worker):
+    generator = random.Random(1)
+
+    def sample():
+        return generator.random()
+
+    assert [zray.get(zray.remote(sample).remote()) for _ in range(9)] == [
+        sample() for _ in range(9)
+    ]
