@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
+import sys
 import time
 from collections.abc import Callable
 from heapq import heappop, heappush
 from threading import get_ident
+from typing import Any
 
 from .. import current_task
 from ..execution_context import ExecutionContext
@@ -30,6 +32,15 @@ class Hub:
         self._heap: list[tuple[float, int, Callback]] = []
         self._due_at: dict[Callback, float] = {}
         self._order = itertools.count()
+
+    def variables_for_key(self) -> contextvars.Context:
+        """Return the context variables of a new activation."""
+        variables = self.variables.copy()
+        decimal: Any = sys.modules.get("decimal")
+        if hasattr(decimal, "setcontext"):
+            # Programs change this context in place, so a shallow copy would share it.
+            variables.run(decimal.setcontext, variables.run(decimal.getcontext).copy())
+        return variables
 
     def soon(self, callback: Callback) -> None:
         """Call a function once, however often it is scheduled until then (any thread)."""

@@ -366,7 +366,7 @@ class ShardExecutor:
             with self.instance.lock:
                 local, taken = None, mailbox.advance(now)
         if isinstance(taken, ActorCall):
-            key.activation = key.activation or Activation(self.hub.variables.copy())
+            key.activation = key.activation or Activation(self.hub.variables_for_key())
             turn = key.turn = Turn(key, taken, local, key.activation)
             self.turns[turn] = None
             self.fibers.start(turn, partial(self.runner.run, turn))

@@ -31,7 +31,7 @@ from zray.errors import SerializationError
 from zray.protocol import knobs
 from zray.protocol.code_ids import CODE_ID_BYTES
 
-from . import bindings, class_state, functions, sources, stored_code
+from . import bindings, class_state, functions, main_module, sources, stored_code
 from .reducers import by_value_pickler
 from .snapshots import NotCacheableError, Snapshot, modules_by_value
 
@@ -307,6 +307,9 @@ class _Loaded:
                 own = {name: value for name, value in state[0].items() if name != "_abc_impl"}
                 installed.append((vars(cls), len(vars(cls)), (*own,), (*own.values(),)))
         self.installed = installed
+        # A dataclass with slots refers to its earlier class of the same name, which must not win.
+        for cls, _state in reversed(self.pairs):
+            main_module.register(cls)
         self.is_exact = self.is_reusable and all(
             class_state.has_only(cls, state[0]) for cls, state in self.pairs
         )

@@ -4,8 +4,8 @@ The instance is reduced as pickle would do it, so __getstate__ and __setstate__ 
 things differ from an ordinary pickle:
 
 - The instance's class is not stored. The reader supplies it, which is how new code gets old state.
-- Other classes, functions, methods and enum members are stored by name (stored_names.py), and the
-  reader binds them to its own code (bindings.py). No load asks the GCS.
+- Other classes, functions, methods, enum members and sentinels are stored by name
+  (stored_names.py), and the reader binds them to its own code (bindings.py). No load asks the GCS.
 - Arrays and tensors keep their views and gradients (aliasing.py).
 
 Format 2 is the tag b"S2", the lengths of the memory table's pickle and of the state's pickle as two
@@ -29,7 +29,16 @@ from typing import Any, NamedTuple
 
 from zray.errors import SerializationError
 
-from . import aliasing, bindings, blob, contained_refs, earlier_run, enum_members, stored_names
+from . import (
+    aliasing,
+    bindings,
+    blob,
+    contained_refs,
+    earlier_run,
+    enum_members,
+    sentinels,
+    stored_names,
+)
 from .blob import PLAIN
 from .reducers import by_value_pickler, custom_reducers, dump_by_value, install_tensor_reducer
 from .snapshots import is_by_reference
@@ -231,6 +240,16 @@ def _pickler() -> Any:
             self.codec, self.instance, self.table, self.refs = codec, instance, table, refs
             self.array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
             self.torch: Any = sys.modules.get("torch")
+            self.unsearched = [codec.cls]
+            """The classes so far whose sentinels are not in `sentinels` yet."""
+
+        def reduce_object(self, value: object) -> Any:
+            while id(value) not in self.sentinels and self.unsearched:
+                cls = self.unsearched.pop(0)
+                for name, each in sentinels.named_objects(cls).items():
+                    reduced = sentinels.load_sentinel, (cls, name, object, dict[str, Any]())
+                    self.sentinels.setdefault(id(each), reduced)
+            return self.sentinels.get(id(value))
 
         def reducer_override(self, value: Any) -> Any:
             kind = type(value)
@@ -246,10 +265,14 @@ def _pickler() -> Any:
                 return _own_class, ()
             reduced = None
             if kind is FunctionType or (issubclass(kind, type) and value.__module__ != "builtins"):
+                if kind is not FunctionType:
+                    self.unsearched.append(value)
                 if not is_by_reference(value):
                     reduced = self.codec.names.reduce(value, self.refs)
                 elif kind is FunctionType:
                     return NotImplemented
+            elif kind is object:
+                reduced = self.reduce_object(value)
             elif kind is MethodType:
                 reduced = stored_names.reduce_method(value)
             elif kind in custom_reducers:
@@ -285,6 +308,7 @@ class _Unpickler(pickle.Unpickler):
             _stored_class: codec.names.load_unlabelled,
             stored_names.unlabelled: codec.names.load_unlabelled,
             stored_names.named: codec.names.load,
+            sentinels.load_sentinel: sentinels.load_stored,
             aliasing.saved_view: views.__getitem__,
         }
 
@@ -295,7 +319,7 @@ class _Unpickler(pickle.Unpickler):
             if isinstance(error, ImportError) and not f"{module}.".startswith(f"{error.name}."):
                 raise  # The module exists, and one of its own imports has failed.
             raise bindings.missing_name(name, f"module {module}") from error
-        is_ours = module in (__name__, aliasing.__name__, stored_names.__name__)
+        is_ours = module in (__name__, aliasing.__name__, sentinels.__name__, stored_names.__name__)
         if is_ours:
             return self._replacements.get(loaded, loaded)
         return self._table.pinned.get(bindings.Name(module, name), loaded)

@@ -7,15 +7,18 @@ the class refers to it, and the defining process gets its original back if that 
 A sentinel here is an object() or a plain instance whose attributes are strings. If the class's code
 compares an instance with `is`, as it does the NIL node of a tree, its attributes may also be other
 atoms or the instance itself. Anything else may carry a task's writes, and arrives as a copy.
+
+A stored state has each object() by the name under which one of its classes knows it.
 """
 
 from __future__ import annotations
 
 import copyreg
 import dis
+import inspect
 from functools import lru_cache
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, cast
 
 from zray.protocol import knobs
 
@@ -48,6 +51,29 @@ def load_sentinel(cls: type[Any], path: Any, kind: Any, state: dict[str, Any]) -
     for name, each in state.items():
         vars(sentinel)[name] = sentinel if each is ... else each
     return sentinel
+
+
+def named_objects(cls: type[Any]) -> dict[str, object]:
+    """Return each object() among the attributes of a class and the globals of its methods."""
+    named: dict[str, object] = {}
+    namespaces: dict[int, dict[str, Any]] = {}
+    for base in reversed(cls.__mro__):
+        for name, member in vars(base).items():
+            if type(member) is object:
+                named[f".{name}"] = member
+            function = member.fget if type(member) is property else member
+            if type(function) in (FunctionType, classmethod, staticmethod):
+                namespace = getattr(inspect.unwrap(cast("Any", function)), "__globals__", {})
+                namespaces[id(namespace)] = namespace
+    for namespace in namespaces.values():
+        module = namespace.get("__name__")
+        named |= {f"{module}.{k}": v for k, v in namespace.copy().items() if type(v) is object}
+    return named
+
+
+def load_stored(cls: type[Any], path: Any, kind: Any, state: dict[str, Any]) -> Any:
+    """Stand in for load_sentinel() in a stored state, whose path may be a name."""
+    return named_objects(cls).get(path) or load_sentinel(cls, path, kind, state)
 
 
 def _state(value: Any) -> dict[str, Any]:
